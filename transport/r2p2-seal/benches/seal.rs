@@ -1,4 +1,4 @@
-//! Time to seal and to open packets of several lengths, as a client and a node do.
+//! Benchmarks for sealing and opening packets.
 
 use std::net::Ipv4Addr;
 
@@ -67,6 +67,7 @@ fn seal_and_open(bencher: Bencher<'_, '_>, len: usize) {
     let (mut sender, mut receiver) = protectors();
     let packet = packet(len);
     let mut arrived = Vec::new();
+
     bencher.bench_local(|| {
         let sealed = sender
             .seal(BATCH, 0, NODE, black_box(&packet), true)
@@ -79,7 +80,7 @@ fn seal_and_open(bencher: Bencher<'_, '_>, len: usize) {
     });
 }
 
-/// A datagram of a stranger: the right format, and a random salt.
+/// A well-formed datagram from an unauthenticated peer, with a new salt each time.
 #[divan::bench(args = [64, 1390])]
 fn refuse_forged(bencher: Bencher<'_, '_>, len: usize) {
     let (mut sender, mut receiver) = protectors();

@@ -1,5 +1,3 @@
-//! Secrets, and the keys that are derived from them.
-
 use std::fmt;
 use std::hash::Hasher as _;
 
@@ -8,7 +6,7 @@ use ring::{hkdf, hmac};
 use siphasher::sip::SipHasher24;
 use siphasher::sip128::{Hasher128 as _, SipHasher24 as SipHasher24Wide};
 
-/// 32 random bytes that only their owners know.
+/// 32 bytes of secret key material.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret([u8; Self::LEN]);
 
@@ -21,27 +19,25 @@ impl Secret {
         Self(bytes)
     }
 
-    /// Returns the bytes, for example to write them into a key file.
+    /// Exposes the bytes, for example to write a key file.
     pub const fn bytes(&self) -> &[u8; Self::LEN] {
         &self.0
     }
 
-    /// Derives another secret for `label`. The holder of the derived secret can find out neither
-    /// this secret nor others derived from it.
+    /// Derives a secret for `label`, which reveals neither this secret nor its other derivations.
     #[must_use]
     pub fn derive(&self, label: &str) -> Self {
         Self(self.expand(&[b"secret ", label.as_bytes()]))
     }
 
-    /// Returns an authentication tag over `parts`. The lengths of all parts but the last must be
-    /// fixed. Compare tags with [`is_equal`].
+    /// Computes a MAC over `parts`, all but the last of which must have a fixed length. Compare
+    /// tags with [`is_equal`].
     #[must_use]
     pub fn tag(&self, parts: &[&[u8]]) -> [u8; Self::LEN] {
         self.expand(&[&[&b"tag "[..]], parts].concat())
     }
 
-    /// Returns an incremental HMAC-SHA256 with a key derived from this secret. It authenticates
-    /// data that is too long to be in memory at once.
+    /// Starts an incremental MAC, for data too large to hold in memory.
     pub fn tagger(&self) -> Tagger {
         let key: [u8; Self::LEN] = self.expand(&[b"tagger"]);
         Tagger(hmac::Context::with_key(&hmac::Key::new(
@@ -50,7 +46,7 @@ impl Secret {
         )))
     }
 
-    /// HKDF-Expand with SHA-256 over the concatenated parts. `N` is at most 32.
+    /// HKDF-Expand with SHA-256 over the concatenation of `info`.
     pub(crate) fn expand<const N: usize>(&self, info: &[&[u8]]) -> [u8; N] {
         const { assert!(N <= Self::LEN) };
         let mut output = [0; Self::LEN];
@@ -64,23 +60,22 @@ impl Secret {
 }
 
 impl fmt::Debug for Secret {
-    /// Prints nothing of the secret, because secrets do not belong in logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret(..)")
     }
 }
 
-/// Computes an authentication tag over a sequence of pieces (HMAC-SHA256).
+/// An incremental HMAC-SHA256.
 #[derive(Clone)]
 pub struct Tagger(hmac::Context);
 
 impl Tagger {
-    /// Appends `piece` to the data over which the authentication tag is computed.
+    /// Feeds in more data.
     pub fn add(&mut self, piece: &[u8]) {
         self.0.update(piece);
     }
 
-    /// Returns the authentication tag (HMAC-SHA256) of all input so far.
+    /// Returns the tag.
     #[must_use]
     pub fn finish(self) -> [u8; Secret::LEN] {
         self.0
@@ -97,15 +92,15 @@ impl fmt::Debug for Tagger {
     }
 }
 
-/// Compares two authentication tags in constant time: the duration does not depend on their bytes.
+/// Compares two tags in constant time.
 #[must_use]
 pub fn is_equal(one: &[u8], other: &[u8]) -> bool {
-    // This is the comparison in constant time that ring offers. The key does not matter.
+    // `hmac::verify` is ring's constant-time comparison. The key is irrelevant.
     let key = hmac::Key::new(hmac::HMAC_SHA256, &[]);
     hmac::verify(&key, one, hmac::sign(&key, other).as_ref()).is_ok()
 }
 
-/// Kind of packets that a key protects.
+/// The kind of packets that a key protects.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum Purpose {
@@ -113,19 +108,17 @@ pub enum Purpose {
     Members = 1,
     /// Status requests to gateways, routers and aggregators, and their replies.
     Roles = 2,
-    /// The key protects the requests of one client.
+    /// One client's requests.
     Request = 3,
-    /// Replies of nodes to one client.
+    /// Replies to one client.
     Reply = 4,
-    /// Packets in which a gateway or router tells one client that it has refused a request.
+    /// DROPs from a gateway or router to one client.
     Refusal = 5,
     /// Messages that the aggregator reads or writes.
     Aggregation = 6,
-    /// The key protects FEEDBACK packets, in which servers report finished requests to a gateway or
-    /// router.
+    /// FEEDBACK that reports answered requests.
     Feedback = 7,
-    /// FEEDBACK packets in which a node tells gateways and routers the members of its group, or
-    /// whether a router may send it requests.
+    /// FEEDBACK that announces a group's members or a node's availability.
     Announcement = 8,
 }
 
@@ -144,8 +137,7 @@ impl Purpose {
         })
     }
 
-    /// Whether keys with this purpose may be used to encrypt and authenticate packets of the R2P2
-    /// message type `kind`.
+    /// Whether such a key may protect the message type `kind`.
     pub(crate) fn covers(self, kind: u8) -> bool {
         use MessageType::{Ack, Drop, Event, Feedback, RaftMessage, Request, Response};
         let kinds: &[MessageType] = match self {
@@ -159,12 +151,10 @@ impl Purpose {
         kinds.iter().any(|covered| *covered as u8 == kind)
     }
 
-    /// Whether a receiver may challenge the sender of a packet of type `kind` to prove that the
-    /// packet is not a replay.
+    /// Whether the receiver may challenge the sender to rule out a replay.
     ///
-    /// Replies, refusals and FEEDBACK about finished requests are exempt: the thread that sends
-    /// them may never receive, and then could not answer. Their receivers detect replays by
-    /// sequence number instead.
+    /// Replies, refusals and FEEDBACK are exempt because their sending thread may never receive,
+    /// and so couldn't answer. Their receivers detect replays by sequence number.
     pub(crate) const fn demands_proof(self, kind: u8) -> bool {
         match self {
             Self::Members | Self::Aggregation | Self::Request | Self::Announcement => true,
@@ -174,28 +164,24 @@ impl Purpose {
     }
 }
 
-/// Length of an encoded [`KeyName`].
 pub(crate) const NAME_LEN: usize = 12;
 
-/// The public attributes of a cryptographic key, such as its purpose, rights and expiry. Changing
-/// any attribute gives the name of a different key, so a client cannot change the rights or the
-/// expiry of its own key.
+/// A key's public attributes. The key is derived from them, so a client can't alter its permissions
+/// or expiry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct KeyName {
-    /// Number and rights of a client's key; `None` for keys of nodes, gateways, routers and
-    /// aggregators.
+    /// `None` for the keys of nodes and network roles.
     pub client: Option<ClientKey>,
-    /// Kind of packets that the key protects.
+    /// What the key protects.
     pub purpose: Purpose,
-    /// Generation, in key rotation, of the secret from which the key is derived.
+    /// Key rotation epoch.
     pub epoch: u8,
-    /// Time at which the key expires, in minutes since the Unix epoch; 0 for never.
+    /// Expiry in minutes since the Unix epoch, or 0 for never.
     pub expiry: u32,
 }
 
 impl KeyName {
-    /// Name of a key that nodes, gateways, routers or aggregators share, and that belongs to no
-    /// client.
+    /// Names a key shared by nodes or network roles.
     pub const fn shared(purpose: Purpose, epoch: u8) -> Self {
         Self {
             client: None,
@@ -205,8 +191,7 @@ impl KeyName {
         }
     }
 
-    /// Returns the name of the encryption key for replies or refusals to the client `number`.
-    /// `epoch` is the generation of the cluster's secrets from which the key is derived.
+    /// Names the key for replies or refusals to client `number`.
     pub const fn to_client(purpose: Purpose, epoch: u8, number: u32) -> Self {
         Self {
             client: ClientKey::of_reply(number),
@@ -221,54 +206,50 @@ impl KeyName {
             number: 0,
             rights: 0,
         });
-        let [a, b, c, d] = number.to_be_bytes();
-        let [e, f, g, h] = self.expiry.to_be_bytes();
-        [
-            a,
-            b,
-            c,
-            d,
-            rights,
-            self.purpose as u8,
-            self.epoch,
-            0,
-            e,
-            f,
-            g,
-            h,
-        ]
+
+        let mut bytes = [0; NAME_LEN];
+        bytes[..4].copy_from_slice(&number.to_be_bytes());
+        bytes[4] = rights;
+        bytes[5] = self.purpose as u8;
+        bytes[6] = self.epoch;
+        // Byte 7 is reserved for the seal's flags.
+        bytes[8..].copy_from_slice(&self.expiry.to_be_bytes());
+        bytes
     }
 
     pub(crate) fn parse(bytes: &[u8; NAME_LEN]) -> Option<Self> {
-        let [a, b, c, d, rights, purpose, epoch, _, e, f, g, h] = *bytes;
-        let number = u32::from_be_bytes([a, b, c, d]);
-        let client = (number != 0).then_some(ClientKey { number, rights });
-        let purpose = Purpose::from_wire(purpose).filter(|_| number != 0 || rights == 0)?;
+        let [n0, n1, n2, n3, rights, purpose, epoch, _, expiry @ ..] = *bytes;
+        let client = match u32::from_be_bytes([n0, n1, n2, n3]) {
+            0 if rights != 0 => return None,
+            0 => None,
+            number => Some(ClientKey { number, rights }),
+        };
+
         Some(Self {
             client,
-            purpose,
+            purpose: Purpose::from_wire(purpose)?,
             epoch,
-            expiry: u32::from_be_bytes([e, f, g, h]),
+            expiry: u32::from_be_bytes(expiry),
         })
     }
 
-    /// Number of the client's key; 0 for keys of nodes, gateways, routers and aggregators.
+    /// Returns the client's key number, or 0 for a shared key.
     pub fn number(&self) -> u32 {
         self.client.map_or(0, |client| client.number)
     }
 }
 
-/// A key with its name: all that its owner needs to encrypt and decrypt packets.
+/// Everything needed to seal and open packets under one name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Key {
-    /// The public description of the key: its client, purpose, epoch and expiry.
+    /// The key's public attributes.
     pub name: KeyName,
     pub(crate) root: Secret,
     pub(crate) gate: GateKey,
 }
 
 impl Key {
-    /// Length of an encoded key in bytes.
+    /// Encoded length in bytes.
     pub const LEN: usize = NAME_LEN + Secret::LEN + GATE_KEY_LEN;
 
     /// Encodes the key for a key file.
@@ -280,7 +261,8 @@ impl Key {
         bytes
     }
 
-    /// Decodes a key. `None` if it has an unknown purpose, or has rights but no client number.
+    /// Decodes a key. Returns `None` if its purpose is unknown, or it has permissions but no
+    /// number.
     pub fn parse(bytes: &[u8; Self::LEN]) -> Option<Self> {
         let (name, rest) = bytes.split_first_chunk()?;
         let (root, gate) = rest.split_first_chunk()?;
@@ -293,16 +275,15 @@ impl Key {
     }
 }
 
-/// Secret with which gateways and routers check that a packet comes from a client with a key. It
-/// cannot decrypt anything.
+/// Lets gateways and routers check that a packet comes from a key holder, but not decrypt it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Gates(GateKey);
 
 impl Gates {
-    /// Length of the encoded secret in bytes.
+    /// Encoded length in bytes.
     pub const LEN: usize = GATE_KEY_LEN;
 
-    /// Creates the secret from its bytes, as they are stored in a key file.
+    /// Decodes the secret from a key file.
     pub const fn new(bytes: [u8; Self::LEN]) -> Self {
         Self(GateKey(bytes))
     }
@@ -344,13 +325,12 @@ impl Source {
         }
     }
 
-    /// Derives only the key for the gate tag, a short tag that cheaply rejects floods. That takes
-    /// less than a tenth of the time for the whole key.
+    /// Derives just the gate key, which is over ten times faster than [`key`](Self::key).
     pub(crate) fn gate(&self, name: &[u8; NAME_LEN]) -> GateKey {
         self.gates.gate(name)
     }
 
-    /// Returns the secret with which gateways and routers check packets without decrypting them.
+    /// Returns the part of this secret that gateways and routers need.
     pub const fn gates(&self) -> Gates {
         self.gates
     }
@@ -358,8 +338,8 @@ impl Source {
 
 const GATE_KEY_LEN: usize = 16;
 
-/// Key for a short authentication tag on packets. The tag is cheap to check, so a receiver can
-/// reject floods of forged packets early. A valid tag alone gives the sender no rights.
+/// Key for the *gate tag*, a short MAC for cheaply rejecting floods of forged packets. A valid tag
+/// alone grants nothing.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct GateKey(pub(crate) [u8; GATE_KEY_LEN]);
 

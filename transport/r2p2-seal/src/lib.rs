@@ -1,35 +1,33 @@
-//! Authentication and encryption of R2P2 packets (docs/internals/protocol/keys.md). This crate
-//! performs no I/O: the time and random bytes are arguments.
+//! Sans-IO authentication and encryption of R2P2 packets. See docs/internals/protocol/keys.md.
 //!
-//! A [`PacketProtector`] stands between the sockets and the cores of one thread. It *seals* every
-//! packet that leaves, and *opens* every packet that arrives. The cores see packets without a seal.
-//! A request then carries the extension *key* with the number and the rights of the key that its
-//! client has proved.
+//! A [`PacketProtector`] sits between a thread's sockets and its cores, *sealing* outgoing packets
+//! and *opening* incoming ones. Opened requests carry the client's authenticated key number and
+//! permissions in the *key* extension.
 //!
 //! # Guarantees
 //!
-//! - A protector passes on only packets that the owner of an accepted key has sealed.
-//! - It passes on each request, announcement and message of a member at most once, and none from
-//!   before its own start. So a recorded one has no effect, also after a restart.
-//! - A packet that costs more than the check of its tags has a seal that the owner of a key has
-//!   written. The protector allocates nothing for any other packet.
-//! - A node answers a request with at most one short message until the client has proved that it
-//!   receives packets at its address.
+//! - Only packets sealed with an accepted key are delivered.
+//! - Requests, announcements and member messages are delivered at most once, and never if they
+//!   predate the protector, so replays have no effect even across restarts.
+//! - Unless its seal was written by a key holder, a packet costs only the tag checks and no
+//!   allocation.
+//! - A node replies with at most one short message until the client has validated its address.
 //!
-//! # Contract with the driver
-//! Create one protector for each thread that sends, with a new random [`ProtectorConfig::seed`].
-//! After calls of [`PacketProtector::open`], send what [`PacketProtector::poll_control`] returns.
-//! Use a new [`Batch`] for new packets. [`ClusterSecrets`] configures the protector of each kind of
-//! process.
+//! # Usage
+//!
+//! Create one protector per sending thread, each with a fresh random [`ProtectorConfig::seed`];
+//! [`ClusterSecrets`] has the configuration for each kind of process. After
+//! [`PacketProtector::open`], drain [`PacketProtector::poll_control`]. Use a new [`Batch`] for new
+//! packets.
 //!
 //! # Salts
-//! Each protector seals under a *salt* of its own, which has the time of its creation, and counts
-//! its packets. Every salt has its own key for AES-128-GCM. The count and [`Batch::random`] form
-//! the nonce.
 //!
-//! A protector accepts an unknown salt at once if it is new. Otherwise it sends a *challenge*, and
-//! accepts the salt when its owner returns it. So wrong clocks cost a round trip.
-//! Nothing that a sender has sealed before it returned the challenge is accepted.
+//! Each protector numbers its packets under its own timestamped *salt*, from which the AES-128-GCM
+//! key is derived. The nonce is the packet number plus [`Batch::random`].
+//!
+//! An unknown salt is accepted immediately if it's recent. Otherwise the receiver sends a
+//! *challenge*, and accepts only packets sealed after the sender has answered it. Clock skew
+//! therefore costs a round trip.
 
 #![forbid(unsafe_code)]
 

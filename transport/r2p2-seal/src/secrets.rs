@@ -1,10 +1,9 @@
-//! The secrets of a cluster, the keys that each kind of process gets from them, and the
-//! configuration of its protector (docs/internals/protocol/keys.md).
+//! A cluster's secrets, and the keys that each kind of process derives from them.
 //!
-//! Only nodes and operators have the [`ClusterSecrets`]. The secrets cannot be computed from
-//! [`ClientKeys`], [`GatewayKeys`] or [`AggregatorKeys`].
+//! Only nodes and operators hold the [`ClusterSecrets`], which can't be recovered from derived
+//! keys.
 //!
-//! Each method that configures a protector completes a `blank` one from [`ProtectorConfig::new`].
+//! The `protector` methods add keys to a `blank` configuration from [`ProtectorConfig::new`].
 
 use r2p2::wire::ClientKey;
 use r2p2::{Address, DigestKey};
@@ -12,110 +11,101 @@ use r2p2::{Address, DigestKey};
 use crate::key::{Gates, Key, KeyName, Purpose, Secret, Source};
 use crate::protector::{Accepted, Aggregation, ProtectorConfig, SocketRole};
 
-/// Secrets, each with its epoch (its generation in key rotation). The first is used for sending,
-/// and all are accepted on receipt.
+/// Secrets with their key rotation epochs. The first is used for sending, and all are accepted.
 pub type Epochs<T = Secret> = Vec<(u8, T)>;
 
-/// A step of the replacement of keys. Between two steps, all nodes have to be restarted with the
-/// new secrets, one after the other.
+/// A step of key rotation. Each must be followed by a rolling restart of all nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rotation {
-    /// First step of a key rotation: adds new secrets. Nodes accept packets encrypted with them,
-    /// but still send with the old secrets.
+    /// Accept new secrets, but keep sending with the old.
     Add,
-    /// The second step of a key rotation: nodes send with the newest secrets, and still accept the
-    /// old ones.
+    /// Send with the new secrets, but keep accepting the old.
     Use,
-    /// The last step of a key rotation: removes the old secrets. Keys derived from those secrets no
-    /// longer give access.
+    /// Remove the old secrets, revoking all keys derived from them.
     Drop,
 }
 
-/// Two predicates that recognise the messages between nodes that involve the aggregator, a process
-/// that merges the followers' acknowledgements. Both take an unencrypted packet.
+/// Predicates on plaintext packets that select the messages involving the aggregator.
 #[derive(Clone, Copy, Debug)]
 pub struct AggregatedMessages {
-    /// Returns whether the aggregator, which merges the followers' acknowledgements, has to read
-    /// the given message between nodes.
+    /// Whether the aggregator needs to read the message.
     pub reads: fn(&[u8]) -> bool,
-    /// Returns whether a message between nodes is of a kind that an aggregator (a process that
-    /// merges acknowledgements) may send.
+    /// Whether the aggregator may send the message.
     pub writes: fn(&[u8]) -> bool,
 }
 
 /// The three secrets from which all keys of a cluster are derived.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterSecrets {
-    /// Secrets for messages between nodes, and for traffic with gateways, routers and aggregators.
-    /// Never empty.
+    // Neither list is ever empty.
     members: Epochs,
-    /// Secrets from which the keys for client requests and their replies are derived. There is one,
-    /// or two during a key rotation. Never empty.
     clients: Epochs,
     archive: Secret,
 }
 
 impl ClusterSecrets {
-    /// Creates the secrets of a new cluster. `draw` returns a new random secret.
-    pub fn generate(mut draw: impl FnMut() -> Secret) -> Self {
+    /// Creates the secrets of a new cluster. `random` must return a fresh secret each time.
+    pub fn generate(mut random: impl FnMut() -> Secret) -> Self {
         Self {
-            members: vec![(1, draw())],
-            clients: vec![(1, draw())],
-            archive: draw(),
+            members: vec![(1, random())],
+            clients: vec![(1, random())],
+            archive: random(),
         }
     }
 
-    /// Creates the cluster's secrets from stored values. Returns `None` if `members` or `clients`
-    /// is empty.
+    /// Restores stored secrets. Returns `None` if `members` or `clients` is empty.
     pub fn new(members: Epochs, clients: Epochs, archive: Secret) -> Option<Self> {
-        (!members.is_empty() && !clients.is_empty()).then_some(Self {
+        if members.is_empty() || clients.is_empty() {
+            return None;
+        }
+        Some(Self {
             members,
             clients,
             archive,
         })
     }
 
-    /// Returns the secrets for messages between nodes, and for traffic with gateways, routers and
-    /// aggregators.
+    /// Returns the secrets for traffic among nodes and network roles.
     pub fn members(&self) -> &[(u8, Secret)] {
         &self.members
     }
 
-    /// Returns the secrets from which the keys for client requests and their replies are derived.
-    /// Each comes with the number of its key rotation.
+    /// Returns the secrets for client traffic.
     pub fn clients(&self) -> &[(u8, Secret)] {
         &self.clients
     }
 
-    /// Returns the one secret that key rotation never replaces. Nodes use it for the hashes that
-    /// identify requests in the log, and for the tokens that validate client addresses.
+    /// Returns the secret for digests and address tokens, which is never rotated.
     pub const fn archive(&self) -> &Secret {
         &self.archive
     }
 
-    /// Performs one step of key rotation. `draw` returns a new random secret.
+    /// Performs one step of key rotation. `random` must return a fresh secret each time.
     ///
     /// # Errors
-    /// Returns the step that is due, if `step` is a different one. A repeated or omitted step would
-    /// keep the old secrets, and the operator would not know.
+    ///
+    /// Returns the expected step if it isn't `step`. Repeating or skipping one would silently keep
+    /// the old secrets.
     pub fn rotate(
         &mut self,
         step: Rotation,
-        mut draw: impl FnMut() -> Secret,
+        mut random: impl FnMut() -> Secret,
     ) -> Result<(), Rotation> {
-        // 0 is no epoch, and a client's key names only four bits of it.
+        // Epochs cycle through 1..=15, because a key number has four bits for them and 0 is
+        // invalid.
         let after = |epoch: u8| epoch % 15 + 1;
-        let due = match self.members[..] {
+        let expected = match self.members[..] {
             [_] => Rotation::Add,
             [(used, _), (other, _)] if other == after(used) => Rotation::Use,
             _ => Rotation::Drop,
         };
-        if step != due {
-            return Err(due);
+        if step != expected {
+            return Err(expected);
         }
+
         for list in [&mut self.members, &mut self.clients] {
             match step {
-                Rotation::Add => list.push((after(list[0].0), draw())),
+                Rotation::Add => list.push((after(list[0].0), random())),
                 Rotation::Use => list.reverse(),
                 Rotation::Drop => list.truncate(1),
             }
@@ -123,21 +113,21 @@ impl ClusterSecrets {
         Ok(())
     }
 
-    /// Returns the key for the keyed hashes (digests) that identify requests. Clients do not have
-    /// this key, so they cannot construct two different requests with the same digest.
+    /// Returns the key for request digests. Clients don't have it, so they can't construct
+    /// collisions.
     pub fn digest_key(&self) -> DigestKey {
         let secret = self.archive.derive("digest");
         DigestKey::new(std::array::from_fn(|i| secret.bytes()[i]))
     }
 
-    /// Derives a client's keys from the cluster's current secret for clients. `serial` is the
-    /// client's serial number. `rights` says what the client may do, as in [`ClientKey`], and
-    /// `expiry` says when its key expires, as in [`KeyName`].
+    /// Derives a client's keys in the current epoch. See [`ClientKey`] for `rights` and [`KeyName`]
+    /// for `expiry`.
     pub fn client(&self, serial: u32, rights: u8, expiry: u32) -> ClientKeys {
         let (epoch, secret) = &self.clients[0];
         let number = ClientKey::number(*epoch, serial);
         let source = Source::new(secret);
         let client = Some(ClientKey { number, rights });
+
         ClientKeys {
             request: source.key(KeyName {
                 client,
@@ -154,7 +144,7 @@ impl ClusterSecrets {
         }
     }
 
-    /// Derives the client keys for a holder of the cluster's secrets. These keys grant all rights.
+    /// Derives the owner's client keys, which have all permissions.
     pub fn owner(&self) -> ClientKeys {
         self.client(ClientKey::OWNER, ClientKey::WRITE | ClientKey::OPERATE, 0)
     }
@@ -180,10 +170,7 @@ impl ClusterSecrets {
         }
     }
 
-    /// Completes the configuration `blank` with the keys that one thread of a node needs to encrypt
-    /// and authenticate its packets, and returns it. `sockets` are the node's sockets, by index.
-    /// `messages` selects which messages use the key shared with the aggregator, the process that
-    /// merges the followers' acknowledgements.
+    /// Configures a protector for one thread of a node.
     pub fn protector(
         &self,
         blank: ProtectorConfig,
@@ -202,6 +189,7 @@ impl ClusterSecrets {
             reads: seals,
             writes: opens,
         } = messages;
+
         ProtectorConfig {
             sockets,
             accepted: accepted.concat(),
@@ -214,7 +202,7 @@ impl ClusterSecrets {
             feedback: in_use(Purpose::Feedback, &feedback),
             announcements: in_use(Purpose::Announcement, &feedback),
             clients: Some((Purpose::Reply, sources(&self.clients))),
-            // A request has one token for all nodes, also while they replace their keys one by one.
+            // One token must be valid at all nodes, even during a rolling key rotation.
             addresses: Some(self.archive.derive("addresses")),
             ..blank
         }
@@ -226,15 +214,14 @@ impl ClusterSecrets {
 pub struct ClientKeys {
     /// Key for the client's requests.
     pub request: Key,
-    /// Key for the replies of nodes.
+    /// Key for replies from nodes.
     pub answer: Key,
-    /// Key that protects the packets with which gateways and routers refuse this client's requests.
+    /// Key for refusals from gateways and routers.
     pub refusal: Key,
 }
 
 impl ClientKeys {
-    /// Returns `blank` with this client's keys added, as the configuration for encrypting and
-    /// authenticating its packets. `frontend` is the gateway or router to which the client sends.
+    /// Configures a client's protector. `frontend` is its gateway or router, if any.
     pub fn protector(&self, blank: ProtectorConfig, frontend: Option<Address>) -> ProtectorConfig {
         let accepted = [&self.answer, &self.refusal]
             .map(|key| Accepted::Key(Box::new(key.clone())))
@@ -248,25 +235,21 @@ impl ClientKeys {
     }
 }
 
-/// The contents of the key file of gateways and routers.
+/// The contents of a gateway's or router's key file.
 #[derive(Clone, Debug)]
 pub struct GatewayKeys {
-    /// Secrets for status requests to gateways, routers and aggregators, and for their replies.
+    /// Secrets for status requests and their replies.
     pub roles: Epochs,
-    /// Secrets for FEEDBACK, the packets in which nodes report finished requests to a gateway or
-    /// router.
+    /// Secrets for FEEDBACK from nodes.
     pub feedback: Epochs,
-    /// Secrets that protect the packets in which a gateway or router refuses a client's request, or
-    /// challenges the client to prove itself.
+    /// Secrets for refusing and challenging clients.
     pub refusals: Epochs,
-    /// Secrets that let a gateway or router verify, without decrypting a request, that its sender
-    /// holds a valid client credential.
+    /// Secrets for checking requests without decrypting them.
     pub gates: Epochs<Gates>,
 }
 
 impl GatewayKeys {
-    /// Adds to the configuration `blank` the keys that a gateway or router at `address` needs to
-    /// authenticate and encrypt its packets, and returns the result.
+    /// Configures the protector of a gateway or router at `address`.
     pub fn protector(&self, blank: ProtectorConfig, address: Address) -> ProtectorConfig {
         let requests = self
             .gates
@@ -280,6 +263,7 @@ impl GatewayKeys {
         config
             .accepted
             .extend(accept(Purpose::Announcement, &self.feedback));
+
         ProtectorConfig {
             sockets: vec![SocketRole {
                 address,
@@ -292,21 +276,17 @@ impl GatewayKeys {
     }
 }
 
-/// The contents of the key file of aggregators.
+/// The contents of an aggregator's key file.
 #[derive(Clone, Debug)]
 pub struct AggregatorKeys {
-    /// Secrets for status requests to gateways, routers and aggregators, and for their replies.
+    /// Secrets for status requests and their replies.
     pub roles: Epochs,
-    /// Secrets that protect the messages between the nodes and an aggregator, the process that
-    /// combines the followers' acknowledgements.
+    /// Secrets for messages between nodes and the aggregator.
     pub aggregation: Epochs,
 }
 
 impl AggregatorKeys {
-    /// Returns the configuration with which an aggregator, a process that merges Raft
-    /// acknowledgements, encrypts and authenticates its packets. The result is `blank` with these
-    /// keys added. `sockets` gives the purpose of each socket, by index. `messages` says which
-    /// messages between nodes the aggregator has to decrypt.
+    /// Configures an aggregator's protector.
     pub fn protector(
         &self,
         blank: ProtectorConfig,
@@ -330,9 +310,8 @@ impl AggregatorKeys {
     }
 }
 
-/// Returns the packet encryption settings with which an operator asks a gateway, router or
-/// aggregator for its status. The keys derive from the secrets in `roles`, the field of that name
-/// in `GatewayKeys` or `AggregatorKeys`. All other settings come from `blank`.
+/// Configures a protector for querying the status of a gateway, router or aggregator with its
+/// `roles` secrets.
 pub fn status_protector(blank: ProtectorConfig, roles: &[(u8, Secret)]) -> ProtectorConfig {
     ProtectorConfig {
         accepted: accept(Purpose::Roles, roles),
@@ -341,15 +320,12 @@ pub fn status_protector(blank: ProtectorConfig, roles: &[(u8, Secret)]) -> Prote
     }
 }
 
-// Labels of derived secrets.
 const ROLES: &str = "roles";
 const FEEDBACK: &str = "feedback";
 const AGGREGATION: &str = "aggregation";
 const REFUSALS: &str = "refusals";
 
-/// Adds to the configuration `blank` the keys that a gateway, router or aggregator needs to answer
-/// status requests. With this configuration, a requester must first present a token that proves its
-/// source address.
+/// Adds the keys for answering status requests from validated addresses.
 fn role(blank: ProtectorConfig, roles: &[(u8, Secret)]) -> ProtectorConfig {
     let addresses = Some(blank.seed.derive("addresses"));
     ProtectorConfig {

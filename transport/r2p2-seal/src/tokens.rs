@@ -1,28 +1,26 @@
-//! Address tokens, with which a client proves that it receives packets at its address.
+//! Address tokens, which a client echoes to prove that it's reachable at its address.
 
 use r2p2::Address;
 
 use crate::key::{GateKey, Secret};
 use crate::salt::{SECOND, WallTime};
 
-/// Length of the period for which an address token is issued. The token is also valid in the
-/// periods before and after, because nodes do not begin a period at the same instant.
+/// Tokens are also valid in the adjacent periods, because nodes don't roll over at the same
+/// instant.
 const PERIOD: WallTime = 86_400 * SECOND;
 
 /// The cache has `1 << CACHE_BITS` slots of 40 bytes.
 const CACHE_BITS: u32 = 10;
 
-/// Issues and checks address tokens, with which a client proves that it receives packets at its
-/// address.
 #[derive(Debug)]
 pub(crate) struct Tokens {
     key: GateKey,
-    /// A direct-mapped cache, because every request and every reply needs its client's token. It is
-    /// not kept with the client's salt, which a reply does not know. A collision only costs a hash.
+    /// Direct-mapped, and needed by every request and reply. It can't live with the client's salt,
+    /// which a reply doesn't know.
     cache: Box<[Cached]>,
 }
 
-/// Everything that a token depends on, apart from the secret.
+/// What a token is issued for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Subject {
     client: u32,
@@ -60,23 +58,24 @@ impl Tokens {
         }
     }
 
-    /// Returns the address token for the client with the key number `client` at `address`. By
-    /// echoing it, the client proves that it receives packets there. Never 0.
+    /// Returns the token for key number `client` at `address`. Never 0.
     #[inline]
     pub(crate) fn issue(&mut self, now: WallTime, client: u32, address: Address) -> u64 {
-        // A NAT may choose another port for each node. But on loopback only the port tells users
-        // apart.
+        // Ignore the port, which a NAT may vary per node, except on loopback where nothing else
+        // tells users apart.
         let address = if address.ip().is_loopback() {
             address
         } else {
             Address::new(address.ip(), 0)
         };
+
         let period = now / PERIOD;
         let subject = Subject {
             client,
             address,
             period,
         };
+
         let cached = &self.cache[subject.slot()];
         if cached.subject == subject && cached.token != 0 {
             cached.token
@@ -85,7 +84,6 @@ impl Tokens {
         }
     }
 
-    /// Computes a token, and caches it.
     #[cold]
     fn compute(&mut self, subject: Subject) -> u64 {
         let Subject {
@@ -97,6 +95,7 @@ impl Tokens {
         bytes[..4].copy_from_slice(&client.to_be_bytes());
         bytes[4..6].copy_from_slice(&(period as u16).to_be_bytes());
         bytes[6..].copy_from_slice(&address.to_bytes());
+
         let token = self.key.tag(&bytes).max(1);
         self.cache[subject.slot()] = Cached { subject, token };
         token

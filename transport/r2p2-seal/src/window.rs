@@ -1,21 +1,16 @@
-//! The anti-replay window, which tracks the packet numbers that a sender has used under one salt.
-
 use r2p2::verify;
 
-/// Anti-replay window: remembers which of the latest packet numbers were seen. Older numbers count
-/// as seen.
+/// A sliding anti-replay window over one salt's packet numbers. Older numbers count as seen.
 #[derive(Clone, Debug)]
 pub(crate) struct Window {
-    /// One bit for each recent packet number, set if it was seen. Its position is the packet number
-    /// modulo the number of bits.
+    /// Indexed by packet number modulo the length.
     bits: Box<[u64]>,
-    /// One more than the highest packet number received from the sender.
+    /// One past the highest number seen.
     next: u64,
 }
 
 impl Window {
-    /// Creates a window of `len` packet numbers, none of which has been seen. `len` must be a power
-    /// of two, and at least 64.
+    /// `len` must be a power of two, and at least 64.
     pub(crate) fn new(len: u64) -> Self {
         verify!(
             len.is_power_of_two() && len >= 64,
@@ -27,7 +22,7 @@ impl Window {
         }
     }
 
-    /// Marks all packet numbers up to `number` as seen, so that they count as replays.
+    /// Marks all numbers up to and including `number` as seen.
     pub(crate) fn skip_to(&mut self, number: u64) {
         self.bits.fill(u64::MAX);
         self.next = number.saturating_add(1);
@@ -37,8 +32,6 @@ impl Window {
         self.bits.len() as u64 * 64
     }
 
-    /// Whether the packet with this number has not been received yet. A number older than the
-    /// anti-replay window counts as received.
     pub(crate) fn is_new(&self, number: u64) -> bool {
         if number >= self.next {
             return true;
@@ -47,17 +40,16 @@ impl Window {
         self.next - number <= self.len() && self.bits[(bit / 64) as usize] & 1 << (bit % 64) == 0
     }
 
-    /// Marks a new packet number as seen in the anti-replay window.
     #[inline]
     pub(crate) fn insert(&mut self, number: u64) {
         let len = self.len();
         let skipped = self.next..number;
         if number >= self.next {
-            // The positions of the numbers in between had other numbers before.
+            // Clear the bits being reused for the skipped numbers.
             if number - self.next >= len {
                 self.bits.fill(0);
             } else {
-                // A word at a time, because the sender chooses the size of the gap.
+                // Go a word at a time, because the sender controls the size of the gap.
                 let mut skipped = self.next;
                 while skipped < number {
                     let bit = skipped & (len - 1);
@@ -68,11 +60,13 @@ impl Window {
             }
             self.next = number.saturating_add(1);
         }
+
         let bit = number & (len - 1);
         self.bits[(bit / 64) as usize] |= 1 << (bit % 64);
+
         verify!(
             skipped.rev().take(63).all(|late| self.is_new(late)),
-            "an overtaken packet is no copy"
+            "skipped numbers can still arrive"
         );
     }
 }

@@ -1,5 +1,3 @@
-//! The address of a socket, for IPv4 and IPv6.
-
 use std::hash::{Hash, Hasher};
 use std::net::{AddrParseError, IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::str::FromStr;
@@ -7,11 +5,12 @@ use std::{fmt, io};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// An IP address of either family and a port: `10.0.0.1:7400` or `[fd00::1]:7400`.
+/// A compact IPv4 or IPv6 socket address, such as `10.0.0.1:7400` or `[fd00::1]:7400`.
 ///
-/// Every log entry and every datagram has one, so it takes 18 bytes instead of the 32 of
-/// [`SocketAddr`]. An IPv4 address equals its mapped form (`::ffff:10.0.0.1`), which dual-stack
-/// sockets report. There is no zone (`%eth0`), because a zone means nothing on another host.
+/// Every log entry and datagram carries one, so it takes 18 bytes rather than the 32 of
+/// [`SocketAddr`]. An IPv4 address equals its mapped form (`::ffff:10.0.0.1`), which is what
+/// dual-stack sockets report. Zones (`%eth0`) are omitted because they are meaningless on other
+/// hosts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(C, packed(2))]
 pub struct Address {
@@ -22,13 +21,13 @@ pub struct Address {
 
 const _: () = assert!(size_of::<Address>() == Address::LEN);
 
-/// The bits in front of an IPv4 address in its mapped form.
+/// Prefix of an IPv4-mapped address.
 const MAPPED: u64 = 0xffff;
 
 impl Address {
     /// Length of an encoded address in bytes.
     pub const LEN: usize = 18;
-    /// No address: `[::]:0`, which is encoded as zeros.
+    /// The unspecified address `[::]:0`, encoded as all zeros.
     pub const NONE: Self = Self::v6(Ipv6Addr::UNSPECIFIED, 0);
 
     /// Creates an address of either family.
@@ -68,7 +67,7 @@ impl Address {
         }
     }
 
-    /// Returns the IP address if it is of IPv4.
+    /// Returns the IP address if it is IPv4.
     #[inline]
     pub const fn ipv4(&self) -> Option<Ipv4Addr> {
         if self.high == 0 && self.low >> 32 == MAPPED {
@@ -78,7 +77,7 @@ impl Address {
         }
     }
 
-    /// Returns the IP address in the form of IPv6. An IPv4 address is mapped.
+    /// Returns the IP address as IPv6, mapping it if necessary.
     #[inline]
     pub const fn ipv6(&self) -> Ipv6Addr {
         Ipv6Addr::from_bits((self.high as u128) << 64 | self.low as u128)
@@ -100,7 +99,7 @@ impl Address {
         self.port = port;
     }
 
-    /// Whether a datagram to this address reaches one socket of one host.
+    /// Returns whether this is a unicast address with a nonzero port.
     #[inline]
     pub const fn is_host(&self) -> bool {
         self.port != 0
@@ -110,8 +109,9 @@ impl Address {
             }
     }
 
-    /// Folds the address into one word, for checksums and hash buckets. An IPv4 address and its
-    /// port are the lower 48 bits. Different IPv6 addresses can have the same word.
+    /// Folds the address into one word, for checksums and hash buckets.
+    ///
+    /// An IPv4 address and port occupy the low 48 bits. IPv6 addresses can collide.
     #[inline]
     pub const fn word(&self) -> u64 {
         self.high.wrapping_mul(0x9e37_79b9_7f4a_7c15)
@@ -119,7 +119,7 @@ impl Address {
             ^ self.port as u64
     }
 
-    /// Encodes the address: [`ipv6`](Self::ipv6) and the port, in network order.
+    /// Encodes [`ipv6`](Self::ipv6) followed by the port, in network byte order.
     #[inline]
     pub fn to_bytes(self) -> [u8; Self::LEN] {
         let mut bytes = [0; Self::LEN];
@@ -128,7 +128,7 @@ impl Address {
         bytes
     }
 
-    /// Decodes [`to_bytes`](Self::to_bytes).
+    /// The inverse of [`to_bytes`](Self::to_bytes).
     #[inline]
     pub fn from_bytes([ip @ .., high, low]: [u8; Self::LEN]) -> Self {
         Self::v6(ip.into(), u16::from_be_bytes([high, low]))
@@ -186,14 +186,14 @@ impl fmt::Debug for Address {
 }
 
 impl Serialize for Address {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        SocketAddr::from(*self).serialize(to)
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        SocketAddr::from(*self).serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Address {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        SocketAddr::deserialize(from).map(Self::from)
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        SocketAddr::deserialize(deserializer).map(Self::from)
     }
 }
 

@@ -1,11 +1,9 @@
-//! The macro that declares counters together with their names.
-
-/// Declares a struct of public `u64` counters or gauges. Its method `iter` returns their names and
-/// values in the order of declaration, and `describe` returns their names and documentation.
+/// Declares a struct of `u64` counters or gauges, with `iter` and `describe` methods that list them
+/// in declaration order.
 ///
 /// ```
 /// r2p2::counters! {
-///     /// What a kettle counts.
+///     /// Kettle statistics.
 ///     pub struct KettleCounters;
 ///
 ///     /// Times it was switched on.
@@ -18,16 +16,18 @@
 /// assert_eq!(KettleCounters::describe().last(), Some(("empty", " Times it had no water.")));
 /// ```
 ///
-/// A counter that is not a single number follows the struct's name in braces. Its type has an
-/// `iter` too, whose items come last.
+/// Compound counters go in braces after the struct's name. Their types need an `iter` method too,
+/// and their items are listed last.
 ///
-/// Metrics are derived from these names. If a name has the form `<things>_<verb>_<reason>` with the
-/// verb `refused`, `dropped`, `ignored`, `suspected` or `transferred`, the reason becomes a label.
+/// The names become metric names. In `<things>_<verb>_<reason>`, the reason becomes a label if the
+/// verb is `refused`, `dropped`, `ignored`, `suspected` or `transferred`.
 #[macro_export]
 macro_rules! counters {
     (
         $(#[$about:meta])*
-        $vis:vis struct $Counters:ident $({ $($(#[doc = $more_doc:literal])* $more:ident: $More:ty,)* })?;
+        $vis:vis struct $Counters:ident $({
+            $($(#[doc = $more_doc:literal])* $more:ident: $More:ty,)*
+        })?;
         $($(#[doc = $doc:literal])* $name:ident,)*
     ) => {
         $(#[$about])*
@@ -38,17 +38,19 @@ macro_rules! counters {
         }
 
         impl $Counters {
-            /// Returns every counter with its name, in a fixed order.
+            /// Returns each counter's name and value, in a fixed order.
             $vis fn iter(&self) -> impl Iterator<Item = (&'static str, u64)> + use<> {
                 [$((stringify!($name), self.$name),)*].into_iter()$($(.chain(self.$more.iter()))*)?
             }
 
-            /// Returns the name and the documentation of every counter, in the order of `iter`. The
-            /// lines of the documentation are joined. Each begins with a space.
+            /// Returns each counter's name and documentation, in the order of `iter`. Doc lines are
+            /// concatenated, each with its leading space.
             $vis fn describe() -> impl Iterator<Item = (&'static str, &'static str)> {
                 [$((stringify!($name), concat!($($doc),*)),)*]
                     .into_iter()
-                    $($(.chain(<$More>::default().iter().map(|(name, _)| (name, concat!($($more_doc),*)))))*)?
+                    $($(.chain(
+                        <$More>::default().iter().map(|(name, _)| (name, concat!($($more_doc),*)))
+                    ))*)?
             }
         }
     };

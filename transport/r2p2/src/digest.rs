@@ -1,43 +1,36 @@
-//! The 128-bit keyed hash that identifies a request (docs/reference/glossary.md "digest").
-
 use std::fmt;
 use std::hash::Hasher as _;
 
 use siphasher::sip128::SipHasher13;
 
-/// Keyed hash over an operation's client id, sequence number and body. On the wire: 16 bytes in
-/// network order.
+/// A 128-bit keyed hash of an operation's client id, sequence number and body. Big-endian on the
+/// wire.
 ///
-/// It is aligned to 8 bytes. The 16-byte alignment of `u128` would pad every header, log entry and
-/// table that has a digest.
+/// Aligned to 8 bytes, because `u128`'s 16 would add padding to every header, log entry and table
+/// that holds one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C, packed(8))]
 pub struct Digest(pub u128);
 
-/// Key of the hash function [`digest`], which identifies a request. Messages between clients and
-/// servers use the default key.
+/// Key for [`digest`]. Messages between clients and servers use the default key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct DigestKey([u8; 16]);
 
-/// Computes the keyed hash that identifies a request: SipHash-1-3-128 of three 64-bit words and
-/// `body`.
+/// Computes a request's digest: SipHash-1-3-128 of three little-endian 64-bit words, then `body`.
 ///
-/// The words are little-endian. For an operation of a session they are 1, the client id and the
-/// sequence number; without a session they are three zeros. So two different operations never hash
-/// the same bytes. The first half of the hash becomes the lower 64 bits.
+/// The words are `[1, client id, seq]`, or all zero without a session, so distinct operations never
+/// hash the same input. The first half of the hash becomes the low 64 bits.
 ///
-/// The session's first unacknowledged sequence number is not hashed, because it differs between
-/// retransmissions of one operation.
+/// The first unacknowledged sequence number is left out because it changes between retransmissions.
 pub fn digest(key: &DigestKey, session: Option<(u64, u64)>, body: &[u8]) -> Digest {
-    digest_of(
-        key,
-        session.map_or([0, 0, 0], |(client, seq)| [1, client, seq]),
-        body,
-    )
+    let words = match session {
+        Some((client, seq)) => [1, client, seq],
+        None => [0, 0, 0],
+    };
+    digest_of(key, words, body)
 }
 
-/// Computes the keyed hash (SipHash-1-3-128) of `words` followed by `body`. It is the hash of
-/// [`digest`], but the caller chooses the three words.
+/// Like [`digest`], but with arbitrary leading `words`.
 pub fn digest_of(key: &DigestKey, words: [u64; 3], body: &[u8]) -> Digest {
     let mut hasher = SipHasher13::new_with_key(&key.0);
     hasher.write(words.map(u64::to_le_bytes).as_flattened());
@@ -54,8 +47,8 @@ impl DigestKey {
 }
 
 impl Default for DigestKey {
-    /// The fixed, published key `"R2P2 digest key "`. A digest under this key detects accidents
-    /// such as mixed-up packets, but not attackers.
+    /// The well-known key `"R2P2 digest key "`, which protects against accidents such as mixed-up
+    /// packets, but not against attackers.
     fn default() -> Self {
         Self(*b"R2P2 digest key ")
     }
@@ -74,7 +67,6 @@ impl fmt::Display for Digest {
 }
 
 impl fmt::Debug for DigestKey {
-    /// Prints no part of the key, because keys do not belong in logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("DigestKey(..)")
     }
@@ -84,8 +76,8 @@ impl fmt::Debug for DigestKey {
 mod tests {
     use super::*;
 
-    /// The expected values come from another implementation of SipHash, which was checked against
-    /// the published vector of SipHash-2-4-128.
+    /// The expected values come from an independent SipHash implementation, validated against the
+    /// published SipHash-2-4-128 test vector.
     #[test]
     fn matches_another_implementation() {
         let key = DigestKey::default();

@@ -1,5 +1,4 @@
-//! Forwarding of requests on behalf of clients (docs/internals/protocol/sessions.md). A forwarded
-//! packet is the original packet with the extension *forwarded* in front of its other extensions.
+//! Request forwarding. See docs/internals/protocol/sessions.md.
 
 use bytes::{Bytes, BytesMut};
 
@@ -8,30 +7,28 @@ use crate::wire::{
     Extensions, Forwarded, HEADER_LEN, HEADER_LEN_MAX, Header, MessageType, Packet, Policy,
 };
 
-/// Size in bytes of one allocation. Packets are slices of it, so that most packets need no
-/// allocation.
+/// Packets are sliced from chunks of this many bytes, to amortize allocation.
 const CHUNK: usize = 64 << 10;
 
 /// Bytes that forwarding adds to a packet.
 pub const FORWARDED_LEN: usize = Extensions::FORWARDED_LEN;
 
-/// Builds the packets of a gateway or router: client requests that it forwards to servers, and the
-/// DROP packets with which it refuses requests.
+/// Builds the forwarded requests and DROP packets that a gateway or router sends.
 #[derive(Debug, Default)]
 pub struct Forwarder {
     buffer: BytesMut,
 }
 
 impl Forwarder {
-    /// Creates a `Forwarder`, which rewrites the packets of clients so that they can be forwarded
-    /// on their behalf. This call allocates no memory.
+    /// Creates a forwarder without allocating.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Returns `client`'s packet with the extension *forwarded*, so that the server answers
-    /// `client`. Returns `None` if the packet was forwarded before, or if its header has no room
-    /// for the extension.
+    /// Prepends the *forwarded* extension to `packet`'s extensions, so that the server replies to
+    /// `client`.
+    ///
+    /// Returns `None` if the packet was already forwarded or its header has no room.
     pub fn forward(
         &mut self,
         packet: &Packet<&[u8]>,
@@ -42,6 +39,7 @@ impl Forwarder {
         if header.extensions.forwarded.is_some() || header_len > HEADER_LEN_MAX {
             return None;
         }
+
         let forwarded = Some(Forwarded { client, hop: 1 });
         let fixed = Header {
             extensions: Extensions {
@@ -50,8 +48,9 @@ impl Forwarder {
             },
             ..*header
         };
+
         let bytes = packet.bytes();
-        let buffer = self.room(bytes.len() + FORWARDED_LEN);
+        let buffer = self.reserve(bytes.len() + FORWARDED_LEN);
         buffer.resize(HEADER_LEN + FORWARDED_LEN, 0);
         fixed.emit(buffer);
         buffer[1] = header_len as u8;
@@ -59,9 +58,7 @@ impl Forwarder {
         Some(buffer.split().freeze())
     }
 
-    /// Returns a DROP packet, which tells a client that its request with the id `rid` was refused.
-    /// `request` is that request's header extensions. The bytes are the same as from
-    /// [`write_drop_for`](crate::wire::write_drop_for).
+    /// Like [`write_drop_for`](crate::wire::write_drop_for), but uses the shared buffer.
     pub fn write_drop(&mut self, rid: u16, request: &Extensions) -> Bytes {
         let header = Header {
             kind: MessageType::Drop,
@@ -72,15 +69,16 @@ impl Forwarder {
             order: 1,
             extensions: request.echo(),
         };
+
         let header_len = header.header_len();
-        let buffer = self.room(header_len + DROP.len());
+        let buffer = self.reserve(header_len + DROP.len());
         buffer.resize(header_len, 0);
         header.emit(buffer);
         buffer.extend_from_slice(DROP);
         buffer.split().freeze()
     }
 
-    fn room(&mut self, len: usize) -> &mut BytesMut {
+    fn reserve(&mut self, len: usize) -> &mut BytesMut {
         if self.buffer.capacity() < len {
             self.buffer = BytesMut::with_capacity(CHUNK.max(len));
         }
@@ -175,6 +173,7 @@ mod tests {
             ..Extensions::default()
         };
         assert_eq!(forward(&packet(already, b"")), None);
+
         // Padding can extend a header to any length.
         for (padding, fits) in [
             (HEADER_LEN_MAX - HEADER_LEN - FORWARDED_LEN, true),
@@ -194,6 +193,7 @@ mod tests {
             forwarder.write_drop(0x1234, &Extensions::default()),
             write_drop(0x1234)
         );
+
         let request = Extensions {
             key: ClientKey::of_reply(7),
             entry_index: Some(9),
@@ -203,6 +203,7 @@ mod tests {
             forwarder.write_drop(0x1234, &request),
             write_drop_for(0x1234, &request)
         );
+
         let first = forwarder.write_drop(1, &Extensions::default());
         let second = forwarder.write_drop(2, &Extensions::default());
         assert_eq!(first.as_ptr().wrapping_add(first.len()), second.as_ptr());

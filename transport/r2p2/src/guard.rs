@@ -1,11 +1,11 @@
-//! Records which safety guards have decided, so that the simulator can measure its own reach.
+//! Coverage tracking for safety guards in the simulator.
 //!
-//! A *guard* is a condition whose removal could lose, duplicate, reorder or leak something. It
-//! *decides* when it changes the outcome, typically by refusing or delaying an action. A simulation
-//! in which a guard never decides would also pass without it, so it says nothing about that guard.
+//! A *guard* is a condition without which something could be lost, duplicated, reordered or leaked.
+//! It *decides* when it changes the outcome, typically by refusing or delaying an action. A
+//! simulation in which a guard never decides would pass without it, and so doesn't test it.
 //!
-//! The [`guard!`](crate::guard!) macro marks guards, like FoundationDB's `CODE_PROBE`. This module
-//! only exists with the `mutations` feature; in other builds a mark is just its condition.
+//! Guards are marked with [`guard!`](crate::guard!), similar to FoundationDB's `CODE_PROBE`. This
+//! module requires the `mutations` feature.
 
 use std::cell::RefCell;
 use std::sync::LazyLock;
@@ -21,7 +21,7 @@ pub struct Guard {
     line: u32,
 }
 
-/// An entry in the list of all guards, which the linker assembles.
+/// An entry in the link-time list of guards.
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct Registration(pub &'static Guard);
@@ -32,8 +32,8 @@ thread_local! {
     static DECIDED: RefCell<Vec<&'static Guard>> = const { RefCell::new(Vec::new()) };
 }
 
-/// With this environment variable, each thread prints the guards that decide in it. Tests run in
-/// threads that are named after them, so this shows which test reaches which guard.
+/// Whether to print guards as they decide. Test threads are named after their tests, so this shows
+/// which test reaches which guard.
 #[expect(
     clippy::disallowed_methods,
     reason = "only test builds have this module, and no decision depends on it"
@@ -52,7 +52,7 @@ impl Guard {
         self.name
     }
 
-    /// Returns the source location of the mark, as `file:line`.
+    /// Returns the source location as `file:line`.
     pub fn location(&self) -> String {
         format!("{}:{}", self.file, self.line)
     }
@@ -64,9 +64,10 @@ impl Guard {
             if decided.iter().any(|known| std::ptr::eq(*known, self)) {
                 return;
             }
+
             decided.push(self);
             if *IS_TRACED {
-                // A single write, which the output of other threads cannot split.
+                // Use a single write so that other threads can't interleave their output.
                 let line = format!(
                     "guard {} decides in {}\n",
                     self.name,
@@ -78,14 +79,14 @@ impl Guard {
     }
 }
 
-/// Returns every guard that is linked into this binary, in no particular order.
+/// Returns all guards linked into this binary, in no particular order.
 pub fn all() -> impl Iterator<Item = &'static Guard> {
     inventory::iter::<Registration>
         .into_iter()
         .map(|registration| registration.0)
 }
 
-/// Returns the guards that have decided in this thread since the previous call.
+/// Returns the guards that have decided on this thread since the last call.
 pub fn take_decided() -> Vec<&'static Guard> {
     DECIDED.take()
 }

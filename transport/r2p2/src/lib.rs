@@ -1,13 +1,12 @@
-//! R2P2: a UDP transport for requests and responses. Network devices can read its header and route
-//! single requests.
+//! R2P2, a request-response transport over UDP whose header lets network devices route individual
+//! requests.
 //!
-//! This crate contains the wire format and the client and server endpoints. It performs no I/O:
-//! callers pass in datagrams and the current time. Crate `r2p2-udp` sends and receives the
-//! datagrams.
+//! This crate implements the wire format and the client and server endpoints. It performs no I/O:
+//! callers pass in datagrams and the current time. See `r2p2-udp` for the sockets.
 
 #![forbid(unsafe_code)]
 
-/// Returns whether the deliberate bug with this name is active; see the module `mutation`.
+/// Returns whether the named mutant is active. See the `mutation` module.
 #[cfg(feature = "mutations")]
 #[doc(hidden)]
 #[macro_export]
@@ -16,7 +15,7 @@ macro_rules! mutated {
         $crate::mutation::is_active(stringify!($mutation))
     };
 }
-/// Returns `false`, so that a build without the feature `mutations` contains no deliberate bug.
+/// Always `false`, so that builds without the `mutations` feature contain no mutants.
 #[cfg(not(feature = "mutations"))]
 #[doc(hidden)]
 #[macro_export]
@@ -26,10 +25,10 @@ macro_rules! mutated {
     };
 }
 
-/// Marks a safety guard, and evaluates to its condition. The condition is true when the guard
-/// decides; see the `guard` module.
+/// Marks a safety guard and evaluates to its condition. See the `guard` module.
 ///
-/// Without a condition, the mark belongs in the branch that is taken when the guard decides.
+/// The condition is true when the guard decides. The form without a condition goes in the branch
+/// taken in that case.
 #[cfg(feature = "mutations")]
 #[doc(hidden)]
 #[macro_export]
@@ -48,7 +47,7 @@ macro_rules! guard {
     }};
 }
 
-/// Evaluates to the condition, so that a mark costs nothing without the `mutations` feature.
+/// Just the condition, so guards cost nothing without the `mutations` feature.
 #[cfg(not(feature = "mutations"))]
 #[doc(hidden)]
 #[macro_export]
@@ -60,7 +59,7 @@ macro_rules! guard {
     }};
 }
 
-/// Returns an error with the formatted message from a `check` method, unless the condition holds.
+/// Like `assert!`, but returns the message as an `Err`. For use in `check` methods.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! invariant {
@@ -72,8 +71,7 @@ macro_rules! invariant {
     };
 }
 
-/// Panics with the formatted message unless the condition holds, if assertions are on; see the
-/// module `verify`. The message states the rule.
+/// Like `assert!`, but only checked when enabled. See the `verify` module.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! verify {

@@ -1,81 +1,76 @@
-//! Complete messages, and their division into packets
-//! (docs/internals/protocol/wire.md#multi-packet-messages).
+//! Messages and their fragmentation. See docs/internals/protocol/wire.md#multi-packet-messages.
 
 use bytes::{Bytes, BytesMut};
 
 use crate::wire::{Extensions, FIRST_BODY_LEN, Header, MessageType, Policy, SEAL_GROWTH};
 
-/// Size in bytes of an allocation that consecutive requests of a client share. It is small, because
-/// a front end has a client for each session, and one retained packet keeps its whole chunk alive.
+/// Size of the chunk that a client's requests are sliced from. Kept small because a front end has
+/// one client per session, and a single retained packet pins its whole chunk.
 const CHUNK_LEN: usize = 2048;
 
 /// A complete message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Message {
-    /// Type of the message.
+    /// Message type.
     pub kind: MessageType,
-    /// How the network may route the message.
+    /// Routing policy.
     pub policy: Policy,
-    /// The client's number for the request.
+    /// Request id, chosen by the client.
     pub rid: u16,
     /// Extensions of the first packet.
     pub extensions: Extensions,
-    /// The bytes that the application sees.
+    /// Application payload.
     pub body: Bytes,
 }
 
-/// All fields of a message except its body.
+/// A [`Message`] without its body.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MessageHead {
-    /// Type of the message.
+    /// Message type.
     pub kind: MessageType,
-    /// How the network may route the message.
+    /// Routing policy.
     pub policy: Policy,
-    /// The client's number for the request.
+    /// Request id, chosen by the client.
     pub rid: u16,
-    /// Extensions of the first packet. Later packets repeat only those that distinguish messages
-    /// ([`Extensions::of_later_packets`]).
+    /// Extensions of the first packet. See also [`Extensions::of_later_packets`].
     pub extensions: Extensions,
 }
 
-/// Error: the body does not fit into the packets of one message.
+/// The body is too large for one message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the body has {len} bytes, but the packets of one message hold at most {limit}")]
+#[error("message body of {len} bytes exceeds the limit of {limit}")]
 pub struct TooLong {
-    /// Length of the body in bytes.
+    /// Body length in bytes.
     pub len: usize,
-    /// Longest body that fits, in bytes.
+    /// Maximum body length in bytes.
     pub limit: usize,
 }
 
 impl MessageHead {
-    /// Divides a message with this header and `body` into packets of at most `packet_max` bytes, as
-    /// [`write_packets`] does, and returns them.
-    ///
-    /// # Errors
-    ///
-    /// [`TooLong`] if the body is too long for one message.
+    /// Like [`write_packets`], but collects the packets.
     pub fn packets(&self, body: &[u8], packet_max: usize) -> Result<Vec<Bytes>, TooLong> {
         let mut packets = Vec::new();
         write_packets(self, body, packet_max, &mut |packet| packets.push(packet))?;
         Ok(packets)
     }
 
-    /// Returns the message as one packet, or `None` if `body` does not fit into one.
+    /// Encodes the message if it fits in one packet.
     ///
-    /// This and the functions that it calls are inlined so that a caller which has just built the
-    /// head writes its fields straight into the packet, without copying [`Extensions`].
+    /// The whole call chain is inlined so that a freshly built head is written straight into the
+    /// packet, without copying [`Extensions`].
     #[inline(always)]
     pub(crate) fn single_packet(&self, body: &[u8], packet_max: usize) -> Option<Bytes> {
-        match Cut::new(self, body, packet_max) {
-            Ok(cut) if cut.packets == 1 => Some(cut.first_packet()),
+        match Layout::new(self, body, packet_max) {
+            Ok(layout) if layout.packets == 1 => Some(layout.first_packet()),
             _ => None,
         }
     }
 
-    /// Like [`single_packet`](Self::single_packet), but the packet is a slice of `chunk`, so that
-    /// most packets need no allocation, not even when they are cloned. Such a packet cannot be
-    /// modified in place, which rules it out for a response (see [`stamp`](crate::wire::stamp)).
+    /// Like [`single_packet`](Self::single_packet), but slices the packet from `chunk`, so that
+    /// creating and cloning it rarely allocates.
+    ///
+    /// Unsuitable for responses, because [`stamp`](crate::wire::stamp) can't modify such a packet
+    /// in place.
     #[inline(always)]
     pub(crate) fn single_packet_in(
         &self,
@@ -83,35 +78,33 @@ impl MessageHead {
         body: &[u8],
         packet_max: usize,
     ) -> Option<Bytes> {
-        let cut = Cut::new(self, body, packet_max)
-            .ok()
-            .filter(|cut| cut.packets == 1)?;
+        let layout = Layout::new(self, body, packet_max).ok()?;
+        if layout.packets != 1 {
+            return None;
+        }
         let mut header = [0; Extensions::HEADER_LEN_MAX];
-        cut.first_header().emit(&mut header);
+        layout.first_header().emit(&mut header);
 
-        let len = cut.header_len + body.len();
+        let len = layout.header_len + body.len();
         if chunk.capacity() < len && !chunk.try_reclaim(len) {
             *chunk = BytesMut::with_capacity(CHUNK_LEN.max(len));
         }
-        chunk.extend_from_slice(&header[..cut.header_len]);
+        chunk.extend_from_slice(&header[..layout.header_len]);
         chunk.extend_from_slice(body);
         Some(chunk.split().freeze())
     }
 
-    /// Returns this message header with a hash of `body` added, if the message needs several
-    /// packets of `packet_max` bytes (docs/internals/protocol/wire.md#multi-packet-messages). A
-    /// header without any extensions stays unchanged, because a client that has sent no extensions
-    /// cannot read the hash.
+    /// Adds a digest of `body` if the message spans several packets, so that a client can't mix
+    /// fragments of two different replies to the same request.
     ///
-    /// Two replies to one request may have the same identifying header fields but different bodies.
-    /// The hash keeps a client from mixing their packets.
+    /// A head without extensions is left alone, because its client wouldn't understand the digest.
     #[inline]
     #[must_use]
     pub fn with_digest(mut self, body: &[u8], packet_max: usize) -> Self {
         let may_be_cut = body.len() + Extensions::HEADER_LEN_MAX + SEAL_GROWTH > packet_max;
         if may_be_cut
             && self.extensions != Extensions::default()
-            && Cut::new(&self, body, packet_max).is_ok_and(|cut| cut.packets > 1)
+            && Layout::new(&self, body, packet_max).is_ok_and(|layout| layout.packets > 1)
             && !mutated!(RepliesMixed)
         {
             let session = self
@@ -126,7 +119,6 @@ impl MessageHead {
 }
 
 impl Message {
-    /// Returns the message whose first packet has `header`.
     #[inline]
     pub(crate) const fn of(header: &Header, body: Bytes) -> Self {
         Self {
@@ -149,19 +141,18 @@ impl Message {
     }
 }
 
-/// Divides a message into packets and passes them to `emit` in order, each as a whole UDP payload.
+/// Splits a message into packets and passes them to `emit` in order.
 ///
-/// `packet_max` is the length limit of a packet in bytes, header included. For clients and for the
-/// C implementation it is [`HEADER_LEN`](crate::wire::HEADER_LEN) +
-/// [`PAYLOAD_MAX`](crate::wire::PAYLOAD_MAX).
+/// `packet_max` includes the header. For clients and the C implementation it is
+/// [`HEADER_LEN`](crate::wire::HEADER_LEN) + [`PAYLOAD_MAX`](crate::wire::PAYLOAD_MAX).
 ///
-/// If a request has several packets and does not say `no_handshake`, its first packet carries
-/// [`FIRST_BODY_LEN`] bytes of the body. Send that packet with [`write_first_packet`], and the rest
-/// with [`write_later_packets`] after the server's ACK.
+/// Unless `no_handshake` is set, the first packet of a multi-packet request carries only
+/// [`FIRST_BODY_LEN`] bytes. Send it with [`write_first_packet`], and call [`write_later_packets`]
+/// once the server ACKs.
 ///
 /// # Errors
 ///
-/// [`TooLong`] if the body does not fit. Then `emit` is never called.
+/// Returns [`TooLong`] without emitting anything if the body doesn't fit.
 pub fn write_packets(
     head: &MessageHead,
     body: &[u8],
@@ -171,9 +162,8 @@ pub fn write_packets(
     write_chosen_packets(head, body, packet_max, 0..u16::MAX, emit).map(drop)
 }
 
-/// Writes only those packets of a message whose numbers are in `chosen`, which must be ascending.
-/// Returns the total number of packets in the message. The other arguments and the errors are those
-/// of [`write_packets`].
+/// Like [`write_packets`], but only emits the `chosen` indexes, which must be ascending. Returns
+/// the message's packet count.
 #[inline]
 pub(crate) fn write_chosen_packets(
     head: &MessageHead,
@@ -182,22 +172,21 @@ pub(crate) fn write_chosen_packets(
     chosen: impl Iterator<Item = u16> + Clone,
     emit: &mut dyn FnMut(Bytes),
 ) -> Result<u16, TooLong> {
-    let cut = Cut::new(head, body, packet_max)?;
+    let layout = Layout::new(head, body, packet_max)?;
+
     if chosen.clone().next() == Some(0) {
-        emit(cut.first_packet());
+        emit(layout.first_packet());
     }
-    if cut.packets > 1 {
-        cut.write_later(
-            chosen
-                .skip_while(|order| *order == 0)
-                .take_while(|order| *order < cut.packets),
-            emit,
-        );
+    if layout.packets > 1 {
+        let later = chosen
+            .skip_while(|order| *order == 0)
+            .take_while(|order| *order < layout.packets);
+        layout.write_later(later, emit);
     }
-    Ok(cut.packets)
+    Ok(layout.packets)
 }
 
-/// Writes only the first packet of a message. Arguments and errors are those of [`write_packets`].
+/// Like [`write_packets`], but only emits the first packet.
 pub fn write_first_packet(
     head: &MessageHead,
     body: &[u8],
@@ -207,8 +196,7 @@ pub fn write_first_packet(
     write_chosen_packets(head, body, packet_max, 0..1, emit).map(drop)
 }
 
-/// Writes all packets of a message except the first. Arguments and errors are those of
-/// [`write_packets`], and the arguments must equal those of the call of [`write_first_packet`].
+/// Emits the packets that [`write_first_packet`] left out. Both must be given the same arguments.
 pub fn write_later_packets(
     head: &MessageHead,
     body: &[u8],
@@ -218,45 +206,44 @@ pub fn write_later_packets(
     write_chosen_packets(head, body, packet_max, 1..u16::MAX, emit).map(drop)
 }
 
-/// Division of a message into packets.
-struct Cut<'a> {
+/// How a message is split into packets.
+struct Layout<'a> {
     head: &'a MessageHead,
-    /// Length of the header of the first packet.
+    /// Header length of the first packet.
     header_len: usize,
     first: &'a [u8],
     later: &'a [u8],
     /// Body bytes in each later packet except the last.
     later_len: usize,
-    /// Number of packets, the first one included.
     packets: u16,
 }
 
-impl<'a> Cut<'a> {
+impl<'a> Layout<'a> {
     #[inline(always)]
     fn new(head: &'a MessageHead, body: &'a [u8], packet_max: usize) -> Result<Self, TooLong> {
         let len = body.len();
-        // The packets of a client with a key are sealed later, which must not make them too long.
-        let packet_max = packet_max.saturating_sub(if head.extensions.key.is_some() {
+        let extensions = &head.extensions;
+
+        // Leave room for the seal, which is added later.
+        let seal_len = if extensions.key.is_some() {
             SEAL_GROWTH
         } else {
             0
-        });
-        // Packets of two copies of a response may complete one message, so all copies are cut
-        // alike. Failure that this prevents: the copy from the cache has no timing, and its packets
-        // put other bytes at the same places.
-        let extensions = &head.extensions;
-        let header_len = head.extensions.header_len();
-        let lacks_timing = head.kind == MessageType::Response
+        };
+        let packet_max = packet_max.saturating_sub(seal_len);
+
+        // A client may combine fragments from two copies of a response, so both must be split at
+        // the same offsets even though the cached copy has no timing extension.
+        let header_len = extensions.header_len();
+        let omits_timing = head.kind == MessageType::Response
             && extensions.session.is_some()
             && extensions.timing.is_none();
-        let Some(first_max) = packet_max.checked_sub(
-            header_len
-                + if lacks_timing {
-                    Extensions::TIMING_LEN
-                } else {
-                    0
-                },
-        ) else {
+        let reserved = if omits_timing {
+            Extensions::TIMING_LEN
+        } else {
+            0
+        };
+        let Some(first_max) = packet_max.checked_sub(header_len + reserved) else {
             return Err(TooLong { len, limit: 0 });
         };
         if len <= first_max {
@@ -269,9 +256,10 @@ impl<'a> Cut<'a> {
                 packets: 1,
             });
         }
+
         let later_len = packet_max - extensions.of_later_packets().header_len();
-        let waits = head.kind == MessageType::Request && !head.extensions.no_handshake;
-        let first_len = if waits {
+        let needs_handshake = head.kind == MessageType::Request && !extensions.no_handshake;
+        let first_len = if needs_handshake {
             first_max.min(FIRST_BODY_LEN)
         } else {
             first_max
@@ -286,9 +274,9 @@ impl<'a> Cut<'a> {
         if len > limit {
             return Err(TooLong { len, limit });
         }
+
         let (first, later) = body.split_at(first_len);
-        // The body is within the limit, so `later_len` is not 0 and the quotient is at most
-        // `later_packets_max`.
+        // The limit check ensures that `later_len` is nonzero and that the count fits.
         let packets = 1 + later.len().div_ceil(later_len) as u16;
         Ok(Self {
             head,
@@ -315,7 +303,7 @@ impl<'a> Cut<'a> {
 
     #[inline(always)]
     fn first_packet(&self) -> Bytes {
-        // Not `vec![0; len]`: glibc's `calloc` bypasses the cache of the thread.
+        // Avoid `vec![0; len]`, because glibc's `calloc` bypasses the thread cache.
         let mut packet = Vec::with_capacity(self.header_len + self.first.len());
         packet.resize(self.header_len, 0);
         self.first_header().emit(&mut packet);
@@ -323,8 +311,7 @@ impl<'a> Cut<'a> {
         packet.into()
     }
 
-    /// Writes the packets whose numbers are in `orders`. Each number must be at least 1 and below
-    /// `packets`.
+    /// Emits the packets in `orders`, which must lie in `1..self.packets`.
     fn write_later(&self, orders: impl Iterator<Item = u16> + Clone, emit: &mut dyn FnMut(Bytes)) {
         let mut header = Header {
             kind: self.head.kind,
@@ -336,15 +323,18 @@ impl<'a> Cut<'a> {
             extensions: self.head.extensions.of_later_packets(),
         };
         let header_len = header.header_len();
+
         // All packets share one allocation.
         let count = orders.clone().count();
         let mut buffer = BytesMut::with_capacity(
             self.later.len().min(count * self.later_len) + count * header_len,
         );
+
         for order in orders {
             let rest = &self.later[usize::from(order - 1) * self.later_len..];
             let body = &rest[..rest.len().min(self.later_len)];
-            (header.order, header.last) = (order, order == self.packets - 1);
+            header.order = order;
+            header.last = order == self.packets - 1;
             buffer.resize(header_len, 0);
             header.emit(&mut buffer);
             buffer.extend_from_slice(body);
@@ -361,7 +351,6 @@ mod tests {
 
     const C_PACKET_MAX: usize = HEADER_LEN + PAYLOAD_MAX;
 
-    /// The expected bytes are those that `r2p2_prepare_msg` of the C implementation writes.
     #[test]
     fn a_response_has_the_same_later_packets_with_and_without_a_timing() {
         let later = |timing| {
@@ -395,6 +384,7 @@ mod tests {
         );
     }
 
+    /// The expected bytes come from `r2p2_prepare_msg` in the C implementation.
     #[test]
     fn single_packet_messages_match_the_c_implementation() {
         let packets = cut(
@@ -522,6 +512,7 @@ mod tests {
             no_handshake: true,
             ..Extensions::default()
         };
+
         let packets = cut(&head, &numbered(4000), C_PACKET_MAX);
         let headers: Vec<_> = packets.iter().map(|packet| parse(packet)).collect();
         assert_eq!(headers[0].extensions, head.extensions);
@@ -558,6 +549,7 @@ mod tests {
             ),
             (u16::MAX - 1, true)
         );
+
         let refused = write_packets(&head, &vec![0; limit + 1], packet_max, &mut |_| {
             panic!("an error must emit no packet")
         });
@@ -583,7 +575,8 @@ mod tests {
             write_packets(&head, b"x", HEADER_LEN, &mut none),
             Err(TooLong { len: 1, limit: 0 })
         );
-        // Extensions fill the first packet but not the later ones.
+
+        // The extensions fill the first packet, but later ones still have room.
         head.extensions.digest = Some(Digest(0));
         let packets = cut(&head, b"xyz", head.extensions.header_len());
         assert_eq!(packets.len(), 2);
@@ -617,7 +610,6 @@ mod tests {
         Header::parse(&Packet::new_checked(packet).unwrap()).unwrap()
     }
 
-    /// Returns `len` bytes, each different from its neighbours.
     fn numbered(len: usize) -> Vec<u8> {
         (0..len).map(|at| (at % 251) as u8).collect()
     }

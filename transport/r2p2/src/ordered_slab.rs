@@ -1,13 +1,11 @@
-//! [`OrderedSlab`]: an ordered list with removal, and moves to the end, in constant time.
-
-/// An ordered list whose values keep their [`Handle`] while other values are added and removed.
+/// A slab-backed linked list with stable [`Handle`]s and O(1) removal.
 ///
-/// Handles are positions in memory that depend on the history of the list. They must never
-/// influence replicated state. The order of the values may.
+/// Handle values depend on the list's history, so they must never influence replicated state. The
+/// order of the values may.
 #[derive(Clone, Debug)]
 pub struct OrderedSlab<T> {
     slots: Vec<Slot<T>>,
-    /// The first free slot. Free slots are linked by `after`.
+    /// Head of the free list, linked through `next`.
     free: u32,
     front: u32,
     back: u32,
@@ -18,12 +16,20 @@ pub struct OrderedSlab<T> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Handle(u32);
 
+impl Handle {
+    fn new(index: u32) -> Option<Self> {
+        match index {
+            NONE => None,
+            _ => Some(Self(index)),
+        }
+    }
+}
+
 #[derive(Clone, Debug)]
 struct Slot<T> {
-    /// `None` while the slot is free.
     value: Option<T>,
-    before: u32,
-    after: u32,
+    prev: u32,
+    next: u32,
 }
 
 const NONE: u32 = u32::MAX;
@@ -46,69 +52,70 @@ impl<T> OrderedSlab<T> {
         self.len
     }
 
-    /// Returns whether the list has no values.
+    /// Returns whether the list is empty.
     pub const fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Adds a value at the end.
+    /// Appends a value.
     #[inline(always)]
     pub fn push_back(&mut self, value: T) -> Handle {
-        let at = self.take_slot();
-        self.link_back(at);
-        self.slots[at as usize].value = Some(value);
-        Handle(at)
+        let index = self.allocate();
+        self.link_back(index);
+        self.slots[index as usize].value = Some(value);
+        Handle(index)
     }
 
-    /// Adds a value at the beginning.
+    /// Prepends a value.
     pub fn push_front(&mut self, value: T) -> Handle {
-        let at = self.take_slot();
-        let after = self.front;
-        self.slots[at as usize] = Slot {
+        let index = self.allocate();
+        let next = self.front;
+        self.slots[index as usize] = Slot {
             value: Some(value),
-            before: NONE,
-            after,
+            prev: NONE,
+            next,
         };
-        match self.slots.get_mut(after as usize) {
-            Some(slot) => slot.before = at,
-            None => self.back = at,
+
+        match self.slots.get_mut(next as usize) {
+            Some(slot) => slot.prev = index,
+            None => self.back = index,
         }
-        self.front = at;
-        Handle(at)
+        self.front = index;
+        Handle(index)
     }
 
-    /// Returns the position of an empty slot, which counts as used from now on.
     #[inline]
-    fn take_slot(&mut self) -> u32 {
+    fn allocate(&mut self) -> u32 {
         if self.free == NONE {
             self.free = u32::try_from(self.slots.len())
                 .ok()
-                .filter(|&at| at != NONE)
-                .expect("the owner of the list limits its length to less than 2^32");
+                .filter(|&index| index != NONE)
+                .expect("the list holds fewer than 2^32 values");
             self.slots.push(Slot {
                 value: None,
-                before: NONE,
-                after: NONE,
+                prev: NONE,
+                next: NONE,
             });
         }
-        let at = self.free;
-        self.free = self.slots[at as usize].after;
+
+        let index = self.free;
+        self.free = self.slots[index as usize].next;
         self.len += 1;
-        at
+        index
     }
 
-    /// Removes and returns a value. Its handle may identify another value later.
+    /// Removes and returns a value. Its handle may be reused.
     #[inline]
     pub fn remove(&mut self, handle: Handle) -> T {
         self.unlink(handle.0);
         let slot = &mut self.slots[handle.0 as usize];
-        slot.after = self.free;
+        slot.next = self.free;
         self.free = handle.0;
         self.len -= 1;
         slot.value.take().expect(DANGLING)
     }
 
-    /// Makes a value the last one.
+    /// Moves a value to the back.
     pub fn move_to_back(&mut self, handle: Handle) {
         debug_assert!(self.slots[handle.0 as usize].value.is_some(), "{DANGLING}");
         if self.back != handle.0 {
@@ -119,15 +126,15 @@ impl<T> OrderedSlab<T> {
 
     /// Returns the handle of the first value.
     pub fn front(&self) -> Option<Handle> {
-        (self.front != NONE).then_some(Handle(self.front))
+        Handle::new(self.front)
     }
 
     /// Returns the handle of the last value.
     pub fn back(&self) -> Option<Handle> {
-        (self.back != NONE).then_some(Handle(self.back))
+        Handle::new(self.back)
     }
 
-    /// Returns a value. Panics if it was removed, unless another value has reused its handle.
+    /// Returns a value. Panics if the handle's slot is vacant.
     pub fn get(&self, handle: Handle) -> &T {
         self.slots[handle.0 as usize]
             .value
@@ -135,8 +142,7 @@ impl<T> OrderedSlab<T> {
             .expect(DANGLING)
     }
 
-    /// Returns a value for modification. Panics if it was removed, unless another value has reused
-    /// its handle.
+    /// Returns a value mutably. Panics if the handle's slot is vacant.
     pub fn get_mut(&mut self, handle: Handle) -> &mut T {
         self.slots[handle.0 as usize]
             .value
@@ -144,47 +150,43 @@ impl<T> OrderedSlab<T> {
             .expect(DANGLING)
     }
 
-    /// Iterates from the first value to the last.
+    /// Iterates over the values, front to back.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
         self.handles().map(|handle| self.get(handle))
     }
 
-    /// The handles of all values, from the first to the last.
+    /// Iterates over the handles, front to back.
     pub fn handles(&self) -> impl Iterator<Item = Handle> {
-        let after = |handle: &Handle| {
-            Some(self.slots[handle.0 as usize].after)
-                .filter(|at| *at != NONE)
-                .map(Handle)
-        };
-        std::iter::successors(self.front(), after)
+        let next = |handle: &Handle| Handle::new(self.slots[handle.0 as usize].next);
+        std::iter::successors(self.front(), next)
     }
 
-    fn link_back(&mut self, at: u32) {
-        let before = self.back;
-        let slot = &mut self.slots[at as usize];
-        slot.before = before;
-        slot.after = NONE;
-        match self.slots.get_mut(before as usize) {
-            Some(slot) => slot.after = at,
-            None => self.front = at,
+    fn link_back(&mut self, index: u32) {
+        let prev = self.back;
+        let slot = &mut self.slots[index as usize];
+        slot.prev = prev;
+        slot.next = NONE;
+        match self.slots.get_mut(prev as usize) {
+            Some(slot) => slot.next = index,
+            None => self.front = index,
         }
-        self.back = at;
+        self.back = index;
     }
 
-    fn unlink(&mut self, at: u32) {
-        let Slot { before, after, .. } = self.slots[at as usize];
-        match self.slots.get_mut(before as usize) {
-            Some(slot) => slot.after = after,
-            None => self.front = after,
+    fn unlink(&mut self, index: u32) {
+        let Slot { prev, next, .. } = self.slots[index as usize];
+        match self.slots.get_mut(prev as usize) {
+            Some(slot) => slot.next = next,
+            None => self.front = next,
         }
-        match self.slots.get_mut(after as usize) {
-            Some(slot) => slot.before = before,
-            None => self.back = before,
+        match self.slots.get_mut(next as usize) {
+            Some(slot) => slot.prev = prev,
+            None => self.back = prev,
         }
     }
 }
 
-const DANGLING: &str = "a handle is used only while its value is in the list";
+const DANGLING: &str = "dangling handle";
 
 #[cfg(test)]
 mod tests {
@@ -207,7 +209,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn behaves_like_a_vec(steps in prop::collection::vec((0..5, any::<prop::sample::Index>()), 0..200)) {
+        fn behaves_like_a_vec(
+            steps in prop::collection::vec((0..5, any::<prop::sample::Index>()), 0..200),
+        ) {
             let mut slab = OrderedSlab::default();
             let mut model: Vec<(Handle, usize)> = Vec::new();
             for (value, (kind, which)) in steps.into_iter().enumerate() {

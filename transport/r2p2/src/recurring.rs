@@ -1,18 +1,17 @@
-//! Decides when a failure that recurs is reported.
-
 use std::time::Duration;
 
 use crate::Instant;
 
-/// Occurrences that are closer to each other than this count as one.
+/// Occurrences closer together than this count as one.
 const APART: Duration = Duration::from_millis(500);
-/// Number of separate occurrences from which a failure counts as persistent.
+/// Separate occurrences that make a failure persistent.
 const TIMES_MIN: u32 = 4;
-/// Time without an occurrence after which a failure counts as over.
+/// Quiet time after which a failure is considered over.
 const OVER_AFTER: Duration = Duration::from_secs(30);
 
-/// A failure that is harmless once, but needs attention if it persists. It is reported once, and
-/// again only after it has stopped and returned.
+/// Decides when to report a failure that only matters if it persists.
+///
+/// It's reported once, and not again until it has stopped and recurred.
 ///
 /// ```
 /// use std::time::Duration;
@@ -25,35 +24,45 @@ const OVER_AFTER: Duration = Duration::from_secs(30);
 /// ```
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Recurring {
-    /// Last value passed to `observe`, for a failure that is detected by a rising counter.
+    /// Last value passed to `observe`.
     count: u64,
-    /// The time of the failure's latest occurrence, and the time of its latest counted occurrence.
-    /// An occurrence is counted only if it comes at least `APART` after the previous counted one.
-    last: Option<(Instant, Instant)>,
-    /// Number of times that the failure has occurred since it began. An occurrence counts only if
-    /// it is at least `APART` after the last counted one.
+    last: Option<LastSeen>,
+    /// Separate occurrences since the failure began.
     times: u32,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct LastSeen {
+    any: Instant,
+    counted: Instant,
+}
+
 impl Recurring {
-    /// Notes an occurrence. Returns whether the failure must be reported now.
+    /// Records an occurrence, and returns whether to report the failure now.
     pub fn occurs(&mut self, now: Instant) -> bool {
-        let separate = match self.last {
-            Some((last, separate)) if now.since(last) < OVER_AFTER => separate,
+        let last = match &mut self.last {
+            Some(last) if now.since(last.any) < OVER_AFTER => last,
             _ => {
                 self.times = 1;
-                self.last = Some((now, now));
+                self.last = Some(LastSeen {
+                    any: now,
+                    counted: now,
+                });
                 return false;
             }
         };
-        let is_separate = now.since(separate) >= APART;
-        self.last = Some((now, if is_separate { now } else { separate }));
-        self.times = self.times.saturating_add(is_separate.into());
-        is_separate && self.times == TIMES_MIN
+
+        last.any = now;
+        if now.since(last.counted) < APART {
+            return false;
+        }
+
+        last.counted = now;
+        self.times = self.times.saturating_add(1);
+        self.times == TIMES_MIN
     }
 
-    /// Like [`occurs`](Self::occurs), for a failure that shows as an increase of the counter
-    /// `count`. Call it regularly.
+    /// Calls [`occurs`](Self::occurs) if `count` has increased. Call this regularly.
     pub fn observe(&mut self, now: Instant, count: u64) -> bool {
         let is_new = count > self.count;
         self.count = count;

@@ -1,32 +1,26 @@
-//! The retransmission timeout, after RFC 6298.
-
 use std::time::Duration;
 
-/// Estimator of the retransmission timeout.
+/// Estimates the retransmission timeout, following RFC 6298.
 ///
-/// The timeout is the smoothed round trip plus a margin, between `min` and `max`. The margin is
-/// four times the variation, and at least a quarter of the round trip, because a steady path has no
-/// variation.
+/// The timeout is the smoothed RTT plus four times its variation, or plus a quarter of the RTT if
+/// that's more, since a steady path has no variation.
 ///
-/// Only requests that were sent once give a sample, because a reply does not tell which
-/// transmission it belongs to (Karn's algorithm). A round trip longer than the timeout would
-/// therefore never be measured. To prevent that, each timeout doubles the lower bound for later
-/// requests until the next sample.
+/// Retransmitted requests yield no samples (Karn's algorithm), so an RTT above the timeout would
+/// never be measured. Each timeout therefore doubles a floor that holds until the next sample.
 #[derive(Debug)]
 pub struct RttEstimator {
     min: Duration,
     max: Duration,
     measured: Option<Measured>,
-    /// The timeout computed from the measured round trips. It is cached, because each request needs
-    /// it and samples are less frequent.
+    /// Cached, because it's read more often than it changes.
     estimate: Duration,
     floor: Duration,
 }
 
-/// Cap on a round-trip sample, in nanoseconds. It keeps the estimator's sums from overflowing.
+/// Caps samples so that the arithmetic can't overflow.
 const NANOS_MAX: u128 = 1 << 60;
 
-/// The smoothed round-trip time and its variation, in nanoseconds.
+/// In nanoseconds.
 #[derive(Clone, Copy, Debug)]
 struct Measured {
     smoothed: u64,
@@ -34,8 +28,7 @@ struct Measured {
 }
 
 impl RttEstimator {
-    /// Creates an estimator that returns `initial` until the first sample, and never less than
-    /// `min` or more than `max`.
+    /// Creates an estimator that starts at `initial` and stays between `min` and `max`.
     pub const fn new(initial: Duration, min: Duration, max: Duration) -> Self {
         Self {
             min,
@@ -46,10 +39,11 @@ impl RttEstimator {
         }
     }
 
-    /// Records the round trip of a request that was sent once.
+    /// Records the RTT of a request that wasn't retransmitted.
     pub fn sample(&mut self, rtt: Duration) {
         self.floor = Duration::ZERO;
-        // Divisions of a `Duration` would cost several times as much.
+
+        // Integer division is several times cheaper than `Duration` division.
         let rtt = rtt.as_nanos().min(NANOS_MAX) as u64;
         let measured = match self.measured {
             None => Measured {
@@ -64,14 +58,13 @@ impl RttEstimator {
                 smoothed: smoothed * 7 / 8 + rtt / 8,
             },
         };
+
         let margin = (measured.variation * 4).max(measured.smoothed / 4);
-        (self.measured, self.estimate) = (
-            Some(measured),
-            Duration::from_nanos(measured.smoothed + margin),
-        );
+        self.measured = Some(measured);
+        self.estimate = Duration::from_nanos(measured.smoothed + margin);
     }
 
-    /// Returns the smoothed round trip, or `None` before the first sample.
+    /// Returns the smoothed RTT, or `None` before the first sample.
     pub fn smoothed(&self) -> Option<Duration> {
         self.measured
             .map(|measured| Duration::from_nanos(measured.smoothed))
@@ -82,13 +75,12 @@ impl RttEstimator {
         self.floor = self.floor.max(self.doubled(waited));
     }
 
-    /// Returns how long to wait for the reply to a new request before its first retransmission.
+    /// Returns the timeout for a new request.
     pub fn timeout(&self) -> Duration {
         self.estimate.max(self.floor).clamp(self.min, self.max)
     }
 
-    /// Returns the next timeout after a timeout of `waited` has expired: twice as long, up to the
-    /// maximum.
+    /// Returns twice `waited`, capped at the maximum timeout.
     pub fn doubled(&self, waited: Duration) -> Duration {
         waited.saturating_mul(2).min(self.max)
     }
@@ -128,10 +120,12 @@ mod tests {
             "{:?}",
             rtt.timeout()
         );
+
         for _ in 0..200 {
             rtt.sample(Duration::from_micros(10));
         }
         assert_eq!(rtt.timeout(), ms(5));
+
         for _ in 0..200 {
             rtt.sample(Duration::MAX / 16);
         }
@@ -145,9 +139,10 @@ mod tests {
         assert_eq!(rtt.timeout(), ms(5));
         rtt.timed_out(ms(5));
         assert_eq!(rtt.timeout(), ms(10));
-        // If many operations time out together, the timeout doubles once, not once for each.
+        // Simultaneous timeouts only double it once.
         rtt.timed_out(ms(5));
         assert_eq!(rtt.timeout(), ms(10));
+
         rtt.timed_out(ms(400));
         assert_eq!(rtt.timeout(), ms(500));
         rtt.sample(ms(1));

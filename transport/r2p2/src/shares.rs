@@ -1,68 +1,64 @@
-//! How much of a limited resource each client key holds (docs/internals/protocol/keys.md).
-
 use std::collections::BTreeMap;
 
-/// Limits the share of a contended resource that clients with the same credential may hold
-/// together. They get more only while they hold at most this many times the amount that would
-/// remain free.
+/// Under contention, a key may hold up to this multiple of the remaining free capacity.
 const HELD_PER_FREE: usize = 7;
 
-/// Tracks how much of a limited resource each client key (the credential of a client) holds. Key
-/// number 0 stands for all clients without a key.
+/// Tracks each client key's share of a limited resource. Key 0 stands for clients without one.
 ///
-/// While only one key has been seen, it can use everything, and the accounting costs one
-/// comparison.
+/// As long as there is only one key, it may use everything, and accounting costs one comparison.
+/// See docs/internals/protocol/keys.md.
 #[derive(Clone, Debug, Default)]
 pub struct Shares {
-    /// Id of the first client credential that used the limited resource, and the amount that this
-    /// credential currently holds.
-    first: Option<(u32, usize)>,
-    /// Amount of the resource held by each client key (credential) other than the one in `first`.
+    /// The first key seen, stored inline as a fast path.
+    first: Option<Share>,
     /// Keys that hold nothing have no entry.
     others: BTreeMap<u32, usize>,
-    /// Sum of the values in `others`: the amount of the resource held by all client credentials
-    /// except the credential in `first`.
-    of_others: usize,
+    others_total: usize,
     is_contended: bool,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Share {
+    key: u32,
+    held: usize,
+}
+
 impl Shares {
-    /// Adds `amount` to the share of the limited resource that clients with the credential number
-    /// `key` hold.
+    /// Charges `amount` to `key`.
     #[inline]
     pub fn add(&mut self, key: u32, amount: usize) {
-        match self.first.get_or_insert((key, 0)) {
-            (first, held) if *first == key => *held += amount,
-            _ => self.set_other(key, self.held(key) + amount),
+        let first = self.first.get_or_insert(Share { key, held: 0 });
+        if first.key == key {
+            first.held += amount;
+        } else {
+            self.set_other(key, self.held(key) + amount);
         }
     }
 
-    /// Records that the client credential `key` releases `amount` of the limited resource, which it
-    /// has taken earlier.
+    /// Releases `amount` previously charged to `key`.
     #[inline]
     pub fn remove(&mut self, key: u32, amount: usize) {
         match &mut self.first {
-            Some((first, held)) if *first == key => *held -= amount,
+            Some(first) if first.key == key => first.held -= amount,
             _ => self.set_other(key, self.held(key) - amount),
         }
     }
 
-    /// Notes that an amount of the limited resource held by the client credential `key` changes
-    /// from `before` to `after`.
+    /// Adjusts one of `key`'s charges from `before` to `after`.
     #[inline]
     pub fn change(&mut self, key: u32, before: usize, after: usize) {
         match &mut self.first {
-            Some((first, held)) if *first == key => *held = *held - before + after,
+            Some(first) if first.key == key => first.held = first.held - before + after,
             _ => self.set_other(key, self.held(key) - before + after),
         }
     }
 
-    /// Returns whether the recorded usage of the resource matches `amounts`, which are pairs of a
-    /// client credential's id and an amount. Each credential's usage must equal the sum of its
-    /// amounts, and unlisted credentials must use nothing.
+    /// Returns whether the shares equal the per-key sums of `amounts`.
     pub fn are(&self, amounts: impl Iterator<Item = (u32, usize)>) -> bool {
         let mut sums = BTreeMap::<u32, usize>::new();
-        amounts.for_each(|(key, amount)| *sums.entry(key).or_default() += amount);
+        for (key, amount) in amounts {
+            *sums.entry(key).or_default() += amount;
+        }
         sums.values().sum::<usize>() == self.total()
             && sums.iter().all(|(key, sum)| self.held(*key) == *sum)
     }
@@ -73,43 +69,42 @@ impl Shares {
         } else {
             self.others.insert(key, held)
         };
-        self.of_others = self.of_others + held - before.unwrap_or(0);
+        self.others_total = self.others_total + held - before.unwrap_or(0);
     }
 
     fn held(&self, key: u32) -> usize {
         match self.first {
-            Some((first, held)) if first == key => held,
+            Some(first) if first.key == key => first.held,
             _ => self.others.get(&key).copied().unwrap_or(0),
         }
     }
 
-    /// Returns the amount of the limited resource that all clients hold together.
+    /// Returns the sum of all shares.
     #[inline]
     pub fn total(&self) -> usize {
-        self.first.map_or(0, |(_, held)| held) + self.of_others
+        self.first.map_or(0, |first| first.held) + self.others_total
     }
 
-    /// Returns whether the client credential `key` may take `amount` more of a resource whose total
-    /// capacity is `limit`.
+    /// Returns whether `key` may take `amount` more, given a capacity of `limit`.
     ///
-    /// Once a second credential has asked, each gets more only while it holds at most seven times
-    /// the capacity that would remain free. That leaves room for credentials with a small demand,
-    /// and greedy ones end up with equal amounts. This is the dynamic threshold of Choudhury and
-    /// Hahne (1998).
+    /// Once a second key has asked, a key is admitted only while it holds at most seven times what
+    /// would remain free. That leaves room for light users and equalizes greedy ones (the dynamic
+    /// threshold of Choudhury and Hahne, 1998).
     #[inline]
     pub fn admits(&mut self, key: u32, amount: usize, limit: usize) -> bool {
-        self.is_contended |= self.first.is_some_and(|(first, _)| first != key);
+        self.is_contended |= self.first.is_some_and(|first| first.key != key);
         let Some(free) = limit.checked_sub(self.total() + amount) else {
             return false;
         };
         !self.is_contended || self.held(key) <= free.saturating_mul(HELD_PER_FREE)
     }
 
-    /// Returns whether the client credential numbered `key` holds at least an average share of the
-    /// limited resource. The average is over the credentials that currently hold any of it; past
-    /// usage does not count.
+    /// Returns whether `key` holds at least the average of all nonzero shares.
     pub fn is_heavy(&self, key: u32) -> bool {
-        let keys = self.others.len() + usize::from(self.first.is_some_and(|(_, held)| held > 0));
+        let mut keys = self.others.len();
+        if self.first.is_some_and(|first| first.held > 0) {
+            keys += 1;
+        }
         self.held(key).saturating_mul(keys) >= self.total()
     }
 }

@@ -1,19 +1,18 @@
-//! Copies of short bodies that need one allocation instead of two.
-//!
-//! A [`Bytes`] made from a slice allocates the bytes, and on its first clone also a reference
-//! count. Every body gets cloned, because several tables hold it. [`Bytes::from_owner`] puts the
-//! reference count and the bytes into one allocation.
+//! Single-allocation copies of small bodies.
 
 use bytes::Bytes;
 
-/// Returns a copy of `bytes` that is cheap to clone.
+/// Returns a copy of `bytes` that's cheap to clone.
+///
+/// A [`Bytes`] copied from a slice allocates a reference count on its first clone, and every body
+/// gets cloned. [`Bytes::from_owner`] stores the count with the data.
 pub(crate) fn copy(bytes: &[u8]) -> Bytes {
     match bytes.len() {
         0 => Bytes::new(),
         1..=31 => Bytes::from_owner(Inline::<31>::new(bytes)),
         32..=63 => Bytes::from_owner(Inline::<63>::new(bytes)),
         64..=127 => Bytes::from_owner(Inline::<127>::new(bytes)),
-        // For longer bodies the second allocation costs little compared to the copying.
+        // Here the copy dominates the cost of the second allocation.
         _ => Bytes::copy_from_slice(bytes),
     }
 }

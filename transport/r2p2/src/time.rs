@@ -1,4 +1,4 @@
-//! Time as sans-IO code sees it: nanoseconds since an arbitrary zero, passed in by the caller.
+//! Time for sans-IO code.
 
 use std::fmt;
 use std::ops::{Add, AddAssign, Sub};
@@ -6,19 +6,17 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// A point in time: nanoseconds since a zero that the caller chose, such as the start of the
-/// process or of a simulation.
+/// A point in time, in nanoseconds since an origin chosen by the caller.
 ///
-/// Sans-IO code never reads a clock. A program with sockets converts from its monotonic clock once
-/// per batch of input. The simulator starts at [`Instant::ZERO`], so two runs with the same seed
-/// write byte-identical traces.
+/// Sans-IO code never reads a clock. Real shells convert from the monotonic clock once per batch of
+/// input, and the simulator starts at [`Instant::ZERO`] so that its traces are reproducible.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Instant(u64);
 
 impl Instant {
-    /// The origin of the time scale, an arbitrary moment that the caller chooses.
+    /// The origin.
     pub const ZERO: Self = Self(0);
-    /// The largest value, which means "no deadline".
+    /// The maximum, used for "no deadline".
     pub const FAR_FUTURE: Self = Self(u64::MAX);
 
     /// Returns the instant `nanos` nanoseconds after zero.
@@ -31,7 +29,7 @@ impl Instant {
         self.0
     }
 
-    /// Returns the time that has passed since `earlier`, or zero if `earlier` is later.
+    /// Returns the time elapsed since `earlier`, saturating at zero.
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }

@@ -1,12 +1,11 @@
-//! The switch for the assertions of the cores, which the macro `verify!` states.
+//! Runtime switch for the `verify!` assertions.
 //!
-//! One program contains both the node and the simulator, so the switch works at run time. The
-//! assertions are on in unoptimised builds, and in each thread that has created a simulated world.
-//! Elsewhere an assertion costs one load and one branch, and its condition is not evaluated.
+//! It can't be a compile-time switch, because one binary contains both the node and the simulator.
+//! Assertions are on in debug builds and on threads that have created a simulated world. Elsewhere
+//! they cost a load and a branch.
 //!
-//! An assertion states a precondition or an invariant of the core's own decisions. No datagram may
-//! make one fail. A condition that also has to hold in production, because the node would otherwise
-//! store or answer something wrong, is an `assert!`.
+//! Use `verify!` for a core's own preconditions and invariants, which no datagram may be able to
+//! violate. Use `assert!` where carrying on in production would store or return wrong data.
 
 use std::cell::Cell;
 
@@ -19,11 +18,10 @@ pub fn switch_on() {
     IS_ON.set(true);
 }
 
-/// Returns whether this thread evaluates the assertions of the macro `verify!`, which can be
-/// switched at run time.
+/// Returns whether `verify!` is enabled on this thread.
 #[inline]
 pub fn is_on() -> bool {
-    // A deliberate mistake proves that a checker can fail, so no assertion may find it first.
+    // Mutants exist to test the checkers, so assertions must not catch them first.
     #[cfg(feature = "mutations")]
     if crate::mutation::is_any_active() {
         return false;

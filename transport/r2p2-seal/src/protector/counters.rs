@@ -1,45 +1,36 @@
-//! Counters of a protector.
-
 r2p2::counters! {
-    /// Counters of the layer that encrypts and authenticates packets. They count packets unless
-    /// stated otherwise.
+    /// Counters of a [`PacketProtector`](crate::PacketProtector).
     pub struct ProtectorCounters;
 
-    /// Incoming packets that were authenticated and passed on to the caller.
+    /// Incoming packets authenticated and delivered.
     packets_opened,
-    /// Outgoing packets that were encrypted and authenticated.
+    /// Outgoing packets encrypted.
     packets_sealed,
-    /// Packets refused because their header is invalid, or their authentication data (the seal) is
-    /// missing or malformed.
+    /// Packets refused because their header or seal is missing or malformed.
     packets_refused_unsealed,
-    /// Packets refused because they name a cryptographic key that this process does not accept.
+    /// Packets refused because their key is unknown.
     packets_refused_unknown_key,
-    /// Packets refused because their authentication tag is not valid under the key that they name.
+    /// Packets refused because authentication failed.
     packets_refused_forged,
-    /// Packets refused as duplicates or replays, or because this process cannot rule out that they
-    /// are.
+    /// Packets refused as actual or possible replays.
     packets_refused_copies,
-    /// Packets refused because they were meant for an address that does not belong to this process.
+    /// Packets refused because they were sealed for another address.
     packets_refused_other_receiver,
-    /// Packets under an expired key.
+    /// Packets refused because their key has expired.
     packets_refused_expired,
     /// Packets refused because their key is meant for another kind of packet.
     packets_refused_wrong_purpose,
     /// Packets refused because too many senders were active.
     packets_refused_full,
-    /// Packets refused because their sender has not answered a challenge correctly yet. The
-    /// challenge proves that the sender is active, or that it receives packets at its address.
+    /// Packets refused because their sender hasn't answered a challenge yet.
     packets_refused_unproved,
-    /// Packets not sent, because this process has no key for them, or their header is invalid or
-    /// too long.
+    /// Packets not sent because their key is missing, or their header is invalid or too long.
     packets_unsealable,
-    /// Decryption keys derived for other senders. A sender's packets carry a salt, and each new
-    /// salt needs a new key.
+    /// Decryption keys derived, one for each new salt.
     keys_derived,
     /// Challenges sent.
     challenges_sent,
-    /// Challenges, responses to them, and retransmitted requests or announcements that were dropped
-    /// because their send queue was full.
+    /// Challenges, proofs and retransmissions dropped because their queue was full.
     control_dropped_full,
     /// Challenges answered.
     challenges_answered,

@@ -1,6 +1,3 @@
-//! The packet protector, which encrypts (seals) the outgoing packets of one thread, and
-//! authenticates and decrypts (opens) its incoming packets.
-
 mod config;
 mod counters;
 
@@ -28,13 +25,12 @@ use crate::windows::Windows;
 pub use config::{Accepted, Aggregation, ProtectorConfig, SocketRole};
 pub use counters::ProtectorCounters;
 
-/// Capacity of the [`Attempts`] table, first for a server and second for a client. The table
-/// remembers recent packets that caused costly work, so that replaying them does not cause that
-/// work again.
-const ATTEMPTS: (usize, usize) = (1024, 32);
+/// Slots in the [`Attempts`] table.
+const SERVER_ATTEMPTS: usize = 1024;
+const CLIENT_ATTEMPTS: usize = 32;
 
-/// Encrypts the outgoing packets of one thread, and authenticates and decrypts its incoming
-/// packets. See the [contract](crate).
+/// Seals one thread's outgoing packets and opens its incoming ones. See the [crate
+/// documentation](crate).
 #[derive(Debug)]
 pub struct PacketProtector {
     config: ProtectorConfig,
@@ -43,13 +39,8 @@ pub struct PacketProtector {
     aggregation: Option<Sealer>,
     feedback: Option<Sealer>,
     announcements: Option<Sealer>,
-    /// The address of this node's gateway or router, and the last announcement sent to it. An
-    /// announcement is a FEEDBACK packet that lists the cluster's members, or registers this node
-    /// as a router's backend. The address is `None` if the announcement had several receivers.
-    ///
-    /// The announcement is kept so that it can be sent again after this node has answered an
-    /// authentication challenge.
-    announced: Option<(Option<Address>, Bytes)>,
+    /// Kept for resending after a challenge.
+    announced: Option<Announced>,
     requests: Option<Sealer>,
     answers: Option<Sealer>,
     clients: Option<ClientSealer>,
@@ -57,25 +48,43 @@ pub struct PacketProtector {
     windows: Windows,
     attempts: Attempts,
     challenges: Challenges,
-    /// This client's address tokens, by socket: one for IPv4 and one for IPv6, 0 if there is none
-    /// yet. A token proves to servers that the client receives packets at its address.
+    /// A client's IPv4 and IPv6 address tokens per socket, or 0 if it has none yet.
     tokens: Vec<[u64; 2]>,
-    /// The last requests of this client, kept for retransmission in case a receiver refuses one
-    /// with a challenge.
+    /// Requests to resend if they're challenged.
     recent: VecDeque<Recent>,
-    /// Time at which this client last received a challenge, or else sent its first request. With a
-    /// challenge, a receiver demands proof that a request is not a replay. Further challenges are
-    /// likely soon after this time, so the client then keeps more requests for retransmission.
+    /// Time of the last challenge or the first request, soon after which more challenges are
+    /// likely.
     unsure_since: Option<WallTime>,
-    /// The last destination address and its hash, as computed by [`receiver`], cached for the next
-    /// outgoing packet. The hash binds a packet to its destination. One cached address suffices for
-    /// a follower, which binds packets only to its leader.
-    last_receiver: (Address, u32),
+    /// Caches the [`receiver`] hash. One entry suffices for a follower, which only addresses its
+    /// leader.
+    last_receiver: HashedAddress,
     control: VecDeque<Control>,
     counters: ProtectorCounters,
 }
 
-/// When, where and from where a packet has arrived.
+/// A node's last announcement to its gateway or router.
+#[derive(Debug)]
+struct Announced {
+    /// `None` if it had several recipients.
+    to: Option<Address>,
+    packet: Bytes,
+}
+
+#[derive(Debug)]
+struct HashedAddress {
+    address: Address,
+    hash: u32,
+}
+
+impl HashedAddress {
+    fn new(address: Address) -> Self {
+        Self {
+            address,
+            hash: receiver(address),
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Arrival {
     now: WallTime,
@@ -83,13 +92,12 @@ struct Arrival {
     from: Address,
 }
 
-/// The addresses of a socket, in the compact form used in a packet's authentication data.
+/// A socket's addresses, hashed as they appear in seals.
 #[derive(Debug)]
 struct Socket {
     source: u64,
     receivers: Vec<u32>,
-    /// Number of processes that receive a datagram sent to this socket's address. It exceeds 1 only
-    /// if the address is shared, as with multicast.
+    /// Number of processes that share this address, as with multicast.
     audience: usize,
 }
 
@@ -112,6 +120,7 @@ impl PacketProtector {
         let hash: [u8; 32] = seed.expand(&[b"hash"]);
         let word = |at: usize| u64::from_be_bytes(std::array::from_fn(|i| hash[at * 8 + i]));
         let hash = RandomState::with_seeds(word(0), word(1), word(2), word(3));
+
         let packets_max = config.salt_packets_max;
         let sealer = |key: Option<&Key>, label| {
             key.map(|key| Sealer::new(key.clone(), random(label), packets_max))
@@ -125,6 +134,12 @@ impl PacketProtector {
                 hash.clone(),
             )
         };
+        let attempts = if config.sockets.is_empty() {
+            CLIENT_ATTEMPTS
+        } else {
+            SERVER_ATTEMPTS
+        };
+
         Self {
             sockets: config
                 .sockets
@@ -147,39 +162,30 @@ impl PacketProtector {
             clients: config.clients.clone().map(clients),
             issuer: config.addresses.as_ref().map(Tokens::new),
             windows: Windows::new(hash.clone(), config.started, config.window_max),
-            attempts: Attempts::new(
-                hash,
-                if config.sockets.is_empty() {
-                    ATTEMPTS.1
-                } else {
-                    ATTEMPTS.0
-                },
-            ),
+            attempts: Attempts::new(hash, attempts),
             challenges: Challenges::new(seed),
             tokens: Vec::new(),
             recent: VecDeque::new(),
             unsure_since: None,
-            last_receiver: (Address::NONE, receiver(Address::NONE)),
+            last_receiver: HashedAddress::new(Address::NONE),
             control: VecDeque::new(),
             counters: ProtectorCounters::default(),
             config,
         }
     }
 
-    /// Sets all addresses at which peers reach a socket. The first is the source of its packets.
+    /// Sets the addresses at which peers reach a socket. The first is its source address.
     pub fn set_addresses(&mut self, socket: usize, addresses: impl AsRef<[Address]>) {
-        let (Some(known), new) = (
-            self.sockets.get_mut(socket),
-            Socket::new(addresses.as_ref()),
-        ) else {
+        let new = Socket::new(addresses.as_ref());
+        let Some(known) = self.sockets.get_mut(socket) else {
             return;
         };
+
         if known.receivers != new.receivers {
-            // Other members have bound the present salt to the old source.
-            self.messages
-                .iter_mut()
-                .chain(&mut self.aggregation)
-                .for_each(Sealer::end_salt);
+            // Other members have bound the current salt to the old source address.
+            for sealer in self.messages.iter_mut().chain(&mut self.aggregation) {
+                sealer.retire_salt();
+            }
         }
         *known = Socket {
             audience: known.audience,
@@ -187,18 +193,19 @@ impl PacketProtector {
         };
     }
 
-    /// Sets the number of processes in the multicast group of a socket. This limits amplification:
-    /// together, these processes answer replayed packets with at most three times the bytes of
-    /// those packets.
+    /// Sets the size of a socket's multicast group, so that the amplification limit applies to the
+    /// group as a whole.
     pub fn set_audience(&mut self, socket: usize, processes: usize) {
         if let Some(socket) = self.sockets.get_mut(socket) {
             socket.audience = processes;
         }
     }
 
-    /// Sets the new address of the gateway or router, if this client sends to one.
+    /// Updates the address of this client's gateway or router, if it has one.
     pub fn set_frontend(&mut self, address: Address) {
-        self.config.frontend = self.config.frontend.and(Some(address));
+        if let Some(frontend) = &mut self.config.frontend {
+            *frontend = address;
+        }
     }
 
     /// Returns the counters.
@@ -206,15 +213,12 @@ impl PacketProtector {
         &self.counters
     }
 
-    /// Returns the number of salts that this protector remembers to detect replays. A salt
-    /// identifies one sequence of packets from one sending thread.
+    /// Returns the number of salts tracked for replay protection.
     pub fn salts(&self) -> usize {
         self.windows.len()
     }
 
-    /// Returns the encryption state for sending to a peer whose own packets use a key of type
-    /// `purpose`. Returns `None` if this process lacks the key, and always for `Request` and
-    /// `Feedback`.
+    /// Returns the sealer for answering a peer whose packets have this `purpose`.
     const fn sealer_towards(&mut self, purpose: Purpose) -> Option<&mut Sealer> {
         match purpose {
             Purpose::Members => self.messages.as_mut(),
@@ -225,14 +229,11 @@ impl PacketProtector {
         }
     }
 
-    /// The address of the gateway or router in front of this node. `None` if the node has neither,
-    /// or both.
+    /// This node's gateway or router, if it has exactly one.
     fn forwarder(&self) -> Option<Address> {
-        self.announced.as_ref()?.0
+        self.announced.as_ref()?.to
     }
 
-    /// This client's address token for packets from `socket` to `peer`, or 0 if it has none. The
-    /// token proves that the client receives packets at its address.
     #[inline(always)]
     fn token(&mut self, socket: usize, peer: Address) -> &mut u64 {
         if self.tokens.len() <= socket {
@@ -242,23 +243,16 @@ impl PacketProtector {
     }
 }
 
-/// Body of a client's first request, which asks for the members of the cluster.
+/// Body of a client's initial request for the member list.
 const MEMBERS: &[u8] = b"members";
-/// Number of recent request packets that a client keeps, to retransmit them when a receiver refuses
-/// them with a challenge.
+/// Requests kept for resending after a challenge.
 const RECENT_MAX: usize = 64;
-/// Number of recent request packets that a client keeps just after it has started or received an
-/// authentication challenge. Receivers are then likely to reject packets with further challenges,
-/// and the client resends those packets. A client without a session has no other retransmission, so
-/// it would otherwise lose most of its first burst.
-const RECENT_AT_FIRST_MAX: usize = 4096;
-/// Maximum age of a request that a client retransmits after a receiver has refused it with an
-/// authentication challenge. The limit exists because an attacker can provoke such a challenge by
-/// replaying an old request.
+/// Replaces `RECENT_MAX` while challenges are likely. Sessionless clients don't retransmit, so they
+/// would otherwise lose most of their first burst.
+const RECENT_BURST_MAX: usize = 4096;
+/// Older requests aren't resent, because an attacker can provoke a challenge by replaying one.
 const RETRANSMITTABLE_FOR: WallTime = 3 * SECOND;
 
-/// A recently sent request, kept for retransmission. A receiver may refuse it until this client has
-/// answered a challenge.
 #[derive(Clone, Debug)]
 struct Recent {
     sealed_as: (Salt, u32),
@@ -266,41 +260,39 @@ struct Recent {
     socket: usize,
     to: Address,
     packet: Bytes,
-    /// Number of times that the encryption layer itself has retransmitted the request after a
-    /// receiver's authentication challenge.
+    /// Times it has been resent after a challenge.
     retransmission: u8,
 }
 
-/// A datagram that a driver is about to send.
+/// An outgoing datagram.
 pub trait Outbound {
-    /// Returns the index of the socket that sends the datagram, and its destination.
+    /// Returns the sending socket's index and the destination.
     fn route(&self) -> (usize, Address);
 
     /// Returns the UDP payload.
     fn packet(&self) -> &Bytes;
 
-    /// Replaces the datagram's payload by `sealed`, its encrypted and authenticated form.
+    /// Replaces the payload with its sealed form.
     fn set_sealed(&mut self, sealed: Bytes);
 }
 
-/// Methods that encrypt and authenticate outgoing packets, and choose the key for each kind of
-/// packet.
 impl PacketProtector {
-    /// Seals (encrypts and authenticates) all datagrams, and removes those for which this process
-    /// has no key. Adjacent datagrams that share their payload are sealed once and stay equal, so
-    /// that the kernel can send them together.
+    /// Seals `datagrams`, removing those we have no key for.
+    ///
+    /// Adjacent datagrams that share a payload are sealed once, so that the kernel can still batch
+    /// them.
     pub fn seal_all<D: Outbound>(&mut self, batch: Batch, datagrams: &mut Vec<D>) {
         let mut first = 0;
         while let Some(one) = datagrams.get(first) {
             let (socket, to) = one.route();
             let packet = one.packet();
-            let others = datagrams[first + 1..].iter();
-            let end = first
-                + 1
-                + others
-                    .take_while(|other| std::ptr::eq(&other.packet()[..], &packet[..]))
-                    .count();
-            let Some(sealed) = self.seal(batch, socket, to, packet, end > first + 1) else {
+            let copies = datagrams[first + 1..]
+                .iter()
+                .take_while(|other| std::ptr::eq(&other.packet()[..], &packet[..]))
+                .count();
+            let end = first + 1 + copies;
+
+            let Some(sealed) = self.seal(batch, socket, to, packet, copies > 0) else {
                 datagrams.drain(first..end);
                 continue;
             };
@@ -313,10 +305,10 @@ impl PacketProtector {
         }
     }
 
-    /// Encrypts and authenticates a packet that `socket` will send to `to`. `batch` supplies the
-    /// current time and a random part of the nonce. `shared` says that the same packet also goes to
-    /// other receivers, which all get the same bytes. Returns `None` if this process has no key for
-    /// the packet, which must not be sent then.
+    /// Seals a packet from `socket` to `to`. Set `shared` if the same bytes also go to other
+    /// receivers.
+    ///
+    /// Returns `None` if we have no key for the packet, in which case it must not be sent.
     pub fn seal(
         &mut self,
         batch: Batch,
@@ -328,7 +320,7 @@ impl PacketProtector {
         let is = |kind: MessageType| packet.get(2).is_some_and(|byte| byte >> 4 == kind as u8);
         let sealed = match find_key(packet) {
             Some((at, KEY_LEN)) => self.seal_reply(batch, to, packet, at),
-            // A gateway forwards what others have sealed.
+            // Already sealed, as when a gateway forwards it.
             Some(_) => return Some(packet.clone()),
             None if is(MessageType::RaftMessage) => {
                 self.seal_message(batch, socket, to, packet, shared)
@@ -337,7 +329,10 @@ impl PacketProtector {
                 self.seal_request(batch, socket, to, packet, shared, 0)
             }
             None if is(MessageType::Feedback) && is_announcement(packet) => {
-                self.announced = Some(((!shared).then_some(to), packet.clone()));
+                self.announced = Some(Announced {
+                    to: if shared { None } else { Some(to) },
+                    packet: packet.clone(),
+                });
                 self.seal_announcement(batch)
             }
             None if is(MessageType::Feedback) => self
@@ -352,6 +347,7 @@ impl PacketProtector {
                 _ => None,
             },
         };
+
         match sealed {
             Some(_) => self.counters.packets_sealed += 1,
             None => self.counters.packets_unsealable += 1,
@@ -360,13 +356,12 @@ impl PacketProtector {
     }
 
     fn seal_announcement(&mut self, batch: Batch) -> Option<Bytes> {
-        self.announcements
-            .as_mut()?
-            .seal(batch, &self.announced.as_ref()?.1, Options::default())
+        let sealer = self.announcements.as_mut()?;
+        let announced = self.announced.as_ref()?;
+        sealer.seal(batch, &announced.packet, Options::default())
     }
 
-    /// Encrypts and authenticates a packet for a client. The header extension at the offset
-    /// `key_at` in `packet` has the number of the client key to use.
+    /// Seals a packet for the client identified by the *key* extension at `key_at`.
     fn seal_reply(
         &mut self,
         batch: Batch,
@@ -400,6 +395,7 @@ impl PacketProtector {
             token,
             ..self.addressed(to, shared)
         };
+
         let is_aggregated = self
             .config
             .aggregation
@@ -427,27 +423,22 @@ impl PacketProtector {
         let pad = token == 0
             && options.receiver != 0
             && packet.get(usize::from(packet[1])..) == Some(MEMBERS);
+
+        let options = Options {
+            token,
+            pad,
+            ..options
+        };
         let sealer = self.requests.as_mut()?;
-        let sealed = sealer.seal(
-            batch,
-            packet,
-            Options {
-                token,
-                pad,
-                ..options
-            },
-        )?;
-        let is_unsure = batch
-            .now
-            .abs_diff(*self.unsure_since.get_or_insert(batch.now))
-            < RETRANSMITTABLE_FOR;
-        while self.recent.len()
-            >= if is_unsure {
-                RECENT_AT_FIRST_MAX
-            } else {
-                RECENT_MAX
-            }
-        {
+        let sealed = sealer.seal(batch, packet, options)?;
+
+        let unsure_since = *self.unsure_since.get_or_insert(batch.now);
+        let recent_max = if batch.now.abs_diff(unsure_since) < RETRANSMITTABLE_FOR {
+            RECENT_BURST_MAX
+        } else {
+            RECENT_MAX
+        };
+        while self.recent.len() >= recent_max {
             self.recent.pop_front();
         }
         let sealed_as = sealer.last();
@@ -463,9 +454,7 @@ impl PacketProtector {
         Some(sealed)
     }
 
-    /// Returns the options for encrypting and authenticating a packet to `to`. Normally they make
-    /// the packet valid only at that receiver. They do not if the packet has several receivers
-    /// (`shared`, or a multicast address), or goes to a gateway or router.
+    /// Binds the packet to `to`, unless it has several receivers or may be forwarded.
     fn addressed(&mut self, to: Address, shared: bool) -> Options {
         if self.config.frontend == Some(to) {
             Options {
@@ -475,19 +464,19 @@ impl PacketProtector {
         } else if shared || to.ip().is_multicast() || mutated!(ReceiverUnnamed) {
             Options::default()
         } else {
-            if self.last_receiver.0 != to {
-                self.last_receiver = (to, receiver(to));
+            if self.last_receiver.address != to {
+                self.last_receiver = HashedAddress::new(to);
             }
             Options {
-                receiver: self.last_receiver.1,
+                receiver: self.last_receiver.hash,
                 ..Options::default()
             }
         }
     }
 }
 
-/// Whether a FEEDBACK packet does more than report finished requests, such as naming the members or
-/// registering a worker. Only the network thread of a node sends such announcements.
+/// Whether a FEEDBACK does more than report answered requests. Only a node's network thread sends
+/// those.
 fn is_announcement(packet: &[u8]) -> bool {
     let answered = Packet::new_checked(packet).and_then(|packet| Answered::of(&packet));
     !matches!(
@@ -500,23 +489,20 @@ fn is_announcement(packet: &[u8]) -> bool {
     )
 }
 
-/// Limit on amplification, as in RFC 9000 §8: the bytes that all receivers together may send to an
-/// unvalidated address for each byte received from it.
+/// Bytes that all receivers together may send to an unvalidated address per byte received (RFC 9000
+/// §8).
 const AMPLIFICATION_MAX: usize = 3;
 
-/// Counts a refused packet.
 fn refuse<T>(counter: &mut u64) -> Option<T> {
     *counter += 1;
     None
 }
 
-/// Checks of incoming packets. The cheap checks come first, and a packet's number counts as seen
-/// only after all checks have passed. So an invalid copy that an attacker delivers first does not
-/// displace the original.
+// Cheap checks come first. A packet number is only consumed once all checks pass, so that a forged
+// copy can't displace the original.
 impl PacketProtector {
-    /// Authenticates and decrypts, in place, a packet that `socket` has received from `from`.
-    /// Returns the range of `packet` that then holds the plain packet, or `None` if the packet must
-    /// be ignored. It is safe to call with arbitrary bytes.
+    /// Authenticates and decrypts a received packet in place. Returns the range of the plaintext
+    /// packet, or `None` if it must be ignored.
     pub fn open(
         &mut self,
         now: WallTime,
@@ -533,26 +519,30 @@ impl PacketProtector {
                 return refuse(&mut self.counters.packets_refused_unsealed);
             }
         };
+
         let arrival = Arrival { now, socket, from };
         let Sealed { seal, name, .. } = sealed;
         self.screen(arrival, sealed)?;
-        self.challenges.follow_clock(now);
+
+        self.challenges.observe_clock(now);
         self.windows.forget(now);
-        let is_at_proved_address =
-            self.is_at_proved_address(arrival, sealed) || mutated!(AddressUnproved);
-        let may_answer = is_at_proved_address || has_short_reply(sealed, packet);
+        let is_address_validated =
+            self.is_address_validated(arrival, sealed) || mutated!(AddressUnproved);
+        let may_answer = is_address_validated || has_short_reply(sealed, packet);
         let range = self.authenticate(arrival, sealed, may_answer, packet)?;
         let body = &packet[sealed.header_len..range.end];
+
         if seal.has(CHALLENGE | PROOF) {
             self.answer_challenge(arrival, sealed, body);
             return None;
         }
+
         let is_permitted = match (name.purpose, &self.config.aggregation) {
             (Purpose::Aggregation, rules) => rules
                 .as_ref()
                 .is_some_and(|rules| (rules.opens)(&packet[range.clone()])),
             _ => {
-                is_at_proved_address
+                is_address_validated
                     || body == MEMBERS
                     || body.is_empty() && sealed.header_len < HEADER_LEN_MAX
             }
@@ -560,16 +550,17 @@ impl PacketProtector {
         if guard!("seal-message-beyond-key", !is_permitted) {
             return refuse(&mut self.counters.packets_refused_wrong_purpose);
         }
-        // The reply may be a recorded one, so only a challenge replaces a token.
+
+        // A reply could be a replay, so only a challenge may replace an existing token.
         if name.purpose == Purpose::Reply && *self.token(socket, from) == 0 {
             *self.token(socket, from) = seal.token();
         }
+
         self.counters.packets_opened += 1;
         Some(range)
     }
 
-    /// Makes the checks that need no key: the packet's origin, receiver and type, and the expiry of
-    /// its key. Returns `None` if the packet must be ignored.
+    /// Runs the checks that need no key.
     fn screen(
         &mut self,
         arrival: Arrival,
@@ -578,19 +569,23 @@ impl PacketProtector {
         }: &Sealed,
     ) -> Option<()> {
         if matches!(name.purpose, Purpose::Members | Purpose::Aggregation) {
-            // Multicast returns to its sender, and brings an aggregator all messages of the nodes.
+            // Multicast loops our own packets back, and delivers all node traffic to the
+            // aggregator.
             let has_aggregation = self.aggregation.is_some();
-            if self
-                .sealer_towards(name.purpose)
-                .map_or(has_aggregation, |own| own.last().0 == seal.salt())
-            {
+            let is_ignored = match self.sealer_towards(name.purpose) {
+                Some(own) => own.last().0 == seal.salt(),
+                None => has_aggregation,
+            };
+            if is_ignored {
                 return None;
             }
         }
+
         if name.expiry != 0 && arrival.now / (60 * SECOND) >= u64::from(name.expiry) {
             guard!("seal-key-expired");
             return refuse(&mut self.counters.packets_refused_expired);
         }
+
         let socket = self.sockets.get(arrival.socket);
         if seal.receiver() != 0
             && !socket.is_some_and(|socket| socket.receivers.contains(&seal.receiver()))
@@ -598,7 +593,8 @@ impl PacketProtector {
             guard!("seal-other-receiver");
             return refuse(&mut self.counters.packets_refused_other_receiver);
         }
-        // The owner of a shared secret could derive a key that names a client.
+
+        // Otherwise the holder of a shared secret could derive a key that impersonates a client.
         let is_personal = matches!(
             name.purpose,
             Purpose::Request | Purpose::Reply | Purpose::Refusal
@@ -611,15 +607,13 @@ impl PacketProtector {
         Some(())
     }
 
-    /// Whether the packet needs no address token, or has a valid one for the address that will get
-    /// its reply. The token proves that the client receives packets at that address.
-    fn is_at_proved_address(
+    /// Whether the packet has a valid token for its reply address, or needs none.
+    fn is_address_validated(
         &mut self,
         Arrival { now, from, .. }: Arrival,
         sealed: &Sealed,
     ) -> bool {
-        // A network role answers requests for its status. Those of clients are the business of the
-        // nodes.
+        // Network roles only answer status requests, and leave client requests to the nodes.
         let answered = if self.answers.is_some() {
             Purpose::Roles
         } else {
@@ -627,22 +621,19 @@ impl PacketProtector {
         };
         let needs_token =
             sealed.kind == MessageType::Request as u8 && sealed.name.purpose == answered;
-        self.issuer
-            .as_mut()
-            .filter(|_| needs_token)
-            .is_none_or(|issuer| {
-                issuer.is_valid(
-                    now,
-                    sealed.name.number(),
-                    sealed.forwarded.unwrap_or(from),
-                    sealed.seal.token(),
-                )
-            })
+        if !needs_token {
+            return true;
+        }
+        let Some(issuer) = &mut self.issuer else {
+            return true;
+        };
+
+        let reply_to = sealed.forwarded.unwrap_or(from);
+        issuer.is_valid(now, sealed.name.number(), reply_to, sealed.seal.token())
     }
 
-    /// Checks that `packet` is authentic and not a replay, and decrypts it in place. Returns the
-    /// byte range of the decrypted packet, or `None` if it is refused. `may_answer` is false if the
-    /// sender's address is unverified and the reply could be long; the packet is then refused.
+    /// Rejects forgeries and replays, and decrypts `packet`. `may_answer` is false if the reply
+    /// could be used for amplification.
     fn authenticate(
         &mut self,
         arrival: Arrival,
@@ -655,6 +646,7 @@ impl PacketProtector {
         let Some(known) = self.windows.get_mut(&seal.salt_id()) else {
             return self.authenticate_unproved(arrival, sealed, may_answer, packet);
         };
+
         let is_message = matches!(sealed.name.purpose, Purpose::Members | Purpose::Aggregation);
         if is_message && seal.receiver() == 0 && !seal.has(CHALLENGE | PROOF) {
             if known.source.is_none()
@@ -668,8 +660,9 @@ impl PacketProtector {
                 return refuse(&mut self.counters.packets_refused_copies);
             }
         }
-        // A request may have waited in a router while its client proved itself. A challenge gets it
-        // retransmitted.
+
+        // A request may have been queued in a router while its client answered a challenge.
+        // Challenging again makes the client resend it.
         let is_overtaken = guard!(
             "seal-forwarded-before-proof",
             sealed.forwarded.is_some() && seal.number() < known.proved_at
@@ -678,17 +671,21 @@ impl PacketProtector {
             guard!("seal-replay");
             return refuse(&mut self.counters.packets_refused_copies);
         }
+
         if !may_answer || is_overtaken {
             return self.authenticate_unproved(arrival, sealed, false, packet);
         }
+
         let opened = match &known.traffic {
             Some(traffic) => sealed.open(traffic, packet),
-            None => sealed.passes(known.gate).then_some(0..packet.len()),
+            None if sealed.passes(known.gate) => Some(0..packet.len()),
+            None => None,
         };
         let Some(range) = opened else {
             guard!("seal-forged");
             return refuse(&mut self.counters.packets_refused_forged);
         };
+
         known.window.insert(seal.number().into());
         verify!(
             !known.window.is_new(seal.number().into()),
@@ -697,9 +694,8 @@ impl PacketProtector {
         Some(range)
     }
 
-    /// Authenticates a packet whose salt (the id of its sender's packet sequence) is unknown, or
-    /// whose source address is not validated. Also handles a forwarded request that its client's
-    /// proof has overtaken. May refuse the packet, and challenge the sender instead.
+    /// Slow path for unknown salts, unvalidated addresses, and forwarded requests overtaken by
+    /// their client's proof.
     #[cold]
     fn authenticate_unproved(
         &mut self,
@@ -723,6 +719,7 @@ impl PacketProtector {
         if !sealed.passes(gate) {
             return refuse(&mut self.counters.packets_refused_forged);
         }
+
         if seal.has(PROOF) && !self.challenges.is_proof(now, seal) {
             guard!("seal-invalid-proof");
             return refuse(&mut self.counters.packets_refused_unproved);
@@ -731,6 +728,7 @@ impl PacketProtector {
             guard!("seal-old-feedback");
             return refuse(&mut self.counters.packets_refused_copies);
         }
+
         let demands_proof = seal.has(PROOF) || name.purpose.demands_proof(*kind);
         let is_doubtful = demands_proof && !self.windows.is_fresh(now, seal.salt());
         if !may_answer
@@ -739,70 +737,84 @@ impl PacketProtector {
                 is_doubtful && !seal.has(CHALLENGE | PROOF)
             )
         {
-            // Seals that a gateway invents must not make those of their client look like copies.
-            let is_forwarder = self
-                .forwarder()
-                .is_some_and(|at| at.ip() == arrival.from.ip());
-            let source = (is_forwarder, seal.token() == fingerprint(arrival.from));
-            let Some(attempt) = self
-                .attempts
-                .note(sealed, (may_answer && sealed.forwarded.is_none(), source))
-            else {
-                return refuse(&mut self.counters.packets_refused_copies);
-            };
-            let audience = self
-                .sockets
-                .get(arrival.socket)
-                .map_or(1, |socket| socket.audience);
-            if attempt.affords((audience * CHALLENGE_LEN).div_ceil(AMPLIFICATION_MAX))
-                && sealed
-                    .forwarded
-                    .is_none_or(|client| self.attempts.may_disturb(now, client.ip()))
-            {
-                self.challenge(arrival, sealed);
-            }
-            return refuse(&mut self.counters.packets_refused_unproved);
+            return self.refuse_unproved(arrival, sealed, may_answer);
         }
+
         let id = seal.salt_id();
         let key = self.attempts.key(seal.salt_id());
         if key.as_ref().is_none_or(|(salt, _)| *salt != id) {
             *key = rule
                 .root(*name)
                 .map(|root| (id, Traffic::new(&root, seal.salt())));
-            self.counters.keys_derived += u64::from(key.is_some());
+            if key.is_some() {
+                self.counters.keys_derived += 1;
+            }
         }
-        let opened = key.as_ref().map_or(Some(0..packet.len()), |(_, traffic)| {
-            sealed.open(traffic, packet)
-        });
+
+        let opened = match key {
+            Some((_, traffic)) => sealed.open(traffic, packet),
+            None => Some(0..packet.len()),
+        };
         let Some(range) = opened else {
             return refuse(&mut self.counters.packets_refused_forged);
         };
-        // The challenge of a process that has not proved itself only causes a proof. After a proof,
-        // nothing counts that was sealed before it.
+
+        // A challenge from an unproved sender is answered but opens no window. A proof opens one
+        // that excludes everything sealed before it.
         if !is_doubtful || seal.has(PROOF) {
-            if self.windows.insert(
-                now,
-                sealed,
-                || (gate, key.take().map(|(_, traffic)| traffic)),
-                is_doubtful,
-            ) {
+            let keys = || (gate, key.take().map(|(_, traffic)| traffic));
+            if self.windows.insert(now, sealed, keys, is_doubtful) {
                 return Some(range);
             }
             if demands_proof {
                 return refuse(&mut self.counters.packets_refused_full);
             }
         }
-        self.attempts
-            .note(sealed, ())
-            .map(|_| range)
-            .or_else(|| refuse(&mut self.counters.packets_refused_copies))
+
+        if self.attempts.record(sealed, ()).is_none() {
+            return refuse(&mut self.counters.packets_refused_copies);
+        }
+        Some(range)
+    }
+
+    /// Refuses a packet, and challenges its sender if the rate limits allow.
+    fn refuse_unproved(
+        &mut self,
+        arrival: Arrival,
+        sealed: &Sealed,
+        may_answer: bool,
+    ) -> Option<Range<usize>> {
+        // Track these separately, so that seals forged by a gateway can't make the client's own
+        // look like duplicates.
+        let is_forwarder = self
+            .forwarder()
+            .is_some_and(|at| at.ip() == arrival.from.ip());
+        let source = (
+            is_forwarder,
+            sealed.seal.token() == fingerprint(arrival.from),
+        );
+        let circumstances = (may_answer && sealed.forwarded.is_none(), source);
+        let Some(attempt) = self.attempts.record(sealed, circumstances) else {
+            return refuse(&mut self.counters.packets_refused_copies);
+        };
+
+        let audience = self
+            .sockets
+            .get(arrival.socket)
+            .map_or(1, |socket| socket.audience);
+        if attempt.affords((audience * CHALLENGE_LEN).div_ceil(AMPLIFICATION_MAX))
+            && sealed
+                .forwarded
+                .is_none_or(|client| self.attempts.may_challenge(arrival.now, client.ip()))
+        {
+            self.challenge(arrival, sealed);
+        }
+        refuse(&mut self.counters.packets_refused_unproved)
     }
 }
 
-/// Whether the packet is a request that may be answered although the client has no token that
-/// proves its source address. Two requests qualify: opening a session, and asking a single node for
-/// the member list. Their replies are not much longer than the requests, so they cause little
-/// amplification.
+/// Whether the request may be answered without an address token. Opening a session and asking one
+/// node for the members qualify, because they barely amplify.
 fn has_short_reply(sealed: &Sealed, packet: &[u8]) -> bool {
     let Ok(header) = Packet::new_checked(packet).and_then(|packet| Header::parse(&packet)) else {
         return false;
@@ -816,8 +828,7 @@ fn has_short_reply(sealed: &Sealed, packet: &[u8]) -> bool {
     is_short && header.first && header.last && sealed.seal.token() == 0
 }
 
-/// Whether a packet is a request in the format of the published C implementation, perhaps forwarded
-/// by a gateway.
+/// Whether this is a request from the C implementation, possibly forwarded.
 fn is_plain_request(packet: &[u8]) -> bool {
     let header_len = HEADER_LEN + forwarded(packet).map_or(0, |_| r2p2::FORWARDED_LEN);
     let is_plain = packet
@@ -829,17 +840,15 @@ fn is_plain_request(packet: &[u8]) -> bool {
             .is_some_and(|kind| kind >> 4 == MessageType::Request as u8)
 }
 
-/// Limit on the messages that wait for [`PacketProtector::poll_control`].
+/// Capacity of the control queue.
 const CONTROL_MAX: usize = 1024;
-/// Period for which the value in an anti-replay challenge stays the same. The challenged sender may
-/// answer with the value of the current period or of the previous one.
+/// Lifetime of a challenge value. Proofs may also echo the previous one.
 const PERIOD: WallTime = 10 * SECOND;
-/// Maximum number of times that one request is retransmitted because a receiver has answered it
-/// with an authentication challenge. A gateway and a node may each send one challenge, and a client
-/// clock that is ahead causes a third.
+/// Resends per request. A gateway and a node may each challenge it, and a fast client clock causes
+/// a third challenge.
 const RETRANSMISSIONS_MAX: u8 = 3;
-/// R2P2 header of authentication challenges and of the responses to them. Its message type is ACK,
-/// so a process that does not handle challenges ignores these packets.
+/// Header of challenges and proofs. They are typed as ACKs so that processes unaware of them ignore
+/// them.
 const HEADER: [u8; HEADER_LEN] = [
     MAGIC,
     8,
@@ -850,13 +859,11 @@ const HEADER: [u8; HEADER_LEN] = [
     0,
     1,
 ];
-/// Length in bytes of a challenge, which asks the sender of a refused packet to authenticate
-/// itself. The body has that packet's salt and number, a value that the answer must echo, and the
-/// challenger's time.
+/// A challenge holds the refused packet's salt and number, the value to echo, and the challenger's
+/// time.
 const CHALLENGE_LEN: usize = HEADER_LEN + SEAL_LEN + Salt::LEN + 4 + 8 + 8;
 
-/// A packet that the encryption layer sends on its own, such as a challenge or a retransmission. It
-/// waits here to be encrypted and sent.
+/// A queued packet of the protector's own, not yet sealed.
 #[derive(Debug)]
 struct Control {
     socket: usize,
@@ -866,29 +873,22 @@ struct Control {
 
 #[derive(Debug)]
 enum Message {
-    /// A challenge that asks the sender of a rejected packet to authenticate itself. The `KeyName`
-    /// identifies the key that the packet used, and the `Seal` is the packet's cryptographic
-    /// header.
+    /// Challenges the sender of a refused packet.
     Challenge(KeyName, Seal),
-    /// The response to a receiver's challenge. It proves that this sender is live, and that its
-    /// packets are not replayed. Holds the `Purpose` of the challenger's encryption key, and the
-    /// challenge value to echo.
+    /// The challenger's purpose, and the value to echo.
     Proof(Purpose, u64),
-    /// A request packet to encrypt and send again, and the number of this retransmission.
+    /// A request to resend, and its retransmission count.
     Request(Bytes, u8),
-    /// A retransmission of this node's last announcement, which tells its gateway or router the
-    /// group's members or whether to send it requests.
     Announcement,
 }
 
-/// Computes and checks the values that peers must return in response to this process's challenges.
-/// It stores none of the values.
+/// Generates and verifies challenge values statelessly.
 #[derive(Debug)]
 struct Challenges {
     key: GateKey,
     latest: WallTime,
-    /// Number of times that the clock was set back. It is part of each challenge value, so that a
-    /// replayed proof does not become valid again.
+    /// Times the clock has stepped back. Mixed into each value so that old proofs can't become
+    /// valid again.
     setbacks: u64,
 }
 
@@ -901,14 +901,13 @@ impl Challenges {
         }
     }
 
-    fn follow_clock(&mut self, now: WallTime) {
-        let is_set_back = guard!("seal-clock-set-back", now + CLOCK_TOLERANCE < self.latest);
-        self.setbacks += u64::from(is_set_back);
-        self.latest = if is_set_back {
-            now
+    fn observe_clock(&mut self, now: WallTime) {
+        if guard!("seal-clock-set-back", now + CLOCK_TOLERANCE < self.latest) {
+            self.setbacks += 1;
+            self.latest = now;
         } else {
-            now.max(self.latest)
-        };
+            self.latest = now.max(self.latest);
+        }
     }
 
     fn value(&self, now: WallTime, salt: Salt) -> u64 {
@@ -920,7 +919,7 @@ impl Challenges {
     }
 
     fn is_proof(&self, now: WallTime, seal: &Seal) -> bool {
-        // A salt from the future would seem to be new to the next process.
+        // A salt from the future would look fresh after a restart.
         !seal.salt().is_from_the_future(now)
             && [now, now.saturating_sub(PERIOD)]
                 .iter()
@@ -928,18 +927,14 @@ impl Challenges {
     }
 }
 
-/// The handshake that protects against replayed packets. The receiver sends a challenge, and the
-/// sender echoes the challenge's value. The sender also retransmits the request that was refused
-/// meanwhile.
 impl PacketProtector {
-    /// Returns whether [`Self::poll_control`] has a packet to send: an authentication challenge,
-    /// the response to one, or a retransmitted request or announcement.
+    /// Returns whether [`Self::poll_control`] has pending packets.
     pub fn has_control(&self) -> bool {
         !self.control.is_empty()
     }
 
-    /// Returns the next control packet of the encryption layer to send, such as a challenge or the
-    /// answer to one. The tuple is the index of the sending socket, the receiver, and the packet.
+    /// Returns the next challenge, proof or retransmission to send, with its socket index and
+    /// destination.
     pub fn poll_control(&mut self, batch: Batch) -> Option<(usize, Address, Bytes)> {
         loop {
             let Control {
@@ -969,8 +964,7 @@ impl PacketProtector {
         }
     }
 
-    /// Asks the sender of a packet to prove that it is active now, and receives packets at its
-    /// address.
+    /// Asks the sender to prove that it's live and reachable at its address.
     fn challenge(&mut self, Arrival { socket, from, .. }: Arrival, sealed: &Sealed) {
         self.push_control(
             socket,
@@ -996,6 +990,7 @@ impl PacketProtector {
             &batch.now.to_be_bytes(),
         ];
         let packet = packet.concat();
+
         let token = self
             .issuer
             .as_mut()
@@ -1005,6 +1000,7 @@ impl PacketProtector {
             token,
             ..Options::default()
         };
+
         let sealed = match name.purpose {
             Purpose::Request => self
                 .clients
@@ -1017,23 +1013,22 @@ impl PacketProtector {
         sealed
     }
 
-    /// Answers a challenge, which a receiver sends to check that this sender's packets are not
-    /// replays. Queues a reply that echoes the challenge's value, and resends the packet that the
-    /// receiver has rejected: a request or an announcement. Does nothing if `body` is empty,
-    /// because the packet is then itself the answer to a challenge.
+    /// Queues a proof, and resends the refused request or announcement. No-op for proofs, whose
+    /// `body` is empty.
     fn answer_challenge(&mut self, arrival: Arrival, sealed: &Sealed, body: &[u8]) -> Option<()> {
         let Arrival { socket, from, .. } = arrival;
         let purpose = sealed.name.purpose;
-        // The reply is longer than the challenge, so it must not go to a victim.
+        // Our response is larger than the challenge, so don't let it be reflected at a victim.
         if purpose == Purpose::Announcement && self.forwarder().is_some_and(|at| at != from) {
             return None;
         }
-        let (salt, mut rest) = body
-            .split_first_chunk()
-            .map(|(salt, rest)| (Salt(*salt), rest))?;
+
+        let (salt, mut rest) = body.split_first_chunk()?;
+        let salt = Salt(*salt);
         let number = rest.try_get_u32().ok()?;
         let value = rest.try_get_u64().ok()?;
         let theirs = rest.try_get_u64().ok()?;
+
         let refused = self
             .recent
             .iter()
@@ -1048,17 +1043,22 @@ impl PacketProtector {
                 self.push_control(socket, from, Message::Announcement);
             }
         } else if refused.is_none() {
-            // It is late, or a recorded one.
+            // The challenge is stale or replayed.
             return None;
         }
+
         if matches!(purpose, Purpose::Reply | Purpose::Roles) {
             *self.token(socket, from) = sealed.seal.token();
         }
         self.unsure_since = Some(arrival.now);
-        let is_awaited = |sent: WallTime| arrival.now.abs_diff(sent) < RETRANSMITTABLE_FOR;
-        let refused = refused.filter(|refused| {
-            refused.retransmission < RETRANSMISSIONS_MAX && is_awaited(refused.sent)
-        })?;
+
+        let refused = refused?;
+        if refused.retransmission >= RETRANSMISSIONS_MAX
+            || arrival.now.abs_diff(refused.sent) >= RETRANSMITTABLE_FOR
+        {
+            return None;
+        }
+
         let to = if purpose == Purpose::Refusal {
             self.config.frontend.filter(|to| *to == refused.to)?
         } else {
@@ -1077,6 +1077,7 @@ impl PacketProtector {
             self.counters.control_dropped_full += 1;
             return;
         }
+
         let socket = self
             .config
             .sockets

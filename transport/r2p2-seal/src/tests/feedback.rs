@@ -1,10 +1,10 @@
-//! A stranger repeats FEEDBACK to a gateway or router.
+//! FEEDBACK replayed to a gateway or router.
 
 use r2p2::wire::{Answered, write_answered, write_nodes};
 
 use super::*;
 
-/// Old members, or a worker that leaves, would send requests to the wrong place.
+/// A stale member list or deregistration would misroute requests.
 #[test]
 fn a_restarted_gateway_ignores_recorded_announcements() {
     for announcement in [write_nodes(9, 1, 0, std::iter::empty()), answered(true)] {

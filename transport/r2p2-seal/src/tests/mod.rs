@@ -1,4 +1,4 @@
-//! Attacks on protectors. Each test is about one way to break a promise of the [contract](crate).
+//! Attacks on the crate's [guarantees](crate).
 
 mod feedback;
 mod recordings;
@@ -24,7 +24,7 @@ use crate::{
 
 const SECOND: WallTime = 1_000_000;
 const START: WallTime = 1_800_000_000 * SECOND;
-/// A time at which no process has just started.
+/// Well after every process has started.
 const NOW: WallTime = START + 10 * SECOND;
 const CLIENT: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 1), 1000);
 const VICTIM: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 66), 1000);
@@ -56,7 +56,6 @@ fn seed(thread: u64) -> Secret {
     secret("seeds").derive(&thread.to_string())
 }
 
-/// The protector of a node that starts at this time.
 fn node(number: u8, thread: u64, started: WallTime) -> PacketProtector {
     PacketProtector::new(ProtectorConfig {
         sockets: [REQUESTS, PEERS]
@@ -89,7 +88,6 @@ const fn name(number: u32, rights: u8) -> KeyName {
     }
 }
 
-/// The protector of a client that has the key with this name.
 fn client_with(name: KeyName, thread: u64) -> PacketProtector {
     let number = name.client.expect("clients have a number").number;
     let accepted = |purpose| {
@@ -109,12 +107,13 @@ fn client(number: u32) -> PacketProtector {
     client_with(name(number, ALL), u64::from(number) + 1000)
 }
 
-/// A client that has an address token of the nodes already.
+/// A client that already has an address token.
 fn settled_client(number: u32, node: &mut PacketProtector) -> PacketProtector {
     let mut client = client(number);
     let opening = request(Some(0), b"");
     let (sealed, _) = carry(&mut client, CLIENT, node, &opening);
     assert!(sealed.is_some(), "a session can be opened without a token");
+
     let answer = answer(1 << 28 | number, b"");
     let sealed = node
         .seal(at(NOW), REQUESTS, CLIENT, &answer, false)
@@ -169,8 +168,7 @@ fn message(body: &[u8]) -> Bytes {
     packet(MessageType::RaftMessage, Extensions::default(), body)
 }
 
-/// Sends a packet of a client to a node. Returns the sealed packet, and what the core of the node
-/// receives.
+/// Sends a client's packet to a node. Returns it as opened, and as sealed.
 fn carry(
     from: &mut PacketProtector,
     address: Address,
@@ -196,8 +194,7 @@ fn open(
     Some(Bytes::copy_from_slice(&bytes[range]))
 }
 
-/// Delivers everything that the protectors of a client and a node have to say to each other.
-/// Returns what the core of the node receives.
+/// Exchanges control packets until both sides are done. Returns what the node delivers.
 fn settle(client: &mut PacketProtector, node: &mut PacketProtector, now: WallTime) -> Vec<Bytes> {
     let mut received = Vec::new();
     let server = node_address(1, REQUESTS);
@@ -207,7 +204,7 @@ fn settle(client: &mut PacketProtector, node: &mut PacketProtector, now: WallTim
     received
 }
 
-/// A batch whose random number never changes, so that it hides no repeated nonce.
+/// The random part is constant, so that it can't mask nonce reuse.
 const fn at(now: WallTime) -> Batch {
     Batch { now, random: 0 }
 }

@@ -1,15 +1,15 @@
-//! A stranger sends packets that it has recorded.
+//! Replay attacks.
 
 use super::*;
 
-/// Attack 2: recorded heartbeats, after the follower has restarted and has forgotten all numbers.
-/// Its leader proves itself without a restart of its own.
+/// Attack 2: heartbeats replayed to a restarted follower, while the leader keeps running.
 #[test]
 fn a_restarted_member_ignores_recorded_messages() {
     let mut leader = node(1, 1, START);
     let mut follower = node(2, 2, START);
     let from = node_address(1, PEERS);
     let to = node_address(2, PEERS);
+
     let old = leader
         .seal(at(NOW), PEERS, to, &message(b"old"), true)
         .unwrap();
@@ -23,6 +23,7 @@ fn a_restarted_member_ignores_recorded_messages() {
     let mut follower = node(2, 3, restart);
     let now = restart + SECOND / 2;
     assert_eq!(open(&mut follower, now, PEERS, from, &old), None);
+
     let (_, _, challenge) = follower
         .poll_control(at(now))
         .expect("the follower demands a proof");
@@ -31,11 +32,13 @@ fn a_restarted_member_ignores_recorded_messages() {
         .poll_control(at(now))
         .expect("the leader proves itself");
     assert_eq!(open(&mut follower, now, PEERS, from, &proof), None);
+
     assert_eq!(
         open(&mut follower, now, PEERS, from, &old),
         None,
         "the proof does not cover what came before"
     );
+
     let new = leader
         .seal(at(now), PEERS, to, &message(b"new"), true)
         .unwrap();
@@ -43,13 +46,14 @@ fn a_restarted_member_ignores_recorded_messages() {
         open(&mut follower, now, PEERS, from, &new),
         Some(message(b"new"))
     );
+
     // A recorded proof is useless for the next process.
     let mut follower = node(2, 4, now);
     assert_eq!(open(&mut follower, now, PEERS, from, &proof), None);
     assert_eq!(open(&mut follower, now, PEERS, from, &new), None);
 }
 
-/// Attack 3: a recorded session opening, write and direct read after all nodes have restarted.
+/// Attack 3: requests replayed after all nodes have restarted.
 #[test]
 fn restarted_nodes_ignore_recorded_requests() {
     let mut before = node(1, 1, START);
@@ -75,7 +79,7 @@ fn restarted_nodes_ignore_recorded_requests() {
     }
 }
 
-/// A client that is still running after its node has restarted loses one round trip.
+/// This costs the client one round trip.
 #[test]
 fn a_running_client_proves_itself_to_a_restarted_node() {
     let mut client = settled_client(5, &mut node(1, 1, START));
@@ -86,7 +90,7 @@ fn a_running_client_proves_itself_to_a_restarted_node() {
     assert!(carry(&mut client, CLIENT, &mut node, &write).0.is_some());
 }
 
-/// A new client is served although its node has only just started.
+/// A new client is served even if the node has only just started.
 #[test]
 fn the_first_question_of_a_client_is_retransmitted_by_its_protector() {
     for (now, needs_proof) in [(START + SECOND / 2, true), (NOW, false)] {
@@ -95,23 +99,23 @@ fn the_first_question_of_a_client_is_retransmitted_by_its_protector() {
             admin: true,
             ..Extensions::default()
         };
-        for (question, needs_token) in [(&b"members"[..], false), (b"status", true)] {
-            let mut client = client_with(name(5, ALL), now + question.len() as u64);
-            let packet = packet(MessageType::Request, admin, question);
+        for (query, needs_token) in [(&b"members"[..], false), (b"status", true)] {
+            let mut client = client_with(name(5, ALL), now + query.len() as u64);
+            let packet = packet(MessageType::Request, admin, query);
             let sealed = client
                 .seal(at(now), 0, node_address(1, REQUESTS), &packet, false)
                 .unwrap();
             let opened = open(&mut node, now, REQUESTS, CLIENT, &sealed);
-            assert_eq!(opened.is_none(), needs_proof || needs_token, "{question:?}");
+            assert_eq!(opened.is_none(), needs_proof || needs_token, "{query:?}");
             let repeated = settle(&mut client, &mut node, now);
             let received: Vec<_> = opened.into_iter().chain(repeated).collect();
-            assert_eq!(received.len(), 1, "{question:?}");
-            assert!(received[0].ends_with(question));
+            assert_eq!(received.len(), 1, "{query:?}");
+            assert!(received[0].ends_with(query));
         }
     }
 }
 
-/// Sends each packet from the stranger's address. Returns the number of bytes that come back.
+/// Replays each packet from the victim's address, and returns the number of bytes sent back.
 fn replay(protector: &mut PacketProtector, now: WallTime, recorded: &[Bytes]) -> usize {
     let returned = recorded.iter().map(|packet| {
         assert_eq!(open(protector, now, REQUESTS, VICTIM, packet), None);
@@ -133,6 +137,7 @@ fn a_recording_gets_few_bytes_and_uses_up_no_challenges() {
     let later = NOW + 60 * SECOND;
     let mut node = node(1, 2, later);
     node.set_audience(REQUESTS, 9);
+
     let sent: usize = recorded.iter().map(Bytes::len).sum();
     assert!(9 * replay(&mut node, later, &recorded) <= 3 * sent);
     assert_eq!(
@@ -143,6 +148,7 @@ fn a_recording_gets_few_bytes_and_uses_up_no_challenges() {
         ),
         (0, 0, 0)
     );
+
     for host in 0..20 {
         open(
             &mut node,
@@ -156,6 +162,7 @@ fn a_recording_gets_few_bytes_and_uses_up_no_challenges() {
         !node.has_control(),
         "another source does not make a recording new"
     );
+
     let sealed = client
         .seal(
             at(later),
@@ -169,7 +176,7 @@ fn a_recording_gets_few_bytes_and_uses_up_no_challenges() {
     assert_eq!(settle(&mut client, &mut node, later).len(), 1);
 }
 
-/// The bound holds from the first packet on, and also for a salt that its client still uses.
+/// The bound holds from the first packet, even for a salt that's still in use.
 #[test]
 fn all_nodes_together_return_at_most_three_times_the_bytes() {
     for (nodes, now) in (1..=16).flat_map(|nodes| [(nodes, NOW), (nodes, NOW + 60 * SECOND)]) {
@@ -204,6 +211,7 @@ fn a_high_number_from_the_gateway_does_not_block_a_client() {
             .seal(at(NOW), 0, node_address(1, REQUESTS), &write, false)
             .unwrap()
     });
+
     node.seal(
         at(NOW),
         REQUESTS,
@@ -229,8 +237,8 @@ fn a_recorded_seal_costs_one_key_at_most() {
     assert!(open(&mut node, NOW, REQUESTS, CLIENT, &original).is_some());
 }
 
-/// Every process can join a multicast group. The core ignores heartbeats from a stranger's address,
-/// so the follower would begin an election.
+/// Anyone can join a multicast group. The core ignores heartbeats from unknown addresses, so losing
+/// the originals would trigger an election.
 #[test]
 fn a_copy_that_arrives_first_does_not_displace_the_original() {
     let mut leader = node(2, 2, START);
@@ -243,6 +251,7 @@ fn a_copy_that_arrives_first_does_not_displace_the_original() {
             .map(|from| open(&mut follower, NOW, PEERS, from, &sealed));
         assert!(turn == 0 || opened == [None, Some(message(b"heartbeat"))]);
     }
+
     let mut client = settled_client(5, &mut follower);
     let (copy, sealed) = carry(
         &mut client,
@@ -265,16 +274,17 @@ fn a_clock_that_is_set_back_makes_no_recorded_packet_new() {
                 std::iter::from_fn(|| client.poll_control(at(NOW))).map(|(.., packet)| packet),
             );
         }
+
         for now in [NOW, NOW + 60 * SECOND, NOW] {
-            recorded
-                .iter()
-                .for_each(|packet| _ = open(&mut node, now, REQUESTS, CLIENT, packet));
+            for packet in &recorded {
+                open(&mut node, now, REQUESTS, CLIENT, packet);
+            }
         }
         assert_eq!(node.counters().packets_opened, 1);
     }
 }
 
-/// Each request that passes takes a credit, and is sent to all nodes.
+/// Each admitted request would take a credit and be sent to all nodes.
 #[test]
 fn a_gateway_passes_no_recorded_seal() {
     let mut client = client(5);
@@ -305,6 +315,7 @@ fn a_network_role_sends_its_status_only_to_a_proved_address() {
         ..ProtectorConfig::new(seed(1), START)
     });
     let mut gateway = gateway(START);
+
     let status = packet(
         MessageType::Request,
         Extensions {
@@ -319,6 +330,7 @@ fn a_network_role_sends_its_status_only_to_a_proved_address() {
         round_trip(&mut operator, (&mut gateway, GATEWAY), NOW),
         std::slice::from_ref(&status)
     );
+
     let sealed = operator.seal(at(NOW), 0, GATEWAY, &status, false).unwrap();
     assert_eq!(open(&mut gateway, NOW, 0, VICTIM, &sealed), None);
     assert_eq!(
@@ -329,11 +341,9 @@ fn a_network_role_sends_its_status_only_to_a_proved_address() {
 
 #[test]
 fn recorded_replies_cost_a_client_neither_its_token_nor_later_replies() {
-    let (mut node, mut earlier, answer) = (
-        node(1, 1, START),
-        node(1, 2, START),
-        answer(1 << 28 | 5, b""),
-    );
+    let mut earlier = node(1, 2, START);
+    let mut node = node(1, 1, START);
+    let answer = answer(1 << 28 | 5, b"");
     let mut client = settled_client(5, &mut node);
     for minutes in 1..200 {
         let sealed = earlier

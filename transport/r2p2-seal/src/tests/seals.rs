@@ -1,4 +1,4 @@
-//! Forged and changed packets, and senders that overstep their keys.
+//! Forged and modified packets, and senders that exceed their permissions.
 
 use super::*;
 use r2p2::message::write_packets;
@@ -53,7 +53,7 @@ fn a_reply_has_the_length_that_the_core_has_reserved() {
     assert_eq!(longest, 1472);
 }
 
-/// Attack 1: forged messages of members. A client's key does not open that door either.
+/// Attack 1: forged member messages.
 #[test]
 fn only_members_can_write_messages_of_members() {
     let mut node = node(1, 1, START);
@@ -63,12 +63,13 @@ fn only_members_can_write_messages_of_members() {
         None,
         "without a seal"
     );
+
     let foreign = Source::new(&secret("another cluster")).key(KeyName::shared(Purpose::Members, 1));
-    let mut stranger = PacketProtector::new(ProtectorConfig {
+    let mut attacker = PacketProtector::new(ProtectorConfig {
         messages: Some(foreign),
         ..ProtectorConfig::new(seed(2), START)
     });
-    let sealed = stranger
+    let sealed = attacker
         .seal(at(NOW), 0, node_address(1, PEERS), &vote, false)
         .unwrap();
     assert_eq!(
@@ -76,6 +77,7 @@ fn only_members_can_write_messages_of_members() {
         None,
         "under another secret"
     );
+
     // The client seals a message of a member with its own key.
     let own = ProtectorConfig {
         messages: Some(clients().key(name(5, ALL))),
@@ -89,6 +91,7 @@ fn only_members_can_write_messages_of_members() {
         None,
         "under the key of a client"
     );
+
     let counters = node.counters();
     assert_eq!(
         (
@@ -131,7 +134,7 @@ fn a_message_for_one_member_is_useless_to_others() {
     );
 }
 
-/// One datagram to a multicast group is for all members, although it is sent once.
+/// It's sent only once, but must not be bound to one receiver.
 #[test]
 fn a_multicast_packet_is_for_all_members() {
     let group = Address::v4(Ipv4Addr::new(239, 0, 0, 1), 7404);
@@ -147,7 +150,7 @@ fn a_multicast_packet_is_for_all_members() {
     }
 }
 
-/// Attack 5: changed rights or expiry. Every name has a key of its own.
+/// Attack 5: modified permissions or expiry.
 #[test]
 fn the_name_of_a_key_cannot_be_changed() {
     let mut node = node(1, 1, START);
@@ -167,6 +170,7 @@ fn the_name_of_a_key_cannot_be_changed() {
             true,
         )
         .unwrap();
+
     let value = sealed
         .windows(2)
         .position(|prefix| prefix == [8, 52])
@@ -184,6 +188,7 @@ fn the_name_of_a_key_cannot_be_changed() {
     }
     assert!(open(&mut node, NOW, REQUESTS, CLIENT, &sealed).is_some());
     let expired = node.counters().packets_refused_expired;
+
     // The same client, a minute later.
     let late = NOW + 60 * SECOND;
     let sealed = client
@@ -199,8 +204,7 @@ fn the_name_of_a_key_cannot_be_changed() {
     assert_eq!(node.counters().packets_refused_expired, expired + 1);
 }
 
-/// Attack 6: a gateway that names the address of a victim. The victim gets one short packet at
-/// most.
+/// Attack 6: a gateway claims a victim's address. The victim gets at most one short packet.
 #[test]
 fn a_gateway_cannot_direct_answers_to_a_victim() {
     let mut node = node(1, 1, START);
@@ -213,6 +217,7 @@ fn a_gateway_cannot_direct_answers_to_a_victim() {
             .forward(&view, &Header::parse(&view).unwrap(), to)
             .unwrap()
     };
+
     assert_eq!(
         open(&mut node, NOW, REQUESTS, GATEWAY, &forward(VICTIM)),
         None
@@ -241,7 +246,7 @@ fn a_gateway_cannot_direct_answers_to_a_victim() {
     );
 }
 
-/// Attack 7: a flood with random salts costs no derivation of a key and no memory.
+/// Attack 7: a flood of random salts must cost neither key derivations nor memory.
 #[test]
 fn random_salts_are_refused_by_the_gate_tag() {
     let mut node = node(1, 1, START);
@@ -271,7 +276,7 @@ fn random_salts_are_refused_by_the_gate_tag() {
     assert_eq!(node.counters().keys_derived, 0);
     assert!(
         node.poll_control(at(NOW)).is_none(),
-        "a stranger gets no reply"
+        "an unauthenticated peer gets no reply"
     );
 }
 
@@ -287,7 +292,7 @@ fn one_key_gets_only_its_share_of_the_salts() {
     {
         let mut sealer = crate::sealer::Sealer::new(clients().key(name(number, ALL)), 0, u32::MAX);
         let accepted = (0..=share).filter(|_| {
-            sealer.end_salt();
+            sealer.retire_salt();
             let sealed = sealer.seal(at(NOW), &opening, Default::default()).unwrap();
             open(&mut node, NOW, REQUESTS, CLIENT, &sealed).is_some()
         });
@@ -297,6 +302,7 @@ fn one_key_gets_only_its_share_of_the_salts() {
         (node.salts(), node.counters().packets_refused_full),
         (CLIENT_SALTS_MAX, keys.into())
     );
+
     let vote = self::node(2, 2, START)
         .seal(
             at(NOW),
@@ -310,6 +316,7 @@ fn one_key_gets_only_its_share_of_the_salts() {
         open(&mut node, NOW, PEERS, node_address(2, PEERS), &vote).is_some(),
         "members have a limit of their own"
     );
+
     let later = NOW + 41 * SECOND;
     let mut client = client_with(name(5, ALL), 1 << 40);
     let sealed = client
@@ -328,7 +335,7 @@ fn one_key_gets_only_its_share_of_the_salts() {
     assert_eq!(node.salts(), 1);
 }
 
-/// Attack 9: no salt and number occur twice, whatever the clock does, and in no two threads.
+/// Attack 9: nonce reuse, across threads or after clock jumps.
 #[test]
 fn no_salt_and_number_occur_twice() {
     let mut seen = BTreeSet::new();
@@ -407,10 +414,12 @@ fn a_gateway_passes_requests_on_that_it_cannot_read() {
         Some(sealed.clone()),
         "it is sealed already"
     );
+
     let mut forged = sealed.to_vec();
     forged[60] ^= 1;
     assert_eq!(open(&mut gateway, NOW, 0, CLIENT, &forged), None);
-    // Its refusals are no replies of nodes.
+
+    // A refusal can't pass for a node's reply.
     let refused = Extensions {
         key: ClientKey::of_reply(1 << 28 | 5),
         ..Default::default()
@@ -431,7 +440,7 @@ fn a_gateway_passes_requests_on_that_it_cannot_read() {
     );
 }
 
-/// Both copies of the machine have the same salt and the same count.
+/// Both copies of the VM have the same salt and packet number.
 #[test]
 fn a_resumed_snapshot_repeats_no_key_stream() {
     let [one, other] = [1, 2].map(|random| {
@@ -555,7 +564,7 @@ fn a_key_survives_its_file() {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// A genuine packet with any change is refused, and nothing panics.
+    /// Any modification gets a packet refused.
     #[test]
     fn changed_packets_are_refused(
         changes in prop::collection::vec((any::<prop::sample::Index>(), 1..=u8::MAX), 1..4),
@@ -567,7 +576,8 @@ proptest! {
         if !known {
             node = self::node(1, 2, START);
         }
-        let sealed = client.seal(at(NOW), 0, node_address(1, REQUESTS), &request(Some(3), b"body"), false).unwrap();
+        let packet = request(Some(3), b"body");
+        let sealed = client.seal(at(NOW), 0, node_address(1, REQUESTS), &packet, false).unwrap();
         let mut changed = sealed.to_vec();
         for (at, change) in changes {
             let at = at.index(changed.len());
@@ -581,12 +591,18 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..300), header in 8..=255_u8) {
+    fn arbitrary_bytes_do_not_panic(
+        bytes in prop::collection::vec(any::<u8>(), 0..300),
+        header in 8..=255_u8,
+    ) {
         let mut node = node(1, 1, START);
         for magic in [None, Some(header)] {
             let mut bytes = bytes.clone();
-            if let (Some(header), true) = (magic, bytes.len() > HEADER_LEN) {
-                (bytes[0], bytes[1]) = (0xcc, header);
+            if let Some(header) = magic
+                && bytes.len() > HEADER_LEN
+            {
+                bytes[0] = 0xcc;
+                bytes[1] = header;
             }
             _ = node.open(NOW, REQUESTS, CLIENT, &mut bytes.clone());
             _ = node.seal(at(NOW), REQUESTS, CLIENT, &bytes.into(), false);

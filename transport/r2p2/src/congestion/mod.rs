@@ -1,15 +1,14 @@
-//! Congestion control, for every flow of messages that gets acknowledgements
-//! (docs/internals/protocol/flow-control.md).
+//! Congestion control for any acknowledged flow of messages.
 //!
-//! | part | decides |
+//! | Type | Decides |
 //! |---|---|
-//! | [`Window`] | how much a sender may have in flight, and how long it pauses |
-//! | [`StandingQueue`] | whether waiting times show a queue that does not drain |
-//! | [`PathDelay`] | which part of a round trip is such a queue, and not distance |
-//! | [`Turns`] | whether a short message passes a long one |
+//! | [`Window`] | How much a sender may have in flight, and how long it pauses |
+//! | [`StandingQueue`] | Whether a queue is failing to drain |
+//! | [`PathDelay`] | How much of a round trip is queueing delay |
+//! | [`Turns`] | Whether a small message may overtake a large one |
 //!
-//! A sender asks its window before each message. With each acknowledgement it passes on what the
-//! path says about a queue. All parts are deterministic, and take the time as an argument.
+//! A sender checks its window before each message, and feeds it the path's queueing delay with each
+//! acknowledgement. See docs/internals/protocol/flow-control.md.
 //!
 //! ```
 //! use std::time::Duration;
@@ -17,8 +16,10 @@
 //! use r2p2::Instant;
 //! use r2p2::congestion::{InFlight, PathDelay, Window, WindowLimits};
 //!
-//! let mut window = Window::new(WindowLimits { unit: 1000, initial: 2000, min: 1000, max: 1 << 20 });
-//! let (mut path, sent) = (PathDelay::default(), Instant::ZERO);
+//! let limits = WindowLimits { unit: 1000, initial: 2000, min: 1000, max: 1 << 20 };
+//! let mut window = Window::new(limits);
+//! let mut path = PathDelay::default();
+//! let sent = Instant::ZERO;
 //! assert!(window.admits(sent, 1000, 1000) && !window.admits(sent, 2000, 1000));
 //!
 //! let now = sent + Duration::from_millis(30);
@@ -39,7 +40,7 @@ pub use standing_queue::StandingQueue;
 pub use turns::Turns;
 pub use window::{InFlight, PAUSE_MAX, Window, WindowLimits};
 
-/// Time that messages may wait in a queue without slowing their senders down.
+/// Queueing delay that is tolerated before senders slow down.
 ///
-/// It is long enough for full batches, and shorter than the shortest retransmission timeout.
+/// Long enough to fill batches, but below the minimum retransmission timeout.
 pub const TARGET_DELAY: Duration = Duration::from_millis(2);

@@ -1,48 +1,45 @@
-//! Separates the queueing delay on a path from its propagation delay.
-
 use std::time::Duration;
 
 use super::{StandingQueue, TARGET_DELAY};
 use crate::Instant;
 
-/// Minimum length of a measurement period. The shortest round trip of each period shows the trend
-/// of the delay.
+/// Minimum length of a measurement period.
 const PERIOD: Duration = Duration::from_millis(50);
-/// Number of measurement periods after which a steady extra delay counts as propagation delay, and
-/// no longer as a queue.
+/// Periods after which a steady extra delay is treated as propagation delay.
 const STEADY_PERIODS: u32 = 4;
-/// Number of measurement periods after which any lasting extra delay counts as propagation delay,
-/// and no longer as a queue.
+/// Periods after which even a fluctuating extra delay is treated as propagation delay.
 const PERIODS_MAX: u32 = 24;
 
-/// Watches the round trips of one path. The shortest one is its *base*, and the rest is queueing.
+/// Splits a path's round-trip time into propagation delay (the *base*) and queueing delay.
 ///
-/// A delay that stays although the senders slow down becomes the new base: the route is longer now,
-/// or the queue is that of other traffic. Otherwise a sender would yield to a TCP flow until it
-/// sends nothing.
+/// The base is the minimum RTT. Delay that persists although senders back off becomes the new base,
+/// since it comes from a longer route or from other traffic. Otherwise a competing TCP flow would
+/// starve the sender.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PathDelay {
     base: Option<Duration>,
     queue: StandingQueue,
-    /// Trend of the round trips since the queue last drained; `None` while there is no queue.
+    /// RTTs since the queue last drained, or `None` if there is no queue.
     trend: Option<Trend>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Trend {
-    /// Start of the current measurement period, and the shortest round trip measured in it.
-    period: (Instant, Duration),
-    /// Number of complete measurement periods, and the shortest round trip in all of them.
-    all: (u32, Duration),
-    /// The current streak of measurement periods with about the same minimum round trip: (number of
-    /// periods, minimum round trip of the streak's first period).
-    steady: (u32, Duration),
+    period_start: Instant,
+    /// Minimum RTT in the current period.
+    period_min: Duration,
+    /// Completed periods.
+    periods: u32,
+    /// Minimum RTT over all completed periods.
+    overall_min: Duration,
+    /// Consecutive periods whose minimum RTT was close to `steady_rtt`.
+    steady_periods: u32,
+    steady_rtt: Duration,
 }
 
 impl PathDelay {
-    /// Creates a path whose base (the round trip without a queue) is assumed to be `base`, from a
-    /// similar path. Without this, a first sample that meets a queue would be mistaken for the
-    /// base.
+    /// Starts from the `base` of a similar path, so that a first sample inflated by queueing isn't
+    /// mistaken for the base.
     pub fn like(base: Option<Duration>) -> Self {
         Self {
             base,
@@ -50,30 +47,26 @@ impl PathDelay {
         }
     }
 
-    /// Records a round-trip time. If the path has a [`StandingQueue`], returns by how much the
-    /// queueing delay exceeds the target delay.
+    /// Records an RTT sample. If there is a [`StandingQueue`], returns its delay in excess of the
+    /// target.
     ///
-    /// `round_trip` may be too long now and then, for example after a retransmission. It must not
-    /// be too short, because the minimum serves as the estimate of the propagation delay. The
-    /// sender would slow down until that estimate has risen again.
+    /// `round_trip` may occasionally be an overestimate, for example after a retransmission. An
+    /// underestimate would lower the base and slow the sender down until the base recovers.
     #[inline]
     pub fn observe(&mut self, now: Instant, round_trip: Duration) -> Option<Duration> {
         let base = self.base.map_or(round_trip, |base| base.min(round_trip));
         self.base = Some(base);
-        // A long path has more hops, and so more jitter.
-        let excess = self
-            .queue
-            .observe(now, (round_trip - base).saturating_sub(base / 8));
+
+        // Longer paths have more hops, and therefore more jitter.
+        let queueing = (round_trip - base).saturating_sub(base / 8);
+        let excess = self.queue.observe(now, queueing);
         if self.queue.since().is_none() {
             self.trend = None;
             return None;
         }
-        let begun = Trend {
-            period: (now, round_trip),
-            all: (0, round_trip),
-            steady: (0, round_trip),
-        };
-        let Some(base) = self.trend.get_or_insert(begun).distance(now, round_trip) else {
+
+        let trend = self.trend.get_or_insert(Trend::new(now, round_trip));
+        let Some(base) = trend.observe(now, round_trip) else {
             return excess;
         };
         *self = Self {
@@ -83,37 +76,55 @@ impl PathDelay {
         None
     }
 
-    /// Returns whether the latest round trip had a queueing delay above the target delay, whether
-    /// from a burst or from a standing queue.
+    /// Returns whether the latest sample's queueing delay exceeded the target, even if only due to
+    /// a burst.
     pub const fn has_waited(&self) -> bool {
         self.queue.since().is_some()
     }
 
-    /// Returns the path's round-trip time without queueing delay, or `None` before the first
-    /// sample.
+    /// Returns the RTT without queueing delay, or `None` before the first sample.
     pub const fn base(&self) -> Option<Duration> {
         self.base
     }
 }
 
 impl Trend {
-    /// Records a round trip. Returns a new base (round trip without a queue) if the extra delay has
-    /// lasted so long that it no longer counts as a queue.
-    fn distance(&mut self, now: Instant, round_trip: Duration) -> Option<Duration> {
-        let (start, least) = self.period;
-        if now.since(start) < PERIOD {
-            self.period.1 = least.min(round_trip);
+    fn new(now: Instant, round_trip: Duration) -> Self {
+        Self {
+            period_start: now,
+            period_min: round_trip,
+            periods: 0,
+            overall_min: round_trip,
+            steady_periods: 0,
+            steady_rtt: round_trip,
+        }
+    }
+
+    /// Returns a new base once the extra delay has lasted too long to be a queue.
+    fn observe(&mut self, now: Instant, round_trip: Duration) -> Option<Duration> {
+        let min_rtt = self.period_min;
+        if now.since(self.period_start) < PERIOD {
+            self.period_min = min_rtt.min(round_trip);
             return None;
         }
-        self.period = (now, round_trip);
-        self.all = (self.all.0 + 1, self.all.1.min(least));
-        let is_steady = least.abs_diff(self.steady.1) <= TARGET_DELAY / 4 + least / 32;
-        self.steady = if is_steady {
-            (self.steady.0 + 1, self.steady.1)
+
+        self.period_start = now;
+        self.period_min = round_trip;
+        self.periods += 1;
+        self.overall_min = self.overall_min.min(min_rtt);
+
+        let tolerance = TARGET_DELAY / 4 + min_rtt / 32;
+        if min_rtt.abs_diff(self.steady_rtt) <= tolerance {
+            self.steady_periods += 1;
         } else {
-            (1, least)
-        };
-        (self.steady.0 >= STEADY_PERIODS || self.all.0 >= PERIODS_MAX).then_some(self.all.1)
+            self.steady_periods = 1;
+            self.steady_rtt = min_rtt;
+        }
+
+        if self.steady_periods < STEADY_PERIODS && self.periods < PERIODS_MAX {
+            return None;
+        }
+        Some(self.overall_min)
     }
 }
 

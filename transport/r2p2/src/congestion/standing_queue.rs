@@ -1,37 +1,38 @@
-//! Distinguishes a queue that does not drain from a burst, as CoDel does (RFC 8289).
-
 use std::time::Duration;
 
 use super::TARGET_DELAY;
 use crate::Instant;
 
-/// Time for which all waits must exceed the target delay before a queue counts as standing. A busy
-/// machine deschedules a thread for about half as long, and the backlog from that pause is no
+/// How long the delay must stay above target before a queue counts as standing.
+///
+/// A busy machine can deschedule a thread for about half this long, and the resulting backlog isn't
 /// overload.
 const INTERVAL: Duration = Duration::from_millis(20);
 
-/// Detects a standing queue, one that does not drain, from the waiting times of its messages.
+/// Distinguishes a queue that doesn't drain from a burst, like CoDel (RFC 8289).
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StandingQueue {
-    /// Start of the current unbroken series of waits above the target delay. `None` if the latest
-    /// wait was within the target.
     since: Option<Instant>,
 }
 
 impl StandingQueue {
-    /// Records that a message has waited for `wait`. If all waits of the last 20 ms have exceeded
-    /// [`TARGET_DELAY`], returns by how much this one does.
+    /// Records a message's queueing delay. Once the delay has stayed above [`TARGET_DELAY`] for 20
+    /// ms, returns the excess.
     #[inline]
     pub fn observe(&mut self, now: Instant, wait: Duration) -> Option<Duration> {
         if wait <= TARGET_DELAY {
             self.since = None;
             return None;
         }
-        (now.since(*self.since.get_or_insert(now)) >= INTERVAL).then(|| wait - TARGET_DELAY)
+
+        let since = *self.since.get_or_insert(now);
+        if now.since(since) < INTERVAL {
+            return None;
+        }
+        Some(wait - TARGET_DELAY)
     }
 
-    /// Returns the time since which every message has waited in the queue for longer than the
-    /// target delay. `None` if the latest wait was within the target.
+    /// Returns when the delay rose above the target, or `None` if it is currently within it.
     pub const fn since(&self) -> Option<Instant> {
         self.since
     }

@@ -1,30 +1,25 @@
-//! Lets short messages pass long ones, such that neither kind starves.
-
-/// Decides whether a short (single-packet) or a long message is sent next. The two kinds get equal
-/// numbers of packets: a long message waits for as many short ones as it has packets.
+/// Lets single-packet messages overtake multi-packet ones without starving them.
+///
+/// Both kinds get an equal share of packets: a message of n packets is overtaken at most n times.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Turns {
-    /// Number of single-packet messages that have overtaken the multi-packet message that is next
-    /// in line.
+    /// Times the next multi-packet message has been overtaken.
     passed: usize,
 }
 
 impl Turns {
-    /// Returns whether a waiting single-packet message may be sent ahead of the next multi-packet
-    /// message, which has `packets` packets.
+    /// Returns whether a single-packet message may overtake the next message of `packets` packets.
     #[inline]
     pub fn is_short_next(&self, packets: usize) -> bool {
         self.passed < packets
     }
 
-    /// Records that a short message has overtaken a queued long one. The count keeps long messages
-    /// from starving.
+    /// Records that a single-packet message overtook a multi-packet one.
     pub const fn short_passed(&mut self) {
         self.passed += 1;
     }
 
-    /// Records that a long message was sent. This resets the count of short messages that have
-    /// overtaken a long one, so that they may overtake again.
+    /// Records that a multi-packet message was sent.
     pub const fn long_taken(&mut self) {
         self.passed = 0;
     }

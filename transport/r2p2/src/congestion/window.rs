@@ -1,78 +1,75 @@
-//! The congestion window of one sender.
-
 use std::time::Duration;
 
 use super::TARGET_DELAY;
 use crate::Instant;
 
-/// Longest [pause](Window::pause) for one message, so that a sender notices the end of an overload.
+/// Caps the [pause](Window::pause) per message, so that senders notice when an overload ends.
 pub const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Time without a decrease after which the window grows multiplicatively again. Additive growth by
-/// one unit per round trip would take minutes to fill a long path.
+/// Time without a decrease after which growth turns multiplicative again. Additive growth would
+/// take minutes to fill a long path.
 const CALM: Duration = Duration::from_secs(1);
 
-/// Size limits and growth step of a congestion [`Window`]. The sender chooses their unit, for
-/// example bytes.
+/// Parameters of a [`Window`], in a unit of the sender's choice, such as bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WindowLimits {
-    /// Additive growth of the window in one round trip, and the size below which loss does not
-    /// shrink it. At least 1.
+    /// Additive increase per round trip, and the floor for loss-based decreases. At least 1.
     pub unit: usize,
-    /// Initial size of the congestion window.
+    /// Initial size.
     pub initial: usize,
-    /// Minimum size of the window (at least 1). To send less than one message per round trip, a
-    /// sender must [pause](Window::pause).
+    /// Minimum size, at least 1. Rates below one message per round trip require a
+    /// [pause](Window::pause).
     pub min: usize,
-    /// Maximum size of the congestion window (at least `min`).
+    /// Maximum size, at least `min`.
     pub max: usize,
 }
 
-/// A message that was in flight, and has now been acknowledged, refused or lost.
+/// A message that has just been acknowledged, refused or lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct InFlight {
-    /// Time at which the message was sent.
+    /// When the message was sent.
     pub sent: Instant,
-    /// The amount of the congestion window that the message occupied while it was in flight, in the
-    /// same unit as the window's size.
+    /// How much of the window it occupied.
     pub cost: usize,
-    /// Total amount of the congestion window that was occupied by all messages in flight, including
-    /// this one.
+    /// Total cost of all messages in flight, including this one.
     pub total: usize,
 }
 
-/// Limits what one sender has in flight. The limit grows to bandwidth times delay.
+/// A congestion window, which grows toward the bandwidth-delay product.
 ///
-/// | event | the window |
+/// | Event | Effect |
 /// |---|---|
-/// | acknowledgement, while the window was full | grows by at most one unit for each round trip, and more slowly while it is small. Before the first decrease it doubles instead, and after a calm second it grows by a quarter |
-/// | acknowledgement with a queue | shrinks by the queue's share of the round trip, at most by half, as in Swift (SIGCOMM 2020) |
-/// | refusal | halves |
-/// | loss | shrinks by the lost message, so random loss costs little |
+/// | Acknowledgement while window-limited | Grows by up to one unit per round trip, less while small. Doubles until the first decrease, and grows by a quarter after a second without one |
+/// | Acknowledgement with a standing queue | Shrinks by the queue's share of the RTT, at most by half, as in Swift (SIGCOMM 2020) |
+/// | Refusal | Halves |
+/// | Loss | Shrinks by the lost message, so random loss is cheap |
 ///
 /// # Invariants
 ///
-/// - Messages that were in flight together cause one decrease for a queue. Their loss halves the
-///   window at most.
-/// - One message may always be in flight, whatever it costs.
-/// - Loss alone never makes a sender pause. Failure that this prevents: the leader dies, and its
-///   clients pause long after the election.
+/// - Queueing causes at most one decrease per flight, and losing a flight at most halves the
+///   window.
+/// - One message may always be in flight, whatever its cost.
+/// - Loss alone never causes a pause. Otherwise clients of a crashed leader would stay paused long
+///   after the election.
 #[derive(Clone, Debug)]
 pub struct Window {
     unit: f64,
     min: f64,
     max: f64,
     size: f64,
-    /// Latest time at which the window had no room for a message.
+    /// When the window last limited the sender.
     filled: Option<Instant>,
-    /// Time at which the window last shrank because of queueing delay or a refused message.
-    /// Messages sent before this time do not reflect the smaller window, and so do not shrink it
-    /// again for these reasons.
+    /// Time of the last decrease due to queueing or a refusal.
     shrunk: Option<Instant>,
-    /// For the latest round trip with losses: the time of its first loss, and half of the window
-    /// size before that loss. Losses in that round trip shrink the window no further than this
-    /// half.
-    loss: Option<(Instant, f64)>,
+    loss: Option<LossEpisode>,
+}
+
+/// The most recent round trip in which messages were lost.
+#[derive(Clone, Copy, Debug)]
+struct LossEpisode {
+    start: Instant,
+    /// Half the window size at `start`.
+    floor: f64,
 }
 
 impl Window {
@@ -92,17 +89,15 @@ impl Window {
         }
     }
 
-    /// Returns the size of the congestion window, rounded down.
+    /// Returns the current size, rounded down.
     pub const fn size(&self) -> usize {
         self.size as usize
     }
 
-    /// Returns whether the window has room for a message of size `cost`, while messages of total
-    /// size `in_flight` are outstanding. With nothing in flight, any message is admitted.
+    /// Returns whether a message of size `cost` may be sent. Always true if nothing is in flight.
     ///
-    /// The call also records when a message does not fit, because the window grows only while it
-    /// limits its sender. Otherwise a quiet sender would accumulate a huge window, and use it in
-    /// one burst.
+    /// Also records whether the sender is window-limited. The window only grows in that case, or a
+    /// quiet sender could build up a huge window and spend it in one burst.
     #[inline]
     pub fn admits(&mut self, now: Instant, in_flight: usize, cost: usize) -> bool {
         let fits = in_flight.saturating_add(cost) as f64 <= self.size;
@@ -112,28 +107,33 @@ impl Window {
         fits || in_flight == 0
     }
 
-    /// Records that a message was acknowledged. If it met a standing queue, `queue` is the time by
-    /// which that queue exceeds the target delay, and the window shrinks.
+    /// Records an acknowledgement. `queue` is the excess delay of the standing queue that the
+    /// message met, if any.
     #[inline]
     pub fn acknowledged(&mut self, now: Instant, message: InFlight, queue: Option<Duration>) {
         if let Some(excess) = queue {
-            let share =
-                excess.as_secs_f64() / now.since(message.sent).max(TARGET_DELAY).as_secs_f64();
-            // A sender of a few short messages has little to do with the queue. Its many samples
-            // would make it pause before the senders of long ones have slowed down.
+            let round_trip = now.since(message.sent).max(TARGET_DELAY);
+            let share = excess.as_secs_f64() / round_trip.as_secs_f64();
+
+            // A sender of a few small messages contributes little to the queue but samples it
+            // often. Unweighted, it would pause before senders of large messages had slowed down.
             let weight = if self.size > message.cost as f64 {
                 (message.total as f64 / self.unit).min(1.0)
             } else {
                 1.0
             };
-            return self.shrink(now, message, 1.0 - share.min(0.5) * weight);
+            self.shrink(now, message, 1.0 - share.min(0.5) * weight);
+            return;
         }
+
         let cost = message.cost as f64;
         if self.filled < Some(message.sent) && self.size >= cost.max(self.unit) {
             return;
         }
+
         let is_calm = |last| now.since(last) >= CALM && self.size >= self.unit;
-        let step = match self.shrunk.max(self.loss.map(|(at, _)| at)) {
+        let last_decrease = self.shrunk.max(self.loss.map(|loss| loss.start));
+        let step = match last_decrease {
             None => cost,
             Some(last) if is_calm(last) => cost / 4.0,
             Some(_) => (cost * self.unit / self.size).min(self.step_max(cost)),
@@ -141,23 +141,30 @@ impl Window {
         self.size = (self.size + step).min(self.max);
     }
 
-    /// Records that the receiver refused a message, or did not handle it in time. Halves the
-    /// window, at most once per round trip.
+    /// Records that the receiver refused a message or didn't handle it in time. Halves the window,
+    /// at most once per round trip.
     pub fn refused(&mut self, now: Instant, message: InFlight) {
         self.shrink(now, message, 0.5);
     }
 
-    /// Records that a message got no acknowledgement in time.
+    /// Records that a message wasn't acknowledged in time.
     pub fn lost(&mut self, now: Instant, message: InFlight) {
+        let episode = match self.loss {
+            Some(episode) if message.sent < episode.start => episode,
+            _ => LossEpisode {
+                start: now,
+                floor: self.size / 2.0,
+            },
+        };
+        self.loss = Some(episode);
+
         let cost = message.cost as f64;
-        let begun = self.loss.filter(|(at, _)| message.sent < *at);
-        let (_, half) = *self.loss.insert(begun.unwrap_or((now, self.size / 2.0)));
-        let floor = half.max(cost).max(self.unit).max(self.min);
+        let floor = episode.floor.max(cost).max(self.unit).max(self.min);
         self.size = self.size.min((self.size - cost).max(floor));
     }
 
-    /// Returns how long the sender must pause, in addition to the `round_trip`, for a message whose
-    /// `cost` exceeds the window. It is at most [`PAUSE_MAX`].
+    /// Returns how long to pause, on top of `round_trip`, if `cost` exceeds the window. At most
+    /// [`PAUSE_MAX`].
     #[inline]
     pub fn pause(&self, cost: usize, round_trip: Duration) -> Duration {
         if self.shrunk.is_none() || cost as f64 <= self.size {
@@ -172,13 +179,11 @@ impl Window {
         Duration::from_secs_f64(seconds.min(PAUSE_MAX.as_secs_f64()))
     }
 
-    /// Returns the maximum amount by which one acknowledgement may grow the congestion window.
-    /// Without this cap, thousands of senders with tiny windows would each add a whole unit, and so
-    /// multiply the load.
+    /// Caps the growth per acknowledgement. Otherwise thousands of senders with tiny windows would
+    /// each add a whole unit and multiply the load.
     ///
-    /// The cap is inversely proportional to n^(3/4), where n is the number of messages in the
-    /// window. With a fixed cap, all windows would grow by the same factor, and unequal shares of
-    /// the bandwidth would never even out.
+    /// The cap scales with n^(-3/4) for a window of n messages. With a fixed cap, all windows would
+    /// grow by the same factor and never converge to fair shares.
     fn step_max(&self, cost: f64) -> f64 {
         let message = cost.max(self.unit);
         let messages = self.size / message;
@@ -190,13 +195,13 @@ impl Window {
         (message * self.unit).sqrt() / divisor
     }
 
-    /// Shrinks the congestion window to `factor` times the amount of it that was in use. Does
-    /// nothing if the window has already shrunk since `message` was sent, so messages in flight
-    /// together cause only one decrease.
+    /// Scales the used part of the window by `factor`. Messages sent before the last decrease are
+    /// ignored, because they don't reflect it yet.
     fn shrink(&mut self, now: Instant, message: InFlight, factor: f64) {
         if self.shrunk <= Some(message.sent) {
             let used = self.size.min((message.total as f64).max(self.unit));
-            (self.size, self.shrunk) = ((used * factor).max(self.min), Some(now));
+            self.size = (used * factor).max(self.min);
+            self.shrunk = Some(now);
         }
     }
 }
@@ -220,7 +225,7 @@ mod tests {
         Instant::ZERO + Duration::from_millis(millis)
     }
 
-    /// Fills the window at `sent`, and ends each message of that flight 10 ms later with `end`.
+    /// Fills the window at `sent`, then completes each message 10 ms later with `end`.
     fn flight(
         window: &mut Window,
         sent: u64,

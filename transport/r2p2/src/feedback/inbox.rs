@@ -1,66 +1,53 @@
-//! Receiving end of numbered FEEDBACK, used by gateways and routers.
-
 use std::collections::BTreeMap;
 
 use crate::Address;
 use crate::wire::{Answered, Feedback};
 
-/// Limit on the streams (separately numbered sequences of FEEDBACK) remembered per sender. A server
-/// has one or two streams, and each restart leaves old ones behind.
+/// Maximum number of streams tracked per sender. A server has one or two, but each restart leaves
+/// stale ones behind.
 pub const STREAMS_PER_SENDER: usize = 4;
 
-/// Default and maximum size of the sliding window that detects duplicate reports. Servers report
-/// each answered request to a gateway or router, and number these reports. The window ends at the
-/// highest number received. Reports with numbers below the window count as duplicates.
+/// Default and maximum size of the deduplication window. Older reports count as duplicates.
 pub const WINDOW: u64 = 1024;
 const WORDS: usize = (WINDOW / 64) as usize;
 
-/// Deduplicates FEEDBACK, in which servers report answered requests to a gateway or router. It
-/// passes on every answered request at most once, however the packets are reordered or duplicated.
+/// Deduplicates FEEDBACK at a gateway or router, delivering each report at most once.
 ///
-/// It holds at most [`STREAMS_PER_SENDER`] streams (numbered sequences) for each sender whose
-/// packets the owner passes in.
+/// A *stream* is the sequence of reports from one outbox. Up to [`STREAMS_PER_SENDER`] are tracked
+/// per sender.
 #[derive(Debug)]
 pub struct Inbox {
-    /// Length of the window in which duplicate reports of answered requests are detected, in
-    /// sequence numbers. Each sender's numbered stream of reports has its own window.
+    /// Size of each stream's deduplication window, in reports.
     window: u64,
-    /// Deduplication state for each numbered sequence of FEEDBACK, by the sender's address and
-    /// epoch (the random id of its numbering).
+    /// Keyed by sender and epoch.
     streams: BTreeMap<(Address, u64), Stream>,
+    /// Logical clock for LRU eviction.
     serial: u64,
     counters: InboxCounters,
 }
 
 crate::counters! {
-    /// Counters of an [`Inbox`], which receives the servers' reports of the requests that they have
-    /// answered. All counters except `feedback_unreadable` count reported requests.
+    /// Counters of an [`Inbox`]. All but `feedback_unreadable` count reports, not packets.
     pub struct InboxCounters;
 
-    /// Servers' reports of answered requests that were new, and were passed on to the gateway or
-    /// router.
+    /// New reports of answered requests.
     feedback_accepted,
-    /// Reports of an answered request that were ignored as duplicates: they were received before,
-    /// or are older than the deduplication window.
+    /// Reports of answered requests ignored as duplicates, or as older than the deduplication
+    /// window.
     feedback_duplicated,
-    /// Reports of answered requests that a server numbered but that never arrived. A report counts
-    /// as lost when its number leaves the window of recent numbers.
+    /// Reports of answered requests that left the deduplication window without having arrived.
     feedback_lost,
-    /// Malformed FEEDBACK packets: the body is not a list of reports of answered requests, or has
-    /// more reports than the packet's count states.
+    /// FEEDBACK packets whose body is malformed or holds more reports than the header's count.
     feedback_unreadable,
 }
 
 #[derive(Debug)]
 struct Stream {
-    /// Highest sequence number received in this server's reports of answered requests.
     highest: u64,
-    /// Bitmap of the received FEEDBACK sequence numbers in the deduplication window that ends at
-    /// `highest`. Number n has the bit n modulo the window size.
+    /// Bitmap of the window ending at `highest`, indexed by number modulo the window size.
     seen: [u64; WORDS],
-    /// Value of the counter `Inbox::serial` when this sender's stream of FEEDBACK packets was last
-    /// used. It serves to find the least recently used stream.
-    used: u64,
+    /// `Inbox::serial` at the last use.
+    last_used: u64,
 }
 
 impl Default for Inbox {
@@ -70,13 +57,12 @@ impl Default for Inbox {
 }
 
 impl Inbox {
-    /// Creates an inbox that has received nothing.
+    /// Creates an inbox with the default window.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Creates an inbox for the servers' numbered reports of answered requests. It detects
-    /// duplicates among the last `window` sequence numbers. `window` is a power of two from 64 to
+    /// Creates an inbox whose window is `window`, rounded up to a power of two between 64 and
     /// [`WINDOW`].
     pub fn with_window(window: u64) -> Self {
         let window = window.clamp(64, WINDOW).next_power_of_two();
@@ -88,15 +74,13 @@ impl Inbox {
         }
     }
 
-    /// Processes a FEEDBACK packet, in which the server at `from` lists requests that it has
-    /// answered. `answered` is the header extension that numbers the items in `payload`. Passes the
-    /// items that were not seen before to `take`, oldest first.
+    /// Processes a FEEDBACK packet, passing its new items to `deliver`, oldest first.
     pub fn accept(
         &mut self,
         from: Address,
         answered: Answered,
         payload: &[u8],
-        take: &mut dyn FnMut(Feedback),
+        deliver: &mut dyn FnMut(Feedback),
     ) {
         let items = payload.chunks_exact(Feedback::LEN);
         let len = items.len() as u64;
@@ -110,6 +94,7 @@ impl Inbox {
         if len == 0 {
             return;
         }
+
         let first = answered.count - len + 1;
         self.serial += 1;
         let serial = self.serial;
@@ -118,40 +103,40 @@ impl Inbox {
             .streams
             .entry((from, answered.epoch))
             .or_insert_with(|| Stream {
-                // Numbers before the first packet received do not count as lost.
+                // Don't count reports from before the first packet as lost.
                 highest: first - 1,
                 seen: [u64::MAX; WORDS],
-                used: serial,
+                last_used: serial,
             });
-        stream.used = serial;
+        stream.last_used = serial;
+
         for (number, item) in (first..).zip(items) {
             let Ok(item) = Feedback::parse(item) else {
                 continue;
             };
-            if stream.is_new(number, self.window, &mut counters.feedback_lost) {
+            if stream.insert(number, self.window, &mut counters.feedback_lost) {
                 verify!(
-                    stream.has(number, self.window),
-                    "a number that has counted is remembered"
+                    stream.contains(number, self.window),
+                    "an accepted report is marked as seen"
                 );
                 counters.feedback_accepted += 1;
-                take(item);
+                deliver(item);
             } else {
                 counters.feedback_duplicated += 1;
             }
         }
-        self.forget_streams(from);
+
+        self.evict_streams(from);
     }
 
-    /// Forgets which FEEDBACK (numbered reports of answered requests) has arrived from the server
-    /// `from`.
+    /// Discards all state for the server at `from`.
     pub fn forget(&mut self, from: Address) {
         while let Some((&key, _)) = self.streams.range((from, 0)..=(from, u64::MAX)).next() {
             self.streams.remove(&key);
         }
     }
 
-    /// Returns the number of numbered sequences of FEEDBACK packets for which this inbox keeps
-    /// deduplication state.
+    /// Returns the number of streams being tracked.
     pub fn streams(&self) -> usize {
         self.streams.len()
     }
@@ -161,9 +146,8 @@ impl Inbox {
         &self.counters
     }
 
-    /// Forgets the least recently used streams (numbered sequences of FEEDBACK messages) of the
-    /// server `from`, while it has more than `STREAMS_PER_SENDER`.
-    fn forget_streams(&mut self, from: Address) {
+    /// Evicts the sender's least recently used streams beyond `STREAMS_PER_SENDER`.
+    fn evict_streams(&mut self, from: Address) {
         let range = || (from, 0)..=(from, u64::MAX);
         while self
             .streams
@@ -174,7 +158,7 @@ impl Inbox {
             let oldest = self
                 .streams
                 .range(range())
-                .min_by_key(|(_, stream)| stream.used)
+                .min_by_key(|(_, stream)| stream.last_used)
                 .map(|(key, _)| *key);
             if let Some(oldest) = oldest {
                 self.streams.remove(&oldest);
@@ -184,51 +168,58 @@ impl Inbox {
 }
 
 impl Stream {
-    /// Returns whether the FEEDBACK with the sequence number `number` was already received.
-    /// `number` must not be older than the last `window` numbers, which are all that is tracked.
-    fn has(&self, number: u64, window: u64) -> bool {
-        let (word, bit) = place(number, window);
+    /// `number` must not be older than the window.
+    fn contains(&self, number: u64, window: u64) -> bool {
+        let (word, bit) = bit_position(number, window);
         number <= self.highest && self.seen[word] & bit != 0
     }
 
-    /// Records the sequence number of a server's report that it has answered a request, and returns
-    /// whether the report is new. Only the latest `window` numbers are tracked, and older ones
-    /// never count as new. Numbers that leave that range without having arrived are added to
-    /// `lost`.
-    fn is_new(&mut self, number: u64, window: u64, lost: &mut u64) -> bool {
+    /// Marks `number` as seen and returns whether it's new. Numbers older than the window never
+    /// are.
+    fn insert(&mut self, number: u64, window: u64, lost: &mut u64) -> bool {
         if number + window <= self.highest {
             return false;
         }
         if number > self.highest {
-            if number - self.highest >= window {
-                // The whole window moves: every number in it that was never received is lost, and
-                // so is every number between the old and the new window.
-                // A damaged number can be anything, so the sum may exceed 64 bits.
-                let unseen = self.seen[..(window / 64) as usize]
-                    .iter()
-                    .map(|word| u64::from(word.count_zeros()))
-                    .sum::<u64>();
-                *lost = lost
-                    .saturating_add(unseen)
-                    .saturating_add(number - self.highest - window);
-                self.seen = [0; WORDS];
-            } else {
-                for passed in self.highest + 1..=number {
-                    let (word, bit) = place(passed, window);
-                    *lost = lost.saturating_add(u64::from(self.seen[word] & bit == 0));
-                    self.seen[word] &= !bit;
-                }
-            }
-            self.highest = number;
+            self.advance(number, window, lost);
         }
-        let (word, bit) = place(number, window);
+
+        let (word, bit) = bit_position(number, window);
         let is_new = self.seen[word] & bit == 0;
         self.seen[word] |= bit;
         is_new
     }
+
+    /// Slides the window up to `number`, adding the numbers that drop out unseen to `lost`.
+    fn advance(&mut self, number: u64, window: u64, lost: &mut u64) {
+        let distance = number - self.highest;
+        if distance >= window {
+            // The gap between the old and new windows is lost too. A corrupt number can make it
+            // arbitrarily large, so saturate.
+            let unseen = self.seen[..(window / 64) as usize]
+                .iter()
+                .map(|word| u64::from(word.count_zeros()))
+                .sum::<u64>();
+            *lost = lost
+                .saturating_add(unseen)
+                .saturating_add(distance - window);
+            self.seen = [0; WORDS];
+        } else {
+            for next in self.highest + 1..=number {
+                let (word, bit) = bit_position(next, window);
+                if self.seen[word] & bit == 0 {
+                    *lost = lost.saturating_add(1);
+                }
+                self.seen[word] &= !bit;
+            }
+        }
+
+        self.highest = number;
+    }
 }
 
-fn place(number: u64, window: u64) -> (usize, u64) {
+/// Returns the word index and bit mask of `number` in `Stream::seen`.
+fn bit_position(number: u64, window: u64) -> (usize, u64) {
     let at = number & (window - 1);
     ((at / 64) as usize, 1 << (at % 64))
 }

@@ -1,23 +1,16 @@
-//! FEEDBACK that tolerates lost and duplicated packets (docs/internals/protocol/flow-control.md).
-//! With it a server tells a gateway or router which requests it has answered, which frees room for
-//! others.
+//! Loss-tolerant FEEDBACK, with which servers report answered requests so that a gateway or router
+//! can admit more.
 //!
-//! A FEEDBACK of the C implementation names one request and has no number. If it is lost, the
-//! gateway or router counts the request as unanswered until a deadline. If a late copy arrives
-//! after the client has reused the rid, the new request is mistaken for answered.
+//! The C implementation sends one unnumbered FEEDBACK per request. If it's lost, the request counts
+//! as in flight until a deadline. If a duplicate arrives after the client has reused the rid, the
+//! new request is mistaken for answered.
 //!
-//! The FEEDBACK of this crate numbers the answered requests.
+//! We number the reports instead. [`Outbox`] batches new ones and repeats the previous
+//! [`REPEATED`], so it takes several consecutive packet losses to lose one. [`Inbox`] drops the
+//! duplicates.
 //!
-//! - [`Outbox`] sends all requests answered since its last packet in one packet, and resends the
-//!   [`REPEATED`] requests before them. An item gets lost only if several packets in a row are
-//!   lost.
-//!
-//! - [`Inbox`] passes on every number at most once.
-//!
-//! The body contains [`Feedback`](crate::wire::Feedback) items, oldest first. The extension
-//! *answered* states the number of the last item.
-//!
-//! Both types are sans-IO and bounded.
+//! The body lists [`Feedback`](crate::wire::Feedback) items, oldest first, and the *answered*
+//! extension carries the number of the last. See docs/internals/protocol/flow-control.md.
 
 mod inbox;
 mod outbox;

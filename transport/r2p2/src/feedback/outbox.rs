@@ -1,118 +1,108 @@
-//! Sending end of numbered FEEDBACK, used by nodes and workers.
-
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
 use crate::wire::{Answered, BASE_PACKET_MAX, Feedback, SEAL_LEN, write_answered};
 
-/// Number of already reported requests that each FEEDBACK packet includes again, so that a lost
-/// packet loses no report.
+/// Number of earlier reports repeated in each packet, to mask packet loss.
 pub const REPEATED: usize = 16;
-/// Maximum number of answered requests that one FEEDBACK packet reports to a gateway or router.
+/// Maximum number of reports per packet.
 pub const ITEMS_MAX: usize = (BASE_PACKET_MAX - SEAL_LEN - Answered::HEADER_LEN) / Feedback::LEN;
-/// Limit on the answered requests that wait for [`Outbox::flush`]. Beyond it the oldest ones are
-/// never reported, and the gateway or router counts them as unanswered until its deadline.
+/// Maximum number of reports awaiting [`Outbox::flush`]. Beyond it the oldest are dropped, and
+/// their credits are only released at the deadline.
 pub const FRESH_MAX: usize = 4096;
 
 const _: () = assert!(REPEATED < ITEMS_MAX);
 
-/// Collects the requests that a server has answered, and reports them in FEEDBACK packets to a
-/// gateway or router. It keeps the latest reported ones, to include them again in the next packets.
+/// Batches a server's reports of answered requests into FEEDBACK packets.
 #[derive(Debug)]
 pub struct Outbox {
     epoch: u64,
-    /// Total number of requests that the server has answered since this outbox was created.
+    /// Total requests answered, which is also the number of the latest report.
     count: u64,
-    /// The latest answered requests, oldest first.
+    /// Oldest first.
     recent: VecDeque<Feedback>,
-    /// Number of items at the end of `recent` that were never sent.
-    fresh: usize,
-    untold: u64,
+    /// Number of unsent items at the end of `recent`.
+    unsent: usize,
+    dropped: u64,
 }
 
 impl Outbox {
-    /// Creates an empty outbox, which numbers its reports of answered requests from the beginning.
-    /// `epoch` identifies that numbering. It must differ from earlier epochs whenever the numbering
-    /// restarts, and between several outboxes that send from one address.
+    /// Creates an empty outbox.
+    ///
+    /// `epoch` identifies its numbering, so it must be unique among all past and present outboxes
+    /// at the same address.
     pub const fn new(epoch: u64) -> Self {
         Self {
             epoch,
             count: 0,
             recent: VecDeque::new(),
-            fresh: 0,
-            untold: 0,
+            unsent: 0,
+            dropped: 0,
         }
     }
 
-    /// Records that a request was answered or refused, so that it no longer occupies this server.
+    /// Records that a request was answered or refused.
     pub fn answered(&mut self, feedback: Feedback) {
         self.count += 1;
         self.recent.push_back(feedback);
-        if self.fresh < FRESH_MAX {
-            self.fresh += 1;
+        if self.unsent < FRESH_MAX {
+            self.unsent += 1;
         } else {
-            self.untold += 1;
+            self.dropped += 1;
         }
-        while self.recent.len() > self.fresh + REPEATED {
+
+        while self.recent.len() > self.unsent + REPEATED {
             self.recent.pop_front();
         }
     }
 
-    /// Returns whether any reports of finished requests have never been sent, and so wait for
-    /// [`flush`](Self::flush).
+    /// Returns whether any reports are waiting for [`flush`](Self::flush).
     pub const fn is_fresh(&self) -> bool {
-        self.fresh > 0
+        self.unsent > 0
     }
 
-    /// Passes to `emit` the packets that report the requests answered since the last call. There
-    /// are none if no request was answered.
+    /// Emits packets for all unsent reports, if any.
     pub fn flush(&mut self, emit: &mut dyn FnMut(Bytes)) {
-        while self.fresh > 0 {
-            let repeated = (self.recent.len() - self.fresh).min(REPEATED);
-            let fresh = self.fresh.min(ITEMS_MAX - repeated);
-            let start = self.recent.len() - self.fresh - repeated;
-            self.fresh -= fresh;
-            let count = self.count - self.fresh as u64;
-            emit(self.packet(count, start..start + repeated + fresh, false, false));
+        while self.unsent > 0 {
+            let repeated = (self.recent.len() - self.unsent).min(REPEATED);
+            let fresh = self.unsent.min(ITEMS_MAX - repeated);
+            let start = self.recent.len() - self.unsent - repeated;
+
+            self.unsent -= fresh;
+            let count = self.count - self.unsent as u64;
+            let answered = Answered {
+                epoch: self.epoch,
+                count,
+                registers: false,
+                leaves: false,
+            };
+            let items = self.recent.range(start..start + repeated + fresh);
+            emit(write_answered(&answered, items));
         }
+
         let excess = self.recent.len().saturating_sub(REPEATED);
         self.recent.drain(..excess);
     }
 
-    /// Returns the FEEDBACK packet with which a worker (a server behind a router) registers, or
-    /// deregisters if `leaves` is set. A worker sends it when it starts, periodically, and when it
-    /// stops.
+    /// Builds the packet that registers a worker with its router, or deregisters it if `leaves` is
+    /// set.
+    ///
+    /// Workers send it at startup, periodically, and at shutdown.
     pub fn registration(&self, leaves: bool) -> Bytes {
-        let sent = self.recent.len() - self.fresh;
+        let sent = self.recent.len() - self.unsent;
         let repeated = sent.min(REPEATED);
-        self.packet(
-            self.count - self.fresh as u64,
-            sent - repeated..sent,
-            !leaves,
-            leaves,
-        )
-    }
-
-    /// Returns the number of answered requests that were never reported to the gateway or router,
-    /// because more than [`FRESH_MAX`] waited to be reported.
-    pub const fn untold(&self) -> u64 {
-        self.untold
-    }
-
-    fn packet(
-        &self,
-        count: u64,
-        items: std::ops::Range<usize>,
-        registers: bool,
-        leaves: bool,
-    ) -> Bytes {
         let answered = Answered {
             epoch: self.epoch,
-            count,
-            registers,
+            count: self.count - self.unsent as u64,
+            registers: !leaves,
             leaves,
         };
-        write_answered(&answered, self.recent.range(items))
+        write_answered(&answered, self.recent.range(sent - repeated..sent))
+    }
+
+    /// Returns the number of reports dropped because more than [`FRESH_MAX`] were waiting.
+    pub const fn untold(&self) -> u64 {
+        self.dropped
     }
 }

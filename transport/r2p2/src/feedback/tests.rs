@@ -1,5 +1,3 @@
-//! Every answered request is reported exactly once, whatever happens to the packets.
-
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
@@ -42,6 +40,7 @@ fn one_packet_has_all_new_items_and_repeats_old_ones() {
     let mut outbox = Outbox::new(7);
     let mut inbox = Inbox::new();
     assert!(flush(&mut outbox).is_empty());
+
     for number in 0..40 {
         outbox.answered(item(number));
     }
@@ -56,6 +55,7 @@ fn one_packet_has_all_new_items_and_repeats_old_ones() {
         flush(&mut outbox).is_empty(),
         "no request was answered since"
     );
+
     outbox.answered(item(40));
     let packets = flush(&mut outbox);
     assert_eq!(accept(&mut inbox, SERVER, &packets[0]), [item(40)]);
@@ -78,13 +78,14 @@ fn items_past_the_packet_and_queue_limits() {
         outbox.answered(item(number));
     }
     assert_eq!(outbox.untold(), 1);
+
     let packets = flush(&mut outbox);
     assert!(packets.iter().all(|packet| packet.len() <= 1472));
     let heard: Vec<_> = packets
         .iter()
         .flat_map(|packet| accept(&mut inbox, SERVER, packet))
         .collect();
-    // The item that exceeded the queue limit is among the repeated items.
+    // The overflowing item still goes out as a repeat.
     assert!(heard.into_iter().eq((0..total).map(item)));
     assert!(accept(&mut inbox, SERVER, &outbox.registration(false)).is_empty());
 }
@@ -95,6 +96,7 @@ fn the_next_packet_repeats_the_items_of_a_lost_one() {
     let mut inbox = Inbox::new();
     outbox.answered(item(0));
     assert_eq!(accept(&mut inbox, SERVER, &flush(&mut outbox)[0]).len(), 1);
+
     for number in 1..=REPEATED as u64 {
         outbox.answered(item(number));
         flush(&mut outbox);
@@ -102,6 +104,7 @@ fn the_next_packet_repeats_the_items_of_a_lost_one() {
     let registration = outbox.registration(true);
     let heard = accept(&mut inbox, SERVER, &registration);
     assert!(heard.into_iter().eq((1..=REPEATED as u64).map(item)));
+
     let packet = Packet::new_checked(&registration[..]).unwrap();
     let answered = Answered::of(&packet).unwrap().unwrap();
     assert_eq!(
@@ -131,6 +134,7 @@ fn missing_numbers_count_as_lost_when_they_leave_the_window() {
         inbox.accept(SERVER, answered, &payload, &mut |_| taken += 1);
         (taken, inbox.counters().feedback_lost)
     };
+
     assert_eq!(hear(10), (1, 0));
     assert_eq!(hear(12), (1, 0));
     assert_eq!(hear(11 + 1024), (1, 1), "11 has left the window");
@@ -150,6 +154,7 @@ fn stream_count_at_the_limit_and_one_past_it() {
         })
         .collect();
     let (last, others) = packets.split_last().unwrap();
+
     assert!(
         others
             .iter()
@@ -160,12 +165,14 @@ fn stream_count_at_the_limit_and_one_past_it() {
             .iter()
             .all(|packet| accept(&mut inbox, SERVER, packet).is_empty())
     );
+
     assert_eq!(accept(&mut inbox, SERVER, last).len(), 1);
     assert_eq!(inbox.streams(), STREAMS_PER_SENDER);
     assert!(
         accept(&mut inbox, SERVER, &others[1]).is_empty(),
         "only the oldest stream was removed"
     );
+
     inbox.forget(SERVER);
     assert_eq!(inbox.streams(), 0);
 }
@@ -188,14 +195,14 @@ fn malformed_bodies_are_counted() {
     assert_eq!(inbox.streams(), 0);
 }
 
-/// Treatment of a packet by the simulated network.
+/// What the simulated network does to a packet.
 #[derive(Clone, Debug)]
 enum Fate {
     Arrives,
     Lost,
-    /// Also delivered this many times later.
+    /// Delivered, then duplicated this many times.
     Repeated(u8),
-    /// Delivered after this many later turns.
+    /// Delayed by this many turns.
     Late(u8),
 }
 
@@ -211,9 +218,11 @@ fn any_fate() -> impl Strategy<Value = Fate> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(256, 32)))]
 
-    /// Every item that arrives is passed on, and none is passed on twice.
+    /// Every item that arrives is delivered exactly once.
     #[test]
-    fn passes_on_each_item_exactly_once(batches in prop::collection::vec((0..60u64, any_fate()), 0..60)) {
+    fn passes_on_each_item_exactly_once(
+        batches in prop::collection::vec((0..60u64, any_fate()), 0..60),
+    ) {
         let mut outbox = Outbox::new(3);
         let mut inbox = Inbox::new();
         let mut heard: BTreeMap<Feedback, u32> = BTreeMap::new();
@@ -231,6 +240,7 @@ proptest! {
                 *heard.entry(item).or_default() += 1;
             }
         };
+
         for (turn, (len, fate)) in batches.into_iter().enumerate() {
             for _ in 0..len {
                 outbox.answered(item(next));
@@ -242,7 +252,9 @@ proptest! {
                     Fate::Lost => {}
                     Fate::Repeated(times) => {
                         deliver(&packet, &mut arrived);
-                        later.extend((0..times).map(|after| (turn + usize::from(after), packet.clone())));
+                        for after in 0..times {
+                            later.push((turn + usize::from(after), packet.clone()));
+                        }
                     }
                     Fate::Late(after) => later.push((turn + usize::from(after), packet)),
                 }
@@ -256,6 +268,7 @@ proptest! {
                 !is_due
             });
         }
+
         for (_, packet) in later {
             deliver(&packet, &mut arrived);
         }

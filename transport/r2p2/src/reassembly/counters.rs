@@ -1,18 +1,13 @@
-//! Counters of a reassembler.
-
 crate::counters! {
-    /// Packets and messages that a [`Reassembler`](super::Reassembler) skipped or dropped. Counters
-    /// never decrease. The caller counts refused packets, which it receives as
-    /// [`Reject`](super::Reject).
+    /// Counters of a [`Reassembler`](super::Reassembler). The caller counts
+    /// [`Reject`](super::Reject)s itself.
     pub struct ReassemblyCounters;
 
-    /// Packets that were received before.
+    /// Duplicate packets.
     copies,
-    /// Incomplete messages dropped because their sender reused the request id (rid) for another
-    /// message.
+    /// Incomplete messages dropped because their sender reused the request id.
     restarted,
-    /// Incomplete messages dropped because their remaining packets did not arrive within the time
-    /// limit `age_max`.
+    /// Incomplete messages dropped after `age_max`.
     expired,
     /// Incomplete messages dropped because of `slots_per_peer`.
     evicted_slots_per_peer,

@@ -1,5 +1,4 @@
-//! Reassembly of messages from packets that may be reordered, duplicated or lost
-//! (docs/internals/protocol/wire.md#multi-packet-messages).
+//! Message reassembly. See docs/internals/protocol/wire.md#multi-packet-messages.
 
 mod counters;
 mod limits;
@@ -25,63 +24,54 @@ pub use limits::ReassemblyLimits;
 pub use reject::{Reject, Rejects};
 
 pub(crate) use slot::Arrived;
-use slot::{Key, Piece, SLOT_COST, Slot};
+use slot::{Fragment, Key, SLOT_COST, Slot};
 
-/// Time limit for treating a repeat of a message's first packet as a network duplicate, if the
-/// message has no session. A later repeat means that the sender has retransmitted the message or
-/// reused its request id. The packets received so far are then discarded.
+/// How long a repeated first packet of a sessionless message counts as a network duplicate.
+///
+/// After that it's a retransmission or a reused request id, and reassembly starts over.
 pub const COPY_AGE_MAX: Duration = Duration::from_millis(20);
 
-/// Reassembles messages from their packets. An incomplete message is identified by its source,
-/// type, 16-bit request id, session, sequence number, log index and client credential.
+/// Reassembles messages from packets that may be reordered, duplicated or lost.
 ///
-/// Messages with a single packet are returned at once and never stored. All tables are limited in
-/// count, bytes and age ([`ReassemblyLimits`]), and a full table drops an old message. The type is
-/// deterministic and reads no clock: the caller calls [`expire`](Self::expire) at the time that
-/// [`next_expiry`](Self::next_expiry) returns.
+/// Single-packet messages are never stored. Incomplete ones are bounded by [`ReassemblyLimits`],
+/// and the caller must call [`expire`](Self::expire) at [`next_expiry`](Self::next_expiry).
 ///
-/// Without a session, only the request id distinguishes two messages of one sender. Therefore
-/// `age_max` should be less than the time in which a sender sends 65 536 messages, or messages
-/// should carry a digest.
+/// A sender's sessionless messages differ only by request id, so either keep `age_max` below the
+/// time it takes to send 65,536 messages, or use digests.
 #[derive(Debug)]
 pub struct Reassembler {
     limits: ReassemblyLimits,
     digest_key: DigestKey,
-    /// Incomplete messages in the order of [`Slot::renewed`], oldest first.
+    /// Ordered by [`Slot::renewed`].
     slots: BTreeMap<Serial, Slot>,
     by_key: BTreeMap<Key, Serial>,
     by_peer: BTreeMap<Address, BTreeSet<Serial>>,
-    /// Number of incomplete messages held for each client key (the credential of a client).
+    /// Slots held per client key.
     shares: Shares,
     next_serial: Serial,
-    /// Bytes of incomplete messages held for each client key (the credential of a client).
+    /// Bytes held per client key.
     bytes: Shares,
     counters: ReassemblyCounters,
 }
 
 type Serial = u64;
 
-/// Result of adding one packet to a multi-packet message.
 #[derive(Debug)]
 #[expect(
     clippy::large_enum_variant,
     reason = "the large variant is the usual one, and a box would allocate for it"
 )]
 pub(crate) enum Progress {
-    /// The packet completed this message. The `Instant` is the arrival time of the message's
-    /// earliest packet.
+    /// The message, and when its earliest packet arrived.
     Complete(Message, Instant),
-    /// The packet is the first one of its message, and others are still missing.
+    /// This was packet 0, and others are still missing.
     Started,
-    /// Other packets of the message are still missing.
     Partial,
-    /// The packet was received before.
     Copy,
 }
 
 impl Reassembler {
-    /// Creates a reassembler without messages. It uses `digest_key` to check messages that carry a
-    /// digest.
+    /// Creates an empty reassembler that verifies digests with `digest_key`.
     pub fn new(limits: ReassemblyLimits, digest_key: DigestKey) -> Self {
         Self {
             limits: limits.sanitized(),
@@ -96,13 +86,12 @@ impl Reassembler {
         }
     }
 
-    /// Processes a UDP payload from `from`, and returns the message if this packet completes it.
-    /// Retransmitted packets are not an error.
+    /// Processes a datagram, and returns the message that it completes, if any.
     ///
     /// # Errors
     ///
-    /// [`Reject`] if the packet is malformed or contradicts earlier packets, if its message is too
-    /// long, or if the digest of the message does not match. No input causes a panic.
+    /// Fails if the packet is malformed or contradicts earlier ones, or if the message is too large
+    /// or doesn't match its digest. Duplicates are not an error.
     pub fn accept(
         &mut self,
         now: Instant,
@@ -114,8 +103,8 @@ impl Reassembler {
         self.accept_parsed(now, from, &header, packet.payload())
     }
 
-    /// Like [`accept`](Self::accept), for a packet that the caller has parsed. `from` may differ
-    /// from the packet's source, for instance for forwarded requests.
+    /// Like [`accept`](Self::accept), for a parsed packet. `from` need not be its source, for
+    /// example if it was forwarded.
     #[inline]
     pub fn accept_parsed(
         &mut self,
@@ -125,18 +114,17 @@ impl Reassembler {
         payload: &[u8],
     ) -> Result<Option<Message>, Reject> {
         if header.first && header.last {
-            return Ok(Some(Message::of(
-                header,
-                self.pass_through(header, payload)?,
-            )));
+            let body = self.pass_through(header, payload)?;
+            return Ok(Some(Message::of(header, body)));
         }
+
         match self.assemble(now, from, header, payload)? {
             Progress::Complete(message, _) => Ok(Some(message)),
             Progress::Started | Progress::Partial | Progress::Copy => Ok(None),
         }
     }
 
-    /// Drops messages that are incomplete for at least `age_max`, and returns their number.
+    /// Drops incomplete messages that have reached `age_max`, and returns how many.
     pub fn expire(&mut self, now: Instant) -> usize {
         let mut expired = 0;
         while let Some((&serial, slot)) = self.slots.first_key_value()
@@ -149,8 +137,7 @@ impl Reassembler {
         expired
     }
 
-    /// Returns when [`expire`](Self::expire) has to be called next, or `None` without incomplete
-    /// messages.
+    /// Returns when to call [`expire`](Self::expire) next.
     pub fn next_expiry(&self) -> Option<Instant> {
         let (_, oldest) = self.slots.first_key_value()?;
         Some(oldest.renewed + self.limits.age_max)
@@ -161,18 +148,17 @@ impl Reassembler {
         self.slots.len()
     }
 
-    /// Returns the bytes held for incomplete messages, including bookkeeping. At most `bytes_max`.
+    /// Returns the bytes held for incomplete messages, including overhead.
     pub fn held_bytes(&self) -> usize {
         self.bytes.total()
     }
 
-    /// Returns the limits in effect. They are the configured limits, except that values that were
-    /// too small have been raised.
+    /// Returns the effective limits.
     pub const fn limits(&self) -> &ReassemblyLimits {
         &self.limits
     }
 
-    /// Changes the limit on the length of a message, from the next packet on.
+    /// Changes `message_max` for subsequent packets.
     pub const fn set_message_max(&mut self, message_max: usize) {
         self.limits.message_max = message_max;
     }
@@ -182,15 +168,12 @@ impl Reassembler {
         &self.counters
     }
 
-    /// Checks that the indexes and the sums describe exactly the incomplete messages, for tests and
-    /// simulations.
-    ///
-    /// # Errors
-    ///
-    /// A description of the first invariant that does not hold, which is a bug in the reassembler.
+    /// Checks internal invariants, for tests and simulations. An error describes the first
+    /// violation.
     pub fn check(&self) -> Result<(), String> {
         let slots = &self.slots;
         let limits = &self.limits;
+
         for (serial, slot) in slots {
             let has_peer = self
                 .by_peer
@@ -207,6 +190,7 @@ impl Reassembler {
                 slot.key
             );
         }
+
         let indexed = [
             self.by_key.len(),
             self.by_peer.values().map(BTreeSet::len).sum(),
@@ -216,6 +200,7 @@ impl Reassembler {
             "{indexed:?} of {} incomplete messages are indexed",
             slots.len()
         );
+
         let is_bounded = self
             .by_peer
             .values()
@@ -224,6 +209,7 @@ impl Reassembler {
             is_bounded && slots.len() <= limits.slots_max,
             "too many messages are incomplete"
         );
+
         invariant!(
             self.shares
                 .are(slots.values().map(|slot| (slot.key.client_key, 1))),
@@ -243,9 +229,7 @@ impl Reassembler {
     }
 }
 
-/// Assembly of messages from their packets.
 impl Reassembler {
-    /// Adds one of several packets to its message.
     pub(crate) fn assemble(
         &mut self,
         now: Instant,
@@ -253,27 +237,26 @@ impl Reassembler {
         header: &Header,
         body: &[u8],
     ) -> Result<Progress, Reject> {
-        let piece = Piece { header, body };
+        let fragment = Fragment { header, body };
         let key = Key::new(from, header);
         let serial = match self.by_key.get(&key) {
-            Some(&serial) if self.starts_anew(now, serial, piece) => {
+            Some(&serial) if self.is_restart(now, serial, fragment) => {
                 self.remove(serial);
                 self.counters.restarted += 1;
                 None
             }
             known => known.copied(),
         };
-        match serial {
-            Some(serial) => self.add(serial, piece),
-            None => {
-                let serial = self.open(now, key);
-                self.add(serial, piece)
-            }
-        }
+
+        let serial = match serial {
+            Some(serial) => serial,
+            None => self.open(now, key),
+        };
+        self.add(serial, fragment)
     }
 
-    /// Returns which packets have arrived of the incomplete message from `from` to which `header`
-    /// belongs. `None` if that message is not held, or was refused for its length.
+    /// Returns which packets of `header`'s message have arrived, unless it's unknown or was
+    /// rejected as too large.
     pub(crate) fn arrived(&self, from: Address, header: &Header) -> Option<Arrived<'_>> {
         self.slots
             .get(self.by_key.get(&Key::new(from, header))?)
@@ -281,35 +264,35 @@ impl Reassembler {
             .map(Slot::arrived)
     }
 
-    /// Restarts the expiry time of the incomplete message from `from` to which `header` belongs,
-    /// because its missing packets are still being requested.
+    /// Restarts the expiry timer of `header`'s message, while its missing packets are being
+    /// requested.
     pub(crate) fn renew(&mut self, now: Instant, from: Address, header: &Header) {
         let Some(serial) = self.by_key.get_mut(&Key::new(from, header)) else {
             return;
         };
-        let (Some(mut slot), Some(peer)) = (self.slots.remove(serial), self.by_peer.get_mut(&from))
-        else {
+        let Some(mut slot) = self.slots.remove(serial) else {
             return;
         };
+        let Some(peer) = self.by_peer.get_mut(&from) else {
+            return;
+        };
+
         peer.remove(serial);
-        (*serial, slot.renewed) = (self.next_serial, now);
+        *serial = self.next_serial;
+        slot.renewed = now;
         self.next_serial += 1;
         peer.insert(*serial);
         self.slots.insert(*serial, slot);
     }
 
-    /// Validates a single-packet message, which needs no reassembly, and returns a copy of its
-    /// body.
+    /// Validates a single-packet message and copies its body.
     #[inline]
     pub(crate) fn pass_through(&self, header: &Header, body: &[u8]) -> Result<Bytes, Reject> {
-        self.check_whole(header, body).map(|()| short::copy(body))
+        self.check_whole(header, body)?;
+        Ok(short::copy(body))
     }
 
-    /// Checks a message of one packet, for a caller that needs no copy of its body.
-    ///
-    /// # Errors
-    ///
-    /// [`Reject`] if the message is too long, or if its digest does not match.
+    /// Checks the length and digest of a single-packet message, without copying it.
     #[inline]
     pub fn check_whole(&self, header: &Header, body: &[u8]) -> Result<(), Reject> {
         if body.len() > self.limits.message_max && body.len() > self.limits.len_max(header) {
@@ -326,6 +309,7 @@ impl Reassembler {
         let Some(stated) = extensions.digest else {
             return Ok(());
         };
+
         let session = extensions
             .session
             .map(|session| (session.client, session.seq));
@@ -339,42 +323,43 @@ impl Reassembler {
         }
     }
 
-    /// Returns whether `piece` is the first packet of a new message that reuses the request id of
-    /// the incomplete message `serial`; see [`COPY_AGE_MAX`]. Always false for a message with a
-    /// session, which is identified uniquely.
-    fn starts_anew(&self, now: Instant, serial: Serial, piece: Piece<'_>) -> bool {
-        let Some(slot) = self
-            .slots
-            .get(&serial)
-            .filter(|slot| slot.key.is_plain() && piece.header.first)
-        else {
+    /// Returns whether `fragment` starts a new sessionless message that reuses the slot's request
+    /// id. See [`COPY_AGE_MAX`].
+    fn is_restart(&self, now: Instant, serial: Serial, fragment: Fragment<'_>) -> bool {
+        let Some(slot) = self.slots.get(&serial) else {
             return false;
         };
-        let differs = slot.has_first() && !slot.too_long && !slot.has_same_first(piece);
+        if !slot.key.is_sessionless() || !fragment.header.first {
+            return false;
+        }
+
+        let differs = slot.has_first() && !slot.too_long && !slot.has_same_first(fragment);
         guard!(
             "r2p2-stale-partial-message",
             now.since(slot.started) > COPY_AGE_MAX
         ) || guard!("r2p2-other-first-packet", differs)
     }
 
-    /// Creates a slot for a new message.
+    /// Creates a slot, evicting others if necessary.
     fn open(&mut self, now: Instant, key: Key) -> Serial {
-        let peer = self.by_peer.get(&key.from);
-        if let Some(peer) = peer.filter(|peer| peer.len() >= self.limits.slots_per_peer)
+        if let Some(peer) = self.by_peer.get(&key.from)
+            && peer.len() >= self.limits.slots_per_peer
             && let Some(&oldest) = peer.first()
         {
             self.remove(oldest);
             self.counters.evicted_slots_per_peer += 1;
         }
         if self.slots.len() >= self.limits.slots_max
-            && let Some(oldest) = self.dispensable(self.next_serial, &self.shares)
+            && let Some(oldest) = self.eviction_candidate(self.next_serial, &self.shares)
         {
             self.remove(oldest);
             self.counters.evicted_slots += 1;
         }
+
         let serial = self.next_serial;
         self.next_serial += 1;
         self.make_room(serial, 0, SLOT_COST);
+
         let slot = Slot::new(key, now);
         self.bytes.add(key.client_key, slot.charge());
         self.slots.insert(serial, slot);
@@ -384,8 +369,8 @@ impl Reassembler {
         serial
     }
 
-    fn add(&mut self, serial: Serial, piece: Piece<'_>) -> Result<Progress, Reject> {
-        let limit = self.limits.len_max(piece.header);
+    fn add(&mut self, serial: Serial, fragment: Fragment<'_>) -> Result<Progress, Reject> {
+        let limit = self.limits.len_max(fragment.header);
         let Some(slot) = self.slots.get_mut(&serial) else {
             verify!(false, "every serial in by_key has a slot");
             return Ok(Progress::Partial);
@@ -393,16 +378,18 @@ impl Reassembler {
         if slot.too_long {
             return Err(Reject::RestOfTooLong);
         }
-        slot.check(piece)
+
+        slot.check(fragment)
             .inspect_err(|_| guard!("r2p2-contradicting-packet"))?;
-        slot.advance_first_unacked(piece.header);
-        if slot.has(piece) {
+        slot.advance_first_unacked(fragment.header);
+        if slot.has(fragment) {
             self.counters.copies += 1;
             return Ok(Progress::Copy);
         }
-        let len = slot.note(piece);
+
+        let len = slot.update_layout(fragment);
         let before = slot.charge();
-        let needed = slot.charge_with(piece, limit);
+        let needed = slot.charge_with(fragment, limit);
         let too_long = if len > limit {
             Some(Reject::MessageTooLong { len, limit })
         } else if needed > self.limits.bytes_max {
@@ -424,7 +411,7 @@ impl Reassembler {
         let Some(slot) = self.slots.get_mut(&serial) else {
             return Ok(Progress::Partial);
         };
-        slot.insert(piece, limit);
+        slot.insert(fragment, limit);
         verify!(
             slot.charge() <= needed,
             "charge_with is an upper bound on the charge after insert"
@@ -435,7 +422,7 @@ impl Reassembler {
             .change(slot.key.client_key, before, slot.charge());
 
         let Some((head, body)) = complete else {
-            return Ok(if piece.header.first {
+            return Ok(if fragment.header.first {
                 Progress::Started
             } else {
                 Progress::Partial
@@ -443,6 +430,7 @@ impl Reassembler {
         };
         self.remove(serial);
         self.check_digest(&head.extensions, &body)?;
+
         verify!(
             body.len() == len,
             "a complete message has the bytes of each packet once"
@@ -465,11 +453,10 @@ impl Reassembler {
         ))
     }
 
-    /// Drops other incomplete messages, oldest first, until the memory limit lets the message
-    /// `serial` grow from `before` to `needed` bytes.
+    /// Evicts other slots until this one can grow from `before` to `needed` bytes.
     fn make_room(&mut self, serial: Serial, before: usize, needed: usize) {
         while self.bytes.total() - before + needed > self.limits.bytes_max {
-            let Some(oldest) = self.dispensable(serial, &self.bytes) else {
+            let Some(oldest) = self.eviction_candidate(serial, &self.bytes) else {
                 verify!(
                     needed > self.limits.bytes_max,
                     "all held bytes belong to slots"
@@ -481,14 +468,13 @@ impl Reassembler {
         }
     }
 
-    /// Chooses an incomplete message to evict, other than `spared`. `scarce` has the usage of the
-    /// exhausted resource for each client credential. Prefers the oldest message of a credential
-    /// with at least average usage, and otherwise takes the oldest of all.
-    fn dispensable(&self, spared: Serial, scarce: &Shares) -> Option<Serial> {
+    /// Picks the oldest slot of a client key with at least average `usage`, or else the oldest of
+    /// all.
+    fn eviction_candidate(&self, spared: Serial, usage: &Shares) -> Option<Serial> {
         let mut others = self.slots.iter().filter(|(serial, _)| **serial != spared);
         let heavy = others
             .clone()
-            .find(|(_, slot)| scarce.is_heavy(slot.key.client_key));
+            .find(|(_, slot)| usage.is_heavy(slot.key.client_key));
         heavy.or_else(|| others.next()).map(|(serial, _)| *serial)
     }
 
@@ -497,6 +483,7 @@ impl Reassembler {
             verify!(false, "callers pass serials of existing slots");
             return;
         };
+
         self.bytes.remove(slot.key.client_key, slot.charge());
         self.by_key.remove(&slot.key);
         self.shares.remove(slot.key.client_key, 1);

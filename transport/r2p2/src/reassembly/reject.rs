@@ -1,46 +1,39 @@
-//! Reasons for refusing a packet.
-
 use crate::wire::ParseError;
 
-/// Reason why a packet was refused. Each reason has a stable [`index`](Self::index) and
-/// [`name`](Self::name) for counters.
+/// Why a packet was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Reject {
     /// The packet is malformed.
     #[error(transparent)]
     Parse(#[from] ParseError),
-    /// The packets received so far show that the message is longer than `message_max`. This is
-    /// reported once per message, and again if the message is retransmitted after its reassembly
-    /// state was dropped.
+    /// The message exceeds `message_max`. Reported once per reassembly attempt.
     #[error("the message has at least {len} bytes, the limit is {limit}")]
     MessageTooLong {
-        /// Lower bound on the length of the body in bytes.
+        /// Lower bound on the body length.
         len: usize,
-        /// Length limit in bytes for the body of this message; usually `message_max`.
+        /// The applicable limit, usually `message_max`.
         limit: usize,
     },
-    /// The packet belongs to a message that was refused for its length.
+    /// The packet's message was already rejected as too large.
     #[error("the packet belongs to a message that was refused for its length")]
     RestOfTooLong,
-    /// The message alone would exceed `bytes_max`, the memory limit for all incomplete messages.
-    /// This is reported once per message, like `MessageTooLong`.
+    /// The message alone would exceed `bytes_max`. Reported once per reassembly attempt.
     #[error("the message needs {needed} bytes of memory, the limit is {limit}")]
     BytesFull {
-        /// Bytes that the packets received so far would occupy, including bookkeeping.
+        /// Bytes needed so far, including overhead.
         needed: usize,
-        /// The limit on the memory for incomplete messages, in bytes: the value of `bytes_max`.
+        /// The value of `bytes_max`.
         limit: usize,
     },
-    /// The number of packets contradicts earlier packets.
-    #[error("the packet states {stated} packets, earlier ones state or imply {known}")]
+    /// The packet count contradicts earlier packets.
+    #[error("the packet implies a total of {stated} packets, but earlier ones imply {known}")]
     TotalMismatch {
-        /// Total number of packets in the message, as the refused packet states or implies it.
+        /// The count according to this packet.
         stated: u32,
-        /// Number of packets in the message according to its earlier packets, or the lower bound
-        /// that they imply.
+        /// The count, or its lower bound, according to earlier packets.
         known: u32,
     },
-    /// The packet's index in its message is not less than the message's number of packets.
+    /// The packet index is out of range.
     #[error("packet index {index} in a message of {total} packets")]
     IndexBeyondTotal {
         /// Index of the packet.
@@ -48,25 +41,24 @@ pub enum Reject {
         /// Number of packets in the message.
         total: u32,
     },
-    /// The body length contradicts earlier packets. All packets between the first and the last have
-    /// the same length, and the last one is not longer.
-    #[error("the packet has {len} bytes of body, others of its message have {others}")]
+    /// The middle packets differ in length, or the last is longer than they are.
+    #[error("the packet has a {len}-byte body, but others in its message have {others}")]
     LengthMismatch {
-        /// Body length of this packet in bytes.
+        /// Body length of this packet.
         len: usize,
-        /// Body length in bytes of the other packets of the same message.
+        /// Body length of the other packets.
         others: usize,
     },
-    /// The digest of the complete message differs from the stated one.
+    /// The message doesn't match its digest.
     #[error("the message does not match its digest")]
     DigestMismatch,
 }
 
 impl Reject {
-    /// Number of different reasons for which a packet can be rejected.
+    /// Number of distinct reasons.
     pub const COUNT: usize = ParseError::COUNT + NAMES.len();
 
-    /// Returns the reason's index, which is less than [`COUNT`](Self::COUNT).
+    /// Returns a stable index below [`COUNT`](Self::COUNT).
     pub const fn index(&self) -> usize {
         let index = match self {
             Self::Parse(error) => return error.index(),
@@ -81,11 +73,11 @@ impl Reject {
         ParseError::COUNT + index
     }
 
-    /// Returns the name of the reason with this index, for counters.
+    /// Returns the counter name for an [`index`](Self::index).
     ///
     /// # Panics
     ///
-    /// If `index` is not less than [`COUNT`](Self::COUNT).
+    /// Panics if `index` is out of range.
     pub const fn name(index: usize) -> &'static str {
         if index < ParseError::COUNT {
             ParseError::NAMES[index]
@@ -95,7 +87,7 @@ impl Reject {
     }
 }
 
-/// Number of refused packets by reason.
+/// Rejected packets, counted by reason.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Rejects([u64; Reject::COUNT]);
 
@@ -106,7 +98,7 @@ impl Default for Rejects {
 }
 
 impl Rejects {
-    /// Increments the count of this reason.
+    /// Counts one rejection.
     pub fn count(&mut self, reject: &Reject) {
         if let Some(count) = self.0.get_mut(reject.index()) {
             *count += 1;

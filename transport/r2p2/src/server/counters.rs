@@ -1,9 +1,7 @@
-//! Counters of the server endpoint.
-
 use crate::reassembly::Rejects;
 
 crate::counters! {
-    /// Counters of a [`Server`](super::Server). They never decrease.
+    /// Counters of a [`Server`](super::Server).
     pub struct ServerCounters {
         /// Refused packets by reason.
         rejected: Rejects,
@@ -11,40 +9,34 @@ crate::counters! {
 
     /// Packets received, valid or not.
     packets_received,
-    /// Requests that the server endpoint has received completely and passed to its caller.
+    /// Complete requests received.
     requests_received,
-    /// FEEDBACK packets (reports of answered requests) that the endpoint has received and passed to
-    /// its caller as events.
+    /// FEEDBACK packets received.
     feedback_received,
-    /// Requests refused for their length.
+    /// Requests refused as too large.
     requests_refused_too_long,
-    /// First packets of multi-packet requests that arrived at the group's address. They are
-    /// reported as events, so that the caller can acknowledge them.
+    /// First packets of multi-packet requests received on the group address.
     handshakes_received,
-    /// First packets of multi-packet requests that arrived at the group address and asked for an
-    /// ACK, while this server was set not to acknowledge them.
+    /// Handshakes on the group address ignored because this server doesn't acknowledge them.
     handshakes_unacknowledged,
-    /// First packets of multi-packet requests that arrived again shortly after this server had
-    /// acknowledged them.
+    /// Handshakes received again shortly after being acknowledged.
     handshakes_retransmitted,
     /// ACK packets sent.
     acks_sent,
-    /// Packets of a type that servers do not receive.
+    /// Packets of a type that servers don't handle.
     packets_refused_unexpected_type,
-    /// Packets refused because they claim to be forwarded for a client, but do not come from a
-    /// permitted gateway or router.
+    /// Forwarded packets from an unknown gateway or router.
     packets_refused_unknown_forwarder,
     /// Packets whose source cannot receive a reply: port 0, or an unspecified, multicast or
     /// broadcast address.
     packets_refused_unusable_source,
     /// Packets of requests for another cluster.
     packets_refused_other_cluster,
-    /// Request packets refused because they carry no cluster id, and this server requires one.
+    /// Request packets without the required cluster id.
     packets_refused_without_cluster,
-    /// Outgoing packets dropped because the server's send queue already held `transmits_max`
-    /// packets.
+    /// Outgoing packets dropped because the send queue was full.
     packets_dropped_full,
-    /// Requests dropped because some of their packets did not arrive in time.
+    /// Incomplete requests that timed out.
     requests_dropped_incomplete,
 }
 

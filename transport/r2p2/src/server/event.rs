@@ -1,5 +1,3 @@
-//! The input and the results of [`Server::handle_datagram`](super::Server::handle_datagram).
-
 use bytes::Bytes;
 
 use crate::wire::{Extensions, Feedback, Header, Packet, ParseError, Policy};
@@ -16,7 +14,7 @@ pub struct Datagram<'a> {
 }
 
 impl<'a> Datagram<'a> {
-    /// Parses a UDP payload. If it is malformed, the server counts the reason.
+    /// Parses a UDP payload, leaving any error for the server to count.
     #[inline]
     pub fn parse(bytes: &'a [u8]) -> Self {
         match Packet::new_checked(bytes) {
@@ -31,7 +29,6 @@ impl<'a> Datagram<'a> {
         }
     }
 
-    /// Returns the header and the bytes after it.
     pub(super) fn parts(&mut self) -> Result<(&mut Header, &'a [u8]), ParseError> {
         match &mut self.header {
             Ok(header) => Ok((header, self.payload)),
@@ -40,40 +37,37 @@ impl<'a> Datagram<'a> {
     }
 }
 
-/// Address to which a packet was sent.
+/// How a packet was addressed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Via {
-    /// The packet was sent to this server's own address.
+    /// To this server.
     Unicast,
-    /// The packet was sent to an address that several servers share, such as a multicast address.
+    /// To an address shared by several servers, such as a multicast group.
     Group,
 }
 
-/// What a [`Datagram`] means for the server's caller.
+/// The result of handling a [`Datagram`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ServerEvent<'a> {
     /// A complete request.
     Request(IncomingRequest<'a>),
-    /// A request that was refused for its length. The caller decides whether to answer it with TOO
-    /// LARGE.
+    /// An oversized request, which the caller may answer with TOO LARGE.
     TooLong(TooLongRequest<'a>),
-    /// Another server reports an answered request. Only gateways and routers receive this, not
-    /// servers behind them.
+    /// A server has answered a request. Only gateways and routers receive this.
     Feedback {
-        /// Address of the server that answered.
+        /// The server's address.
         from: Address,
-        /// Identifies the request that the server at `from` reports as answered.
+        /// The answered request.
         feedback: Feedback,
     },
-    /// The first packet of a multi-packet request has arrived, addressed to the whole group of
-    /// servers. The client waits for one server to [`acknowledge`](super::Server::acknowledge) it
-    /// before sending the remaining packets.
+    /// A multi-packet request to the group is waiting for one server to
+    /// [`acknowledge`](super::Server::acknowledge) it.
     Handshake {
-        /// Address of the client.
+        /// The client's address.
         from: Address,
-        /// The client's number for the request.
+        /// The request id.
         rid: u16,
-        /// The R2P2 header extensions in the first packet of the request.
+        /// Extensions of the first packet.
         extensions: &'a Extensions,
     },
 }
@@ -81,38 +75,34 @@ pub enum ServerEvent<'a> {
 /// A complete request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct IncomingRequest<'a> {
-    /// Address for the reply: the client, which for a forwarded request differs from the packet's
-    /// source.
+    /// The client's address, even if the request was forwarded.
     pub from: Address,
-    /// How the request arrived: by unicast, or at the address of the whole server group. For a
-    /// multi-packet request, the packet that completed it decides. As an exception, a request with
-    /// a session counts as unicast if any of its packets has just arrived by unicast.
+    /// How the completing packet was addressed. A request with a session also counts as unicast if
+    /// another of its packets just arrived that way.
     pub via: Via,
     /// Arrival time of the request's earliest packet.
     pub began: Instant,
-    /// How the network may route the request.
+    /// Routing policy.
     pub policy: Policy,
-    /// The client's number for the request.
+    /// The request id.
     pub rid: u16,
     /// Extensions of the first packet.
     pub extensions: &'a Extensions,
-    /// The bytes that the application sees.
+    /// Application payload.
     pub body: Bytes,
 }
 
-/// A request that was refused for its length.
+/// A request that was refused as too large.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TooLongRequest<'a> {
-    /// Address for the reply.
+    /// The client's address.
     pub from: Address,
-    /// Whether the packet that exceeded the request length limit was sent to this server's own
-    /// address or to the group's.
+    /// How the offending packet was addressed.
     pub via: Via,
-    /// The client's number for the request.
+    /// The request id.
     pub rid: u16,
-    /// Extensions of the packet with which the request exceeded the length limit. If that is not
-    /// the request's first packet, some may be missing, but never the one that names the session.
+    /// Extensions of the offending packet. Later packets omit some, but never the session.
     pub extensions: &'a Extensions,
-    /// The limit in bytes that the request's length has exceeded.
+    /// The exceeded limit, in bytes.
     pub limit: usize,
 }

@@ -1,5 +1,4 @@
-//! The server endpoint, which turns datagrams into requests. It does not interpret requests, reads
-//! no clock, opens no socket, and keeps no state about a request after delivering it.
+//! The server endpoint.
 
 mod acknowledged;
 mod config;
@@ -28,68 +27,55 @@ pub use event::{Datagram, IncomingRequest, ServerEvent, TooLongRequest, Via};
 pub use responses::{RESPONSE_BYTES_MAX, Responses};
 pub use shared_response::SharedResponse;
 
-use acknowledged::Acknowledged;
+use acknowledged::{Acknowledged, RpcId};
 
-/// Server endpoint without I/O. It turns datagrams into requests.
+/// A sans-IO server endpoint that turns datagrams into requests.
 ///
-/// # Contract
-///
-/// [`handle_datagram`](Self::handle_datagram) returns at most one event for each datagram. After
-/// that call, and after `acknowledge`, call [`poll_transmit`](Self::poll_transmit) until it returns
-/// `None`. Call `handle_timeout` at the time that [`next_timeout`](Self::next_timeout) returns.
-/// Send packets from the port that receives unicast requests
-/// (docs/internals/protocol/wire.md#header). Time must not run backwards.
+/// After [`handle_datagram`](Self::handle_datagram) or `acknowledge`, drain
+/// [`poll_transmit`](Self::poll_transmit) and send the packets from the port that receives unicast
+/// requests. Call `handle_timeout` at [`next_timeout`](Self::next_timeout). Deduplicating complete
+/// requests is up to the caller.
 ///
 /// # Multi-packet requests
 ///
-/// A client sends all packets of a request at once if the request has the flag `no_handshake`.
-/// Otherwise it sends only the first packet, and then sends the rest to the server that answers
-/// with an ACK. If the first packet arrives by unicast, the server acknowledges it at once. If it
-/// arrives at an address that several servers share, the caller decides
-/// ([`ServerEvent::Handshake`]), because only one server may acknowledge it.
+/// Unless `no_handshake` is set, a client sends only the first packet, then the rest to whichever
+/// server ACKs it. Unicast requests are acknowledged immediately. On a group address only one
+/// server may do so, so the caller decides ([`ServerEvent::Handshake`]).
 ///
-/// The server acknowledges each RPC id (client address and request id) only once. The reason is
-/// that a second ACK crashes clients of R2P2's C implementation, which never retransmit. Other
-/// clients need another ACK if the first one was lost. So the server repeats the ACK if the first
-/// packet is retransmitted after [`COPY_AGE_MAX`](crate::reassembly::COPY_AGE_MAX). It forgets an
-/// id sooner if both its request and a later request from the same host are complete.
+/// A second ACK crashes clients of the C implementation, which never retransmit, but other clients
+/// need one if the first is lost. The server therefore repeats an ACK only after
+/// [`COPY_AGE_MAX`](crate::reassembly::COPY_AGE_MAX), or once that request and a later one from the
+/// same host are complete.
 ///
-/// For a request that belongs to a session, the server lists the missing packets in an ACK
-/// (docs/internals/protocol/wire.md#multi-packet-messages). It does so when the last packet arrives
-/// while others are missing, and when the client asks.
-///
-/// The caller has to recognise duplicates of complete requests.
+/// For requests with a session, an ACK lists the missing packets when the last one arrives or the
+/// client asks. See docs/internals/protocol/wire.md#multi-packet-messages.
 #[derive(Debug)]
 pub struct Server {
     config: ServerConfig,
     reassembler: Reassembler,
     acknowledged: Acknowledged,
     acknowledging: bool,
-    /// Id of the cluster that this server belongs to; 0 while it is not known.
+    /// Our cluster id, or 0 while unknown.
     cluster: u64,
     misdirected: Option<Misdirected>,
-    /// Client address and request id of the latest multi-packet request of which a packet has
-    /// arrived by unicast.
-    unicast_part: Option<(Address, u16)>,
-    /// Latest time that the caller passed in.
+    /// The request whose fragment most recently arrived by unicast.
+    unicast_part: Option<RpcId>,
     now: Instant,
     transmits: VecDeque<(Address, Bytes)>,
     counters: ServerCounters,
 }
 
-/// A request that the server ignored because it carries the id of another cluster, or lacks a
-/// required cluster id.
+/// A request that was ignored because its cluster id is wrong or missing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Misdirected {
-    /// Address of the client.
+    /// The client's address.
     pub from: Address,
-    /// Id of the cluster for which the request is meant, or `None` if the request states no cluster
-    /// id.
+    /// The cluster id in the request.
     pub cluster: Option<u64>,
 }
 
 impl Server {
-    /// Creates a server that has received nothing.
+    /// Creates a server.
     pub fn new(config: ServerConfig) -> Self {
         Self {
             reassembler: Reassembler::new(config.reassembly, DigestKey::default()),
@@ -105,12 +91,11 @@ impl Server {
         }
     }
 
-    /// Processes a datagram from `from`, and returns what the caller has to handle, if anything. No
-    /// input causes a panic.
+    /// Processes a datagram, and returns the resulting event, if any.
     ///
-    /// `now` may be the time at which the datagram has arrived in its socket, even if that is
-    /// before the time of an earlier call. Pass each `datagram` only once: if it completes a
-    /// multi-packet request, it receives the header extensions of that request.
+    /// `now` may be the socket's receive timestamp, even if it precedes that of an earlier call.
+    /// Don't reuse `datagram`: if it completes a request, its extensions are overwritten with the
+    /// request's.
     #[inline]
     pub fn handle_datagram<'a>(
         &mut self,
@@ -121,10 +106,14 @@ impl Server {
     ) -> Option<ServerEvent<'a>> {
         self.now = now;
         self.counters.packets_received += 1;
-        let (header, payload) = datagram
-            .parts()
-            .map_err(|error| self.reject(error.into()))
-            .ok()?;
+
+        let (header, payload) = match datagram.parts() {
+            Ok(parts) => parts,
+            Err(error) => {
+                self.reject(error.into());
+                return None;
+            }
+        };
 
         match header.kind {
             MessageType::Request => self.handle_request(via, from, header, payload),
@@ -142,53 +131,49 @@ impl Server {
         }
     }
 
-    /// Drops incomplete requests that are too old. The call has no effect if none is.
+    /// Drops incomplete requests that have expired.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.now = now;
         self.counters.requests_dropped_incomplete += self.reassembler.expire(now) as u64;
         self.acknowledged.forget(now);
     }
 
-    /// Returns when to call [`handle_timeout`](Self::handle_timeout), or `None` without incomplete
-    /// requests.
+    /// Returns when to call [`handle_timeout`](Self::handle_timeout) next.
     pub fn next_timeout(&self) -> Option<Instant> {
         self.reassembler.next_expiry()
     }
 
-    /// Returns the oldest packet to send to a client.
+    /// Returns the next packet to send, and its destination.
     #[inline]
     pub fn poll_transmit(&mut self) -> Option<(Address, Bytes)> {
         self.transmits.pop_front()
     }
 
-    /// Sends an ACK to the client `from`, which asks for the remaining packets of its request
-    /// `rid`. Call this after a [`ServerEvent::Handshake`], with the request's header `extensions`.
-    /// Does nothing if an ACK for this request was sent within the last
+    /// Answers a [`ServerEvent::Handshake`] with an ACK, unless one was sent within
     /// [`COPY_AGE_MAX`](crate::reassembly::COPY_AGE_MAX).
     pub fn acknowledge(&mut self, from: Address, rid: u16, extensions: &Extensions) {
-        if self.acknowledged.is_recent(self.now, (from, rid)) {
+        let id = RpcId::new(from, rid);
+        if self.acknowledged.is_recent(self.now, id) {
             return;
         }
         if self.transmits.len() >= self.config.transmits_max {
             self.counters.packets_dropped_full += 1;
             return;
         }
-        self.acknowledged.insert(self.now, (from, rid));
+
+        self.acknowledged.insert(self.now, id);
         self.counters.acks_sent += 1;
         self.transmits
             .push_back((from, write_ack_for(rid, extensions)));
     }
 
-    /// Sets whether the caller may acknowledge the first packet of a multi-packet request that was
-    /// sent to the whole group of servers. The initial value is `true`. With `false` such packets
-    /// are neither stored nor reported to the caller.
+    /// Sets whether handshakes sent to the group are reported (the default) or ignored.
     pub const fn set_acknowledging(&mut self, acknowledging: bool) {
         self.acknowledging = acknowledging;
     }
 
-    /// Sets the id of the cluster that this server belongs to. The server ignores requests that
-    /// carry a different cluster id. While the id is 0, its initial value, the server ignores every
-    /// request that carries a cluster id.
+    /// Sets the cluster id that requests must match. While it's 0, all requests with a cluster id
+    /// are ignored.
     pub const fn set_cluster(&mut self, cluster: u64) {
         self.cluster = cluster;
     }
@@ -198,13 +183,12 @@ impl Server {
         self.config.forwarders = forwarders.iter().copied().collect();
     }
 
-    /// Changes the length limit of requests.
+    /// Sets the maximum request length.
     pub const fn set_request_max(&mut self, request_max: usize) {
         self.reassembler.set_message_max(request_max);
     }
 
-    /// Returns the latest request that this server has ignored because it was not addressed to this
-    /// cluster. `None` if there has been no such request since the last call.
+    /// Takes the most recent misdirected request.
     pub const fn take_misdirected(&mut self) -> Option<Misdirected> {
         self.misdirected.take()
     }
@@ -214,25 +198,20 @@ impl Server {
         &self.counters
     }
 
-    /// Returns the reassembler, which holds the multi-packet requests that have not arrived
-    /// completely.
+    /// Returns the reassembler that holds incomplete requests.
     pub const fn reassembler(&self) -> &Reassembler {
         &self.reassembler
     }
 
-    /// Checks the invariants of the server, for tests and simulations.
-    ///
-    /// # Errors
-    ///
-    /// A description of the first invariant that does not hold, which is a bug in the server.
+    /// Checks internal invariants, for tests and simulations. An error describes the first
+    /// violation.
     pub fn check(&self) -> Result<(), String> {
         self.acknowledged.check()?;
         self.reassembler.check()
     }
 }
 
-/// Returns the header fields of the reply to the request with the id `rid`. As in R2P2's C
-/// implementation, a reply always has the routing policy `Fixed`.
+/// Returns the head of a reply to `rid`. Its policy is always `Fixed`, as in the C implementation.
 pub const fn response_head(rid: u16, extensions: Extensions) -> MessageHead {
     MessageHead {
         kind: MessageType::Response,
@@ -242,11 +221,10 @@ pub const fn response_head(rid: u16, extensions: Extensions) -> MessageHead {
     }
 }
 
-/// Divides the reply to the request `rid` into packets; see [`write_packets`] for arguments and
-/// errors.
+/// Like [`write_packets`], for the reply to `rid`.
 ///
-/// `extensions` must echo the request's session or nonce, and must be empty if the request had no
-/// extensions. A long reply [gets a digest](MessageHead::with_digest).
+/// `extensions` must echo the request's session or nonce, and be empty if the request had none.
+/// Multi-packet replies [get a digest](MessageHead::with_digest).
 pub fn write_response(
     rid: u16,
     extensions: Extensions,
@@ -254,15 +232,10 @@ pub fn write_response(
     packet_max: usize,
     emit: &mut dyn FnMut(Bytes),
 ) -> Result<(), TooLong> {
-    write_packets(
-        &response_head(rid, extensions).with_digest(body, packet_max),
-        body,
-        packet_max,
-        emit,
-    )
+    let head = response_head(rid, extensions).with_digest(body, packet_max);
+    write_packets(&head, body, packet_max, emit)
 }
 
-/// Handling of received packets.
 impl Server {
     #[inline]
     fn handle_request<'a>(
@@ -285,12 +258,12 @@ impl Server {
             self.counters.packets_refused_unusable_source += 1;
             return None;
         }
-        if !self.is_addressed(from, header) {
+        if !self.check_cluster(from, header) {
             return None;
         }
 
         if let Some(packets) = inquired_packets(header, body) {
-            self.name_missing(from, header, packets);
+            self.report_missing(from, header, packets);
             return None;
         }
         if header.wants_ack() {
@@ -298,7 +271,10 @@ impl Server {
                 self.counters.handshakes_unacknowledged += 1;
                 return None;
             }
-            if self.acknowledged.is_recent(self.now, (from, header.rid)) {
+            if self
+                .acknowledged
+                .is_recent(self.now, RpcId::new(from, header.rid))
+            {
                 self.counters.handshakes_retransmitted += 1;
                 return None;
             }
@@ -313,7 +289,6 @@ impl Server {
         }
     }
 
-    /// Adds a packet to its multi-packet request.
     fn assemble<'a>(
         &mut self,
         via: Via,
@@ -321,18 +296,16 @@ impl Server {
         header: &'a mut Header,
         body: &[u8],
     ) -> Option<ServerEvent<'a>> {
+        let id = RpcId::new(from, header.rid);
         if via == Via::Unicast {
-            self.unicast_part = Some((from, header.rid));
+            self.unicast_part = Some(id);
         }
 
         match self.reassembler.assemble(self.now, from, header, body) {
             Ok(Progress::Complete(message, began)) => {
-                // A client sends each packet to the group first, so that copy completes the
-                // request.
-                let has_unicast = self
-                    .unicast_part
-                    .take_if(|part| *part == (from, header.rid))
-                    .is_some();
+                // Clients send each packet to the group first, so the group's copy is what
+                // completes the request.
+                let has_unicast = self.unicast_part.take_if(|part| *part == id).is_some();
                 let via = if has_unicast && message.extensions.session.is_some() {
                     Via::Unicast
                 } else {
@@ -346,24 +319,21 @@ impl Server {
                 Some(self.deliver(via, from, began, header, message.body))
             }
             Ok(Progress::Started | Progress::Copy) if header.wants_ack() => {
-                self.shake_hands(via, from, header)
+                self.handshake(via, from, header)
             }
-            Ok(_)
+            Ok(Progress::Started | Progress::Copy | Progress::Partial) => {
                 if header.last
-                    && header
-                        .extensions
-                        .session
-                        .is_some_and(|session| session.client != 0) =>
-            {
-                self.name_missing(from, header, header.order);
+                    && let Some(session) = header.extensions.session
+                    && session.client != 0
+                {
+                    self.report_missing(from, header, header.order);
+                }
                 None
             }
-            Ok(Progress::Started | Progress::Copy | Progress::Partial) => None,
             Err(reject) => self.refuse(via, from, header, reject),
         }
     }
 
-    /// Records that a request is complete, and returns its event.
     #[inline(always)]
     fn deliver<'a>(
         &mut self,
@@ -379,7 +349,7 @@ impl Server {
             ref extensions,
             ..
         } = *header;
-        self.acknowledged.complete((from, rid));
+        self.acknowledged.complete(RpcId::new(from, rid));
         self.counters.requests_received += 1;
         ServerEvent::Request(IncomingRequest {
             from,
@@ -392,7 +362,7 @@ impl Server {
         })
     }
 
-    /// Counts a rejected packet of a request, and reports the request if it is too long.
+    /// Counts a rejected packet, and returns an event if its request is too large.
     fn refuse<'a>(
         &mut self,
         via: Via,
@@ -401,12 +371,13 @@ impl Server {
         reject: Reject,
     ) -> Option<ServerEvent<'a>> {
         self.reject(reject);
-        // Only the receiver of such a copy may be able to answer, whichever copy it has refused
-        // first.
-        let asks_again = via == Via::Unicast && header.first && header.extensions.session.is_some();
+
+        // The target of a unicast retransmission may be the only server able to reply, so report it
+        // even if we already refused another copy.
+        let is_retry = via == Via::Unicast && header.first && header.extensions.session.is_some();
         let limit = match reject {
             Reject::MessageTooLong { limit, .. } | Reject::BytesFull { limit, .. } => limit,
-            Reject::RestOfTooLong if asks_again => self.reassembler.limits().message_max,
+            Reject::RestOfTooLong if is_retry => self.reassembler.limits().message_max,
             _ => return None,
         };
 
@@ -420,10 +391,10 @@ impl Server {
         }))
     }
 
-    /// Returns whether the request of this packet is for the cluster of this server. Admin requests
-    /// need no cluster id, because clients use them to learn that id.
+    /// Returns whether the request is for our cluster. Admin requests need no id, because that's
+    /// how clients learn it.
     #[inline]
-    fn is_addressed(&mut self, from: Address, header: &Header) -> bool {
+    fn check_cluster(&mut self, from: Address, header: &Header) -> bool {
         let cluster = header.extensions.cluster;
         let counter = match cluster {
             Some(cluster) if cluster == self.cluster && cluster != 0 => return true,
@@ -431,21 +402,21 @@ impl Server {
             Some(_) => &mut self.counters.packets_refused_other_cluster,
             None => &mut self.counters.packets_refused_without_cluster,
         };
+
         *counter += 1;
         guard!("r2p2-request-for-other-cluster");
         self.misdirected = Some(Misdirected { from, cluster });
         false
     }
 
-    /// Sends the client at `from` an ACK that lists the missing packets of its request, among the
-    /// first `packets` packets. `header` belongs to the packet that triggered the ACK: the client's
-    /// query for missing packets, or the request's last packet.
+    /// Sends an ACK that lists which of the request's first `packets` packets are missing.
     #[cold]
-    fn name_missing(&mut self, from: Address, header: &Header, packets: u16) {
+    fn report_missing(&mut self, from: Address, header: &Header, packets: u16) {
         if self.transmits.len() >= self.config.transmits_max {
             self.counters.packets_dropped_full += 1;
             return;
         }
+
         let request = Header {
             extensions: Extensions {
                 entry_index: None,
@@ -454,19 +425,21 @@ impl Server {
             ..*header
         };
         self.reassembler.renew(self.now, from, &request);
+
         let arrived = self.reassembler.arrived(from, &request);
         let missing =
             (0..packets).filter(|packet| arrived.is_none_or(|arrived| !arrived.contains(*packet)));
-        // A last packet without any other is mostly a duplicate, whose request was complete.
+        // A last packet on its own is usually a duplicate from a completed request.
         if !header.first && missing.clone().count() == usize::from(packets) {
             return;
         }
+
         self.counters.acks_sent += 1;
         self.transmits
             .push_back((from, write_lacking(header, missing)));
     }
 
-    fn shake_hands<'a>(
+    fn handshake<'a>(
         &mut self,
         via: Via,
         from: Address,
@@ -494,9 +467,13 @@ impl Server {
     }
 
     fn handle_feedback(&mut self, from: Address, payload: &[u8]) -> Option<ServerEvent<'static>> {
-        let feedback = Feedback::parse(payload)
-            .map_err(|error| self.reject(error.into()))
-            .ok()?;
+        let feedback = match Feedback::parse(payload) {
+            Ok(feedback) => feedback,
+            Err(error) => {
+                self.reject(error.into());
+                return None;
+            }
+        };
         self.counters.feedback_received += 1;
         Some(ServerEvent::Feedback { from, feedback })
     }

@@ -1,6 +1,3 @@
-//! Multi-packet responses, kept so that their clients can pull (request) the remaining or lost
-//! packets (docs/internals/protocol/wire.md#multi-packet-messages).
-
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -10,50 +7,45 @@ use crate::Shares;
 use crate::message::{MessageHead, TooLong, write_chosen_packets};
 use crate::wire::{Extensions, Pull, UNASKED_PACKETS};
 
-/// Default limit on the bytes of all kept responses. A reply of a replicated service has at most 16
+/// Default memory limit for retained responses. For comparison, a replicated reply is at most 16
 /// MiB.
 pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
-/// Bytes of overhead that each kept response counts in addition to its body: its head, and its
-/// entries in two trees.
+/// Bytes charged per response for its head and two tree entries.
 const RESPONSE_COST: usize = 512;
 
-/// Sends responses to clients, and keeps multi-packet responses so that clients can pull (request)
-/// the remaining or lost packets.
+/// Sends responses, retaining multi-packet ones so that clients can [`pull`](Self::pull) further or
+/// lost packets.
 ///
-/// # Contract
+/// Only responses with a session and a log index are retained, and [`send`](Self::send) emits just
+/// their first [`UNASKED_PACKETS`] packets. Others are sent in full.
 ///
-/// If a response belongs to a session and has a log index, [`send`](Self::send) emits only its
-/// first [`UNASKED_PACKETS`] packets. If such a response has several packets, it is kept for
-/// [`pull`](Self::pull). All other responses are emitted in full.
-///
-/// A kept response is dropped once a later kept response of its session shows that the client has
-/// acknowledged it. When the total exceeds [its limit](Self::with_limit), the least recently used
-/// response is evicted, and its client retransmits the request. Eviction prefers the client
-/// credentials whose responses take at least an average share of the bytes.
+/// A response is dropped once a later one shows that the client has acknowledged it. At the
+/// [limit](Self::with_limit), responses are evicted in LRU order, starting with client keys that
+/// use at least an average share, and their clients retransmit the request. See
+/// docs/internals/protocol/wire.md#multi-packet-messages.
 #[derive(Debug)]
 pub struct Responses {
     packet_max: usize,
     bytes_max: usize,
-    kept: BTreeMap<Name, Kept>,
-    /// The keys of the responses in `kept`, least recently used first.
-    by_use: BTreeMap<u64, Name>,
+    kept: BTreeMap<ResponseId, Kept>,
+    /// LRU order.
+    by_use: BTreeMap<u64, ResponseId>,
     uses: u64,
     bytes: Shares,
     evicted: u64,
 }
 
-/// Identifies a kept response by client key, session, sequence number and log index. The order of
-/// the fields keeps the responses of a session together, sorted by sequence number.
+/// The field order keeps a session's responses adjacent and sorted by `seq`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Name {
+struct ResponseId {
     key: u32,
     client: u64,
     seq: u64,
     index: u64,
 }
 
-impl Name {
+impl ResponseId {
     fn of(extensions: &Extensions) -> Option<Self> {
         let session = extensions.session?;
         let key = extensions.key.map_or(0, |key| key.number);
@@ -74,7 +66,7 @@ struct Kept {
 }
 
 impl Responses {
-    /// Creates a sender whose packets have at most `packet_max` bytes.
+    /// Creates a sender of packets up to `packet_max` bytes.
     pub fn new(packet_max: usize) -> Self {
         Self {
             packet_max,
@@ -87,18 +79,14 @@ impl Responses {
         }
     }
 
-    /// Replaces the limit [`RESPONSE_BYTES_MAX`]. The newest response is kept even if it is larger.
+    /// Overrides [`RESPONSE_BYTES_MAX`]. The newest response is retained even if it's larger.
     #[must_use]
     pub fn with_limit(self, bytes_max: usize) -> Self {
         Self { bytes_max, ..self }
     }
 
-    /// Answers the request `rid`. The arguments are those of
+    /// Sends the reply to `rid`. Arguments and errors are as for
     /// [`write_response`](super::write_response).
-    ///
-    /// # Errors
-    ///
-    /// [`TooLong`] if the body does not fit one message. Then `emit` is never called.
     #[inline]
     pub fn send(
         &mut self,
@@ -115,7 +103,6 @@ impl Responses {
         Ok(())
     }
 
-    /// Sends a response that does not fit into one packet, and keeps it if its client can pull it.
     #[inline(never)]
     fn send_large(
         &mut self,
@@ -124,33 +111,34 @@ impl Responses {
         emit: &mut dyn FnMut(Bytes),
     ) -> Result<(), TooLong> {
         let head = head.with_digest(body, self.packet_max);
-        let name = Name::of(&head.extensions);
-        let unasked = if name.is_some() {
+        let id = ResponseId::of(&head.extensions);
+        let unasked = if id.is_some() {
             UNASKED_PACKETS
         } else {
             u16::MAX
         };
+
         write_chosen_packets(&head, body, self.packet_max, 0..unasked, emit)?;
-        if let Some(name) = name {
-            self.keep(name, head, body);
+        if let Some(id) = id {
+            self.keep(id, head, body);
         }
         Ok(())
     }
 
-    /// Passes to `emit` the packets of a cached response that a client asks for in `pull`.
-    /// `request` has the header extensions of the client's request, which identify the response.
-    /// Returns `false` if the response is not cached, or was meant for a client with another
-    /// credential.
+    /// Emits the packets requested by `pull`. Returns `false` if the response isn't retained or
+    /// belongs to another client key.
     pub fn pull(&mut self, request: &Extensions, pull: Pull, emit: &mut dyn FnMut(Bytes)) -> bool {
-        let Some((name, kept)) =
-            Name::of(request).and_then(|name| Some((name, self.kept.get_mut(&name)?)))
-        else {
+        let Some(id) = ResponseId::of(request) else {
             return false;
         };
+        let Some(kept) = self.kept.get_mut(&id) else {
+            return false;
+        };
+
         self.uses += 1;
-        self.by_use
-            .remove(&std::mem::replace(&mut kept.used, self.uses));
-        self.by_use.insert(self.uses, name);
+        self.by_use.remove(&kept.used);
+        kept.used = self.uses;
+        self.by_use.insert(self.uses, id);
         write_chosen_packets(
             &kept.head,
             &kept.body,
@@ -161,76 +149,74 @@ impl Responses {
         .is_ok()
     }
 
-    /// Returns the bytes of the kept responses, including bookkeeping.
+    /// Returns the bytes retained, including overhead.
     pub fn held_bytes(&self) -> usize {
         self.bytes.total()
     }
 
-    /// Returns the number of stored responses that were evicted to keep their total size within the
-    /// limit.
+    /// Returns the number of responses evicted by the limit.
     pub const fn evicted(&self) -> u64 {
         self.evicted
     }
 
-    /// Checks that the least-recently-used order and the byte counts match the responses that are
-    /// kept for retransmission. For tests and simulations.
-    ///
-    /// # Errors
-    ///
-    /// A description of the first invariant that does not hold.
+    /// Checks internal invariants, for tests and simulations. An error describes the first
+    /// violation.
     pub fn check(&self) -> Result<(), String> {
         let is_ordered = self
             .kept
             .iter()
-            .all(|(name, kept)| self.by_use.get(&kept.used) == Some(name));
+            .all(|(id, kept)| self.by_use.get(&kept.used) == Some(id));
         invariant!(
             is_ordered && self.by_use.len() == self.kept.len(),
-            "the order of use has other responses"
+            "the LRU order doesn't match the retained responses"
         );
+
         let costs = self
             .kept
             .iter()
-            .map(|(name, kept)| (name.key, kept.body.len() + RESPONSE_COST));
+            .map(|(id, kept)| (id.key, kept.body.len() + RESPONSE_COST));
         invariant!(
             self.bytes.are(costs),
-            "the kept responses do not have {} bytes",
+            "the retained responses don't add up to {} bytes",
             self.held_bytes()
         );
         Ok(())
     }
 
-    fn keep(&mut self, name: Name, mut head: MessageHead, body: &[u8]) {
+    fn keep(&mut self, id: ResponseId, mut head: MessageHead, body: &[u8]) {
         let first_unacked = head
             .extensions
             .session
             .map_or(0, |session| session.first_unacked);
-        let acknowledged = Name {
+        let start = ResponseId {
             seq: 0,
             index: 0,
-            ..name
-        }..Name {
-            seq: first_unacked,
-            index: 0,
-            ..name
+            ..id
         };
-        while let Some((&old, _)) = self.kept.range(acknowledged.clone()).next() {
+        let end = ResponseId {
+            seq: first_unacked,
+            ..start
+        };
+        while let Some((&old, _)) = self.kept.range(start..end).next() {
             self.remove(old);
         }
-        self.remove(name);
+        self.remove(id);
+
         let cost = body.len() + RESPONSE_COST;
         while self.bytes.total() + cost > self.bytes_max
-            && let Some(old) = self.dispensable()
+            && let Some(old) = self.eviction_candidate()
         {
             self.remove(old);
             self.evicted += 1;
         }
-        // The time for which the request was held says nothing about a packet that is sent later.
+
+        // The timing would be stale by the time a packet is pulled.
         head.extensions.timing = None;
         self.uses += 1;
-        self.by_use.insert(self.uses, name);
-        self.bytes.add(name.key, cost);
+        self.by_use.insert(self.uses, id);
+        self.bytes.add(id.key, cost);
         self.kept.insert(
-            name,
+            id,
             Kept {
                 head,
                 body: body.into(),
@@ -239,23 +225,21 @@ impl Responses {
         );
     }
 
-    /// Chooses the stored response to evict. Prefers the least recently used response of a heavy
-    /// user: a client credential whose responses take at least the average number of bytes. Falls
-    /// back to the least recently used response overall. The search for a heavy user is bounded,
-    /// because it runs before each new response while the store is full.
-    fn dispensable(&self) -> Option<Name> {
-        let greedy = self
+    /// Picks the least recently used response, preferring heavy client keys. The search is bounded
+    /// because it runs for every new response while we're full.
+    fn eviction_candidate(&self) -> Option<ResponseId> {
+        let heavy = self
             .by_use
             .values()
             .take(64)
             .find(|old| self.bytes.is_heavy(old.key));
-        greedy.or_else(|| self.by_use.values().next()).copied()
+        heavy.or_else(|| self.by_use.values().next()).copied()
     }
 
-    fn remove(&mut self, name: Name) {
-        if let Some(kept) = self.kept.remove(&name) {
+    fn remove(&mut self, id: ResponseId) {
+        if let Some(kept) = self.kept.remove(&id) {
             self.by_use.remove(&kept.used);
-            self.bytes.remove(name.key, kept.body.len() + RESPONSE_COST);
+            self.bytes.remove(id.key, kept.body.len() + RESPONSE_COST);
         }
     }
 }
@@ -311,6 +295,7 @@ mod tests {
         })
         .unwrap();
         assert_eq!(send(&mut responses, named(5, 1, 1), &body), whole[..32]);
+
         let last = whole.len() - 1;
         let pulled = pull(
             &mut responses,
@@ -383,6 +368,7 @@ mod tests {
         send(&mut responses, named(2, 2, 1), &long);
         pull(&mut responses, named(2, 1, 1), &[1]);
         send(&mut responses, named(2, 3, 1), &long);
+
         let is_kept = [(1, 1), (2, 1), (2, 2)]
             .map(|(key, seq)| pull(&mut responses, named(key, seq, 1), &[1]).is_some());
         assert_eq!((is_kept, responses.evicted()), ([true, true, false], 1));

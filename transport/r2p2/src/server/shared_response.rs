@@ -1,6 +1,3 @@
-//! Collects the replies to the operations of a bundle in one packet
-//! (docs/internals/protocol/bundles.md).
-
 use bytes::Bytes;
 
 use super::response_head;
@@ -8,24 +5,28 @@ use crate::Address;
 use crate::message::write_packets;
 use crate::wire::{BundleWriter, Extensions, ITEM_LEN, ReplyStatus, SEAL_GROWTH, Session};
 
-/// Collects replies to operations of one session, to send them together in one packet.
+/// Coalesces replies to operations of one session into a single packet.
 ///
-/// # Contract
-///
-/// Replies share a packet if they go to the same address, and differ only in request id, sequence
-/// number, status and body. Pushing any other reply first sends the waiting ones. The caller must
-/// [`flush`](Self::flush) before it waits for anything.
+/// Replies can share a packet if they have the same destination and differ only in request id,
+/// sequence number, status and body. Call [`flush`](Self::flush) before blocking. See
+/// docs/internals/protocol/bundles.md.
 #[derive(Debug)]
 pub struct SharedResponse {
     packet_max: usize,
-    /// Destination, request id and header extensions of the first reply in the packet that is being
-    /// filled.
-    first: Option<(Address, u16, Extensions)>,
+    first: Option<FirstReply>,
     items: BundleWriter,
 }
 
+/// The reply that determines the pending packet's destination and header.
+#[derive(Debug)]
+struct FirstReply {
+    to: Address,
+    rid: u16,
+    extensions: Extensions,
+}
+
 impl SharedResponse {
-    /// Creates a sender whose packets have at most `packet_max` bytes.
+    /// Creates a sender of packets up to `packet_max` bytes.
     pub fn new(packet_max: usize) -> Self {
         Self {
             packet_max,
@@ -34,10 +35,10 @@ impl SharedResponse {
         }
     }
 
-    /// Adds the reply `body` for the request `rid` of the client `to` to a packet that several
-    /// replies share. If the reply cannot join the current packet, that packet first goes to
-    /// `send`. Returns `false` if the reply is too long to share a packet, or `extensions` names no
-    /// session. The caller must then send the reply separately.
+    /// Queues a reply, first flushing the pending packet if the reply can't join it.
+    ///
+    /// Returns `false` if the reply is too large or has no session. The caller must then send it
+    /// separately.
     #[inline]
     pub fn push(
         &mut self,
@@ -46,41 +47,45 @@ impl SharedResponse {
         body: &[u8],
         send: &mut dyn FnMut(Address, Bytes),
     ) -> bool {
-        let room = self.room();
-        let Some(session) = extensions.session.filter(|_| ITEM_LEN + body.len() <= room) else {
+        let capacity = self.capacity();
+        let Some(session) = extensions.session else {
             return false;
         };
-        let is_alike = self.first.as_ref().is_some_and(|(receiver, _, first)| {
-            let session = first.session.map(|first| Session {
+        if ITEM_LEN + body.len() > capacity {
+            return false;
+        }
+
+        let id = (rid, session.seq);
+        let is_alike = self.first.as_ref().is_some_and(|first| {
+            let session = first.extensions.session.map(|first| Session {
                 seq: first.seq,
                 ..session
             });
-            *receiver == to
-                && *first
-                    == Extensions {
-                        session,
-                        status: first.status,
-                        ..*extensions
-                    }
+            let normalized = Extensions {
+                session,
+                status: first.extensions.status,
+                ..*extensions
+            };
+            first.to == to && first.extensions == normalized
         });
-        if is_alike
-            && self
-                .items
-                .push((rid, session.seq), extensions.status, body, room)
-        {
+        if is_alike && self.items.push(id, extensions.status, body, capacity) {
             return true;
         }
+
         self.flush(send);
-        let is_added = self
-            .items
-            .push((rid, session.seq), extensions.status, body, room);
-        self.first = is_added.then_some((to, rid, *extensions));
-        is_added
+        if !self.items.push(id, extensions.status, body, capacity) {
+            return false;
+        }
+        self.first = Some(FirstReply {
+            to,
+            rid,
+            extensions: *extensions,
+        });
+        true
     }
 
-    /// Adds a reply to the packet that holds the previously pushed reply. The caller guarantees
-    /// that both have the same receiver and header, except for `rid`, `seq` and `status`. Returns
-    /// `false` if that packet has already been sent, or if the new reply cannot be added to it.
+    /// Fast path of [`push`](Self::push) for a reply known to be compatible with the previous one.
+    /// Returns `false` if no packet is pending or the reply can't join it.
     #[inline]
     pub fn push_alike(
         &mut self,
@@ -88,21 +93,21 @@ impl SharedResponse {
         status: Option<ReplyStatus>,
         body: &[u8],
     ) -> bool {
-        self.first.is_some() && self.items.push((rid, seq), status, body, self.room())
+        self.first.is_some() && self.items.push((rid, seq), status, body, self.capacity())
     }
 
     #[inline]
-    const fn room(&self) -> usize {
+    const fn capacity(&self) -> usize {
         self.packet_max
             .saturating_sub(Extensions::HEADER_LEN_MAX + SEAL_GROWTH)
     }
 
-    /// Returns whether no reply waits.
+    /// Returns whether no replies are pending.
     pub const fn is_empty(&self) -> bool {
         self.first.is_none()
     }
 
-    /// Sends the waiting replies. A single one leaves as an ordinary response.
+    /// Sends the pending replies. A single one goes out as an ordinary response.
     #[inline]
     pub fn flush(&mut self, send: &mut dyn FnMut(Address, Bytes)) {
         if self.first.is_some() {
@@ -111,20 +116,22 @@ impl SharedResponse {
     }
 
     fn send(&mut self, send: &mut dyn FnMut(Address, Bytes)) {
-        let Some((to, rid, first)) = self.first.take() else {
+        let Some(FirstReply {
+            to,
+            rid,
+            mut extensions,
+        }) = self.first.take()
+        else {
             return;
         };
-        let (extensions, body) = match self.items.count() {
-            1 => (first, &self.items.as_bytes()[ITEM_LEN..]),
-            count => (
-                Extensions {
-                    bundle: Some(count),
-                    status: None,
-                    ..first
-                },
-                self.items.as_bytes(),
-            ),
-        };
+
+        let mut body = self.items.as_bytes();
+        if self.items.count() == 1 {
+            body = &body[ITEM_LEN..];
+        } else {
+            extensions.bundle = Some(self.items.count());
+            extensions.status = None;
+        }
         let head = response_head(rid, extensions);
         let written = write_packets(&head, body, self.packet_max, &mut |packet| send(to, packet));
         verify!(
@@ -140,7 +147,7 @@ mod tests {
     use super::*;
     use crate::wire::{Header, Items, Packet, ReplyStatus};
 
-    /// Pushes replies, given as seq, entry index and length. Returns the seqs of each packet.
+    /// Pushes `(seq, entry index, length)` replies and returns the seqs in each packet.
     fn packets(replies: &[(u64, u64, usize)]) -> Vec<Vec<u64>> {
         let mut shared = SharedResponse::new(1000);
         let mut sent = Vec::new();
@@ -167,6 +174,7 @@ mod tests {
             );
         }
         shared.flush(&mut send);
+
         let seqs = |bytes: &Bytes| {
             let packet = Packet::new_checked(&bytes[..]).unwrap();
             let header = Header::parse(&packet).unwrap();

@@ -1,5 +1,3 @@
-//! Datagrams in, requests and ACKs out.
-
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -57,6 +55,7 @@ fn multi_packet_requests_by_unicast_are_acknowledged_at_once() {
         [(CLIENT, b"\xcc\x08\x31\xc0\x00\x07\x00\x01ACK"[..].into())]
     );
     world.assert_quiet();
+
     for packet in &packets[1..] {
         world.receive(Via::Unicast, packet);
     }
@@ -71,9 +70,9 @@ fn a_long_request_counts_as_unicast_although_its_copy_for_the_group_completes_it
     let (_, packets) = without_handshake(7, numbered(4000));
     world.receive(Via::Unicast, &packets[0]);
     let vias = [(); 2].map(|()| {
-        packets
-            .iter()
-            .for_each(|packet| world.receive(Via::Group, packet));
+        for packet in &packets {
+            world.receive(Via::Group, packet);
+        }
         world.request().via
     });
     assert_eq!(vias, [Via::Unicast, Via::Group]);
@@ -86,11 +85,13 @@ fn a_copy_of_the_first_packet_is_not_acknowledged_again() {
     let (_, packets) = large(7);
     world.receive(Via::Unicast, &packets[0]);
     assert_eq!(world.acks().len(), 1);
+
     world.receive(Via::Unicast, &packets[0]);
     for packet in &packets[1..] {
         world.receive(Via::Unicast, packet);
     }
     world.request();
+
     world.receive_at(NOW + COPY_AGE_MAX, Via::Unicast, &packets[0]);
     world.assert_quiet();
     assert_eq!(world.server.counters().handshakes_retransmitted, 2);
@@ -116,6 +117,7 @@ fn a_retransmitted_first_packet_is_acknowledged_again() {
         },
         ..plain(7)
     };
+
     for head in [plain(7), with_session] {
         let mut world = World::default();
         let body = numbered(4000);
@@ -148,11 +150,13 @@ fn the_caller_decides_on_handshakes_through_the_group() {
         })
     );
     world.assert_quiet();
+
     world.server.acknowledge(CLIENT, 7, &Extensions::default());
     world.server.acknowledge(CLIENT, 7, &Extensions::default());
     assert_eq!(world.acks(), [(CLIENT, write_ack(7))]);
     world.receive(Via::Group, &packets[0]);
     world.assert_quiet();
+
     for packet in &packets[1..] {
         world.receive(Via::Unicast, packet);
     }
@@ -197,6 +201,7 @@ fn a_server_that_does_not_acknowledge_stores_no_first_packets() {
     world.assert_quiet();
     assert_eq!(world.server.reassembler().held_messages(), 0);
     assert_eq!(world.server.counters().handshakes_unacknowledged, 1);
+
     // It still accepts unicast requests, and requests that need no ACK.
     world.receive(Via::Unicast, &packets[0]);
     assert_eq!(world.acks().len(), 1);
@@ -259,6 +264,7 @@ fn forwarded_requests_belong_to_the_client() {
         },
         ..plain(7)
     };
+
     for body in [numbered(5), numbered(4000)] {
         for packet in cut(&head, &body) {
             world.receive_from(NOW, Via::Unicast, ROUTER, &packet);
@@ -271,6 +277,7 @@ fn forwarded_requests_belong_to_the_client() {
         [(CLIENT, write_ack(7))],
         "the ACK goes to the client, not to the forwarder"
     );
+
     // A request without the extension belongs to the forwarder itself.
     world.receive_from(NOW, Via::Unicast, ROUTER, &cut(&plain(1), b"x")[0]);
     assert_eq!(world.request().from, ROUTER);
@@ -297,6 +304,7 @@ fn packets_of_two_clients_behind_one_forwarder_do_not_mix() {
             &[byte; 3000],
         )
     });
+
     for packet in [
         &packets[0],
         &others[0],
@@ -307,6 +315,7 @@ fn packets_of_two_clients_behind_one_forwarder_do_not_mix() {
     ] {
         world.receive_from(NOW, Via::Unicast, ROUTER, packet);
     }
+
     let requests = [world.request(), world.request()];
     assert_eq!(
         requests.each_ref().map(|request| request.from),
@@ -335,13 +344,13 @@ fn forwarded_requests_from_other_addresses_are_dropped() {
         },
         ..plain(7)
     };
-    let strangers = [
+    let sources = [
         CLIENT,
         Address::new(ROUTER.ip(), 8001),
         Address::new(CLIENT.ip(), ROUTER.port()),
     ];
-    for stranger in strangers {
-        world.receive_from(NOW, Via::Unicast, stranger, &cut(&head, b"x")[0]);
+    for source in sources {
+        world.receive_from(NOW, Via::Unicast, source, &cut(&head, b"x")[0]);
     }
     world.assert_quiet();
     assert_eq!(world.server.counters().packets_refused_unknown_forwarder, 3);
@@ -359,6 +368,7 @@ fn requests_from_unusable_sources_are_dropped() {
         Address::v4(Ipv4Addr::BROADCAST, 1),
         Address::v4(Ipv4Addr::new(239, 1, 1, 1), 1),
     ];
+
     for source in sources {
         world.receive_from(NOW, Via::Unicast, source, &large(7).1[0]);
         let forwarded = Some(Forwarded {
@@ -394,6 +404,7 @@ fn feedback_is_reported_or_counted_as_malformed() {
         })
     );
     assert_eq!(world.server.counters().feedback_received, 1);
+
     world.receive(Via::Unicast, b"\xcc\x08\x20\xc0\0\0\0\x01short");
     world.assert_quiet();
     assert_eq!(world.rejected("packets_refused_bad_feedback"), 1);
@@ -506,6 +517,7 @@ fn transmits_at_the_limit_and_one_past_it() {
         [(CLIENT, write_ack(1)), (CLIENT, write_ack(2))]
     );
     assert_eq!(world.server.counters().packets_dropped_full, 1);
+
     // The third request was not acknowledged, so its copy is.
     world.receive(Via::Unicast, &large(3).1[0]);
     assert_eq!(world.acks(), [(CLIENT, write_ack(3))]);
@@ -518,6 +530,7 @@ fn incomplete_requests_expire() {
     world.receive(Via::Unicast, &packets[0]);
     let at = world.server.next_timeout().unwrap();
     assert_eq!(at, NOW + ReassemblyLimits::default().age_max);
+
     world.server.handle_timeout(at - Duration::from_nanos(1));
     assert_eq!(world.server.counters().requests_dropped_incomplete, 0);
     world.server.handle_timeout(at);
@@ -568,6 +581,7 @@ fn long_replies_to_two_copies_of_a_request_are_not_joined() {
         }),
         ..nonce
     };
+
     for name in [nonce, session] {
         let first = answer(name, &[1; 2000]);
         let second = answer(name, &[2; 2000]);
@@ -603,7 +617,12 @@ proptest! {
     #[test]
     fn any_datagrams_are_safe_and_memory_stays_bounded(
         packets in prop::collection::vec(
-            (any::<bool>(), 0..4u16, prop_oneof![plausible_packet(), prop::collection::vec(any::<u8>(), 0..40)], 0..9_000_000u64),
+            (
+                any::<bool>(),
+                0..4u16,
+                prop_oneof![plausible_packet(), prop::collection::vec(any::<u8>(), 0..40)],
+                0..9_000_000u64,
+            ),
             0..200,
         )
     ) {
@@ -624,11 +643,13 @@ proptest! {
         };
         let mut server = Server::new(config);
         let mut now = NOW;
+
         for (group, port, packet, wait) in packets {
             now += Duration::from_nanos(wait);
             let via = if group { Via::Group } else { Via::Unicast };
             let mut datagram = Datagram::parse(&packet);
-            let event = server.handle_datagram(now, via, Address::new(CLIENT.ip(), port), &mut datagram);
+            let from = Address::new(CLIENT.ip(), port);
+            let event = server.handle_datagram(now, via, from, &mut datagram);
             if let Some(ServerEvent::Handshake { from, rid, extensions }) = event {
                 server.acknowledge(from, rid, extensions);
             }
@@ -640,13 +661,13 @@ proptest! {
                 while server.poll_transmit().is_some() {}
             }
         }
+
         let received = server.counters().packets_received;
         let refused: u64 = server.counters().rejected.iter().map(|(_, count)| count).sum();
         prop_assert!(refused <= received);
     }
 }
 
-/// A server, and the events that it has returned.
 struct World {
     server: Server,
     events: VecDeque<ServerEvent<'static>>,
@@ -675,7 +696,7 @@ impl World {
     }
 
     fn receive_from(&mut self, now: Instant, via: Via, from: Address, packet: &[u8]) {
-        // Events borrow their datagram, and the tests keep them.
+        // Leak the datagram so that tests can keep the events that borrow it.
         let datagram = Box::leak(Box::new(Datagram::parse(packet.to_vec().leak())));
         self.events
             .extend(self.server.handle_datagram(now, via, from, datagram));
@@ -715,7 +736,7 @@ fn plain(rid: u16) -> MessageHead {
     }
 }
 
-/// Returns body and packets of a multi-packet request that waits for an ACK.
+/// A multi-packet request that needs an ACK.
 fn large(rid: u16) -> (Vec<u8>, Vec<Bytes>) {
     let body = numbered(4000);
     let packets = cut(&plain(rid), &body);
@@ -723,7 +744,7 @@ fn large(rid: u16) -> (Vec<u8>, Vec<Bytes>) {
     (body, packets)
 }
 
-/// Returns body and packets of a request with a session and without a handshake.
+/// A request with a session and `no_handshake`.
 fn without_handshake(rid: u16, body: Vec<u8>) -> (Vec<u8>, Vec<Bytes>) {
     let session = Some(Session {
         client: 3,
@@ -749,7 +770,6 @@ fn cut(head: &MessageHead, body: &[u8]) -> Vec<Bytes> {
     head.packets(body, C_PACKET_MAX).unwrap()
 }
 
-/// Returns `len` bytes, each different from its neighbours.
 fn numbered(len: usize) -> Vec<u8> {
     (0..len).map(|at| (at % 251) as u8).collect()
 }

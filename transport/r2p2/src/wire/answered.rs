@@ -1,32 +1,24 @@
-//! The FEEDBACK extension *answered*, which numbers a server's answered requests so that lost and
-//! duplicated packets do no harm (docs/internals/protocol/flow-control.md).
-
 use bytes::Bytes;
 
 use super::control::feedback_with;
 use super::{Feedback, HEADER_LEN, Packet, ParseError};
 
-/// Header extension of a FEEDBACK packet. It tells a gateway or router how many requests a server
-/// has answered, and whether the server accepts further requests.
+/// Extension 10, which numbers the [`Feedback`] items in a FEEDBACK packet.
 ///
-/// On the wire this is extension 10, with a value of 17 bytes in network order. The packet's body
-/// contains any number of [`Feedback`] items, one for each answered request, oldest first. The last
-/// item has the number `count`.
+/// Integers are big-endian. See docs/internals/protocol/flow-control.md.
 ///
-/// | offset in the value | field |
+/// | Bytes | Field |
 /// |---|---|
 /// | 0..8 | epoch |
 /// | 8..16 | count |
-/// | 16 | flags: 0x01 registers, 0x02 leaves; others are refused |
+/// | 16 | flags: 0x01 registers, 0x02 leaves; others are rejected |
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Answered {
-    /// Random id that tells apart different runs of the sender's `count` of answered requests. The
-    /// sender picks a new id whenever that count starts again at 0.
+    /// Random id that changes whenever `count` restarts from 0.
     pub epoch: u64,
-    /// Number of requests that the sender has answered in the current `epoch`, including those that
-    /// this FEEDBACK packet reports.
+    /// Requests answered in this epoch, which is also the number of the packet's last item.
     pub count: u64,
-    /// The sender is a worker (a server behind a router), and registers to receive requests.
+    /// The sender is registering as a router's worker.
     pub registers: bool,
     /// The sender accepts no further requests.
     pub leaves: bool,
@@ -38,16 +30,10 @@ const REGISTERS: u8 = 0x01;
 const LEAVES: u8 = 0x02;
 
 impl Answered {
-    /// Header length in bytes of a FEEDBACK packet, in which a server reports the requests that it
-    /// has answered. The length includes the header extension *answered*, which numbers those
-    /// requests.
+    /// Length of a header with this extension, in bytes.
     pub const HEADER_LEN: usize = HEADER_LEN + 2 + LEN;
 
-    /// Returns the packet's header extension *answered*, which numbers a server's reports of
-    /// answered requests. `None` if the packet lacks it, as those of R2P2's C implementation do.
-    ///
-    /// # Errors
-    /// [`ParseError`] if the extension is malformed or occurs twice.
+    /// Extracts the extension, if present. Fails if it's malformed or repeated.
     pub fn of(packet: &Packet<&[u8]>) -> Result<Option<Self>, ParseError> {
         packet.only_extension(KIND)?.map(Self::parse).transpose()
     }
@@ -66,6 +52,7 @@ impl Answered {
         if flags & !(REGISTERS | LEAVES) != 0 {
             return Err(bad);
         }
+
         let registers = flags & REGISTERS != 0;
         let leaves = flags & LEAVES != 0;
         Ok(Self {
@@ -77,8 +64,7 @@ impl Answered {
     }
 }
 
-/// Returns a FEEDBACK packet in which a server reports the requests `items` as answered. The server
-/// numbers its answered requests consecutively, and the last item has the number `answered.count`.
+/// Builds a FEEDBACK packet that reports `items`, oldest first.
 pub fn write_answered<'a>(
     answered: &Answered,
     items: impl ExactSizeIterator<Item = &'a Feedback>,
@@ -92,14 +78,17 @@ pub fn write_answered<'a>(
     let mut value = [0; LEN];
     value[..8].copy_from_slice(&epoch.to_be_bytes());
     value[8..16].copy_from_slice(&count.to_be_bytes());
-    value[16] = if registers { REGISTERS } else { 0 } | if leaves { LEAVES } else { 0 };
+    if registers {
+        value[16] |= REGISTERS;
+    }
+    if leaves {
+        value[16] |= LEAVES;
+    }
+
     let mut packet = feedback_with(KIND, &value, items.len() * Feedback::LEN);
-    for (item, place) in items.zip(
-        packet[Answered::HEADER_LEN..]
-            .as_chunks_mut::<{ Feedback::LEN }>()
-            .0,
-    ) {
-        item.emit(place);
+    let (slots, _) = packet[Answered::HEADER_LEN..].as_chunks_mut::<{ Feedback::LEN }>();
+    for (item, slot) in items.zip(slots) {
+        item.emit(slot);
     }
     packet.into()
 }
@@ -155,11 +144,13 @@ mod tests {
             Answered::of(&Packet::new_checked(&c[..]).unwrap()),
             Ok(None)
         );
+
         let mut twice = BYTES[..27].to_vec();
         twice.extend_from_slice(&BYTES[8..27]);
         twice[1] = 46;
         let twice = Packet::new_checked(&twice[..]).unwrap();
         assert_eq!(Answered::of(&twice), Err(ParseError::RepeatedExtension(10)));
+
         for (at, value) in [(9, 16), (26, 4)] {
             let mut bytes = BYTES;
             bytes[at] = value;
@@ -173,7 +164,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parsing_arbitrary_bytes_does_not_panic(bytes in super::super::tests::plausible_packet()) {
+        fn parsing_arbitrary_bytes_does_not_panic(
+            bytes in super::super::tests::plausible_packet(),
+        ) {
             if let Ok(packet) = Packet::new_checked(&bytes[..]) {
                 let _ = Answered::of(&packet);
             }

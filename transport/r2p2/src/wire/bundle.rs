@@ -1,49 +1,42 @@
-//! Bundles: several operations of one session in one packet (docs/internals/protocol/bundles.md).
+//! Bundles, which carry several operations of one session in one packet.
 //!
-//! The body of a request or a response with the extension *bundle* is a list of items. Numbers are
-//! in network byte order.
+//! With the *bundle* extension, the body of a request or response is a list of big-endian items:
 //!
-//! | bytes | field |
+//! | Bytes | Field |
 //! |---|---|
-//! | 2 | rid of the operation |
-//! | 2 | its seq, less the seq in the extension *session* |
-//! | 1 | status of its reply; 0 for a success, and in a request |
-//! | 2 | length of its body |
-//! | any | its body |
+//! | 2 | rid |
+//! | 2 | seq, relative to the *session* extension |
+//! | 1 | reply status, or 0 for success and in requests |
+//! | 2 | body length |
+//! | any | body |
 //!
-//! The first item has the rid and the seq of the header, and the seqs rise.
+//! The first item's rid and seq match the header's, and seqs are strictly increasing. See
+//! docs/internals/protocol/bundles.md.
 
 use std::ops::Range;
 
 use super::{Header, ReplyStatus};
 
-/// Maximum number of operations in a bundle, a single packet that carries several operations of one
-/// client session.
+/// Maximum number of operations in a bundle.
 pub const BUNDLE_MAX: u8 = 32;
 
-/// Length in bytes of the header that precedes each operation's body in a packet with several
-/// operations.
+/// Length of an item's header in bytes.
 pub const ITEM_LEN: usize = 7;
 
-/// One operation's request or reply within a bundle, which is a packet that carries several
-/// operations of one client session.
+/// One request or reply in a bundle.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Item {
-    /// R2P2 request id of the request in which the operation was first sent.
+    /// The request id with which the operation was first sent.
     pub rid: u16,
-    /// This operation's sequence number, relative to that of the first operation in the same
-    /// packet.
+    /// Sequence number, relative to the first item's.
     pub offset: u16,
-    /// The status that this operation's reply carries. `None` for a plain success, and if the item
-    /// is a request.
+    /// `None` for successful replies and for requests.
     pub status: Option<ReplyStatus>,
-    /// Byte range of this operation's request or reply within the packet body, which several
-    /// operations share.
+    /// Location of the item's body within the bundle.
     pub body: Range<usize>,
 }
 
-/// Iterator over a bundle, a packet that batches several operations or their replies. It yields one
-/// item per operation.
+/// Iterator over the items of a bundle.
 #[derive(Clone, Debug)]
 pub struct Items<'a> {
     body: &'a [u8],
@@ -52,9 +45,8 @@ pub struct Items<'a> {
 }
 
 impl<'a> Items<'a> {
-    /// Returns an iterator over the first `count` items in `body`, which packs several operations
-    /// or replies into one packet. The body is not validated, but malformed input cannot cause a
-    /// panic: the iterator ends before the first incomplete item.
+    /// Iterates over up to `count` items without validating `body`, stopping at the first malformed
+    /// one.
     #[inline]
     pub const fn new(body: &'a [u8], count: u8) -> Self {
         Self {
@@ -64,32 +56,40 @@ impl<'a> Items<'a> {
         }
     }
 
-    /// Parses `body` as a bundle (several operations in one packet) of `count` items, the first of
-    /// which must have the request id `rid`. Returns `None` if the bundle is invalid. No input
-    /// causes a panic.
+    /// Validates `body` as a bundle of `count` items whose first has the request id `rid`.
     pub fn parse(body: &'a [u8], rid: u16, count: u8) -> Option<Self> {
         let items = Self::new(body, count);
         let mut rest = items.clone();
-        let mut last = rest
-            .next()
-            .filter(|first| (first.rid, first.offset) == (rid, 0))?
-            .offset;
-        for item in &mut rest {
-            last = Some(item.offset).filter(|offset| *offset > last)?;
+        let first = rest.next()?;
+        if first.rid != rid || first.offset != 0 {
+            return None;
         }
-        ((2..=BUNDLE_MAX).contains(&count) && rest.left == 0 && rest.at == body.len())
-            .then_some(items)
+
+        let mut previous = first.offset;
+        for item in &mut rest {
+            if item.offset <= previous {
+                return None;
+            }
+            previous = item.offset;
+        }
+
+        let is_exhausted = rest.left == 0 && rest.at == body.len();
+        if !(2..=BUNDLE_MAX).contains(&count) || !is_exhausted {
+            return None;
+        }
+        Some(items)
     }
 
-    /// Returns the items of a bundle, a packet that batches several operations or their replies.
-    /// `None` unless the packet is a complete, valid bundle of an open session.
+    /// Returns the packet's items if it's a complete, valid bundle from an open session.
     pub fn of_packet(header: &Header, payload: &'a [u8]) -> Option<Self> {
         let count = header.extensions.bundle?;
         let session = header.extensions.session?;
         let is_operation =
             session.client != 0 && (1..u64::MAX - u64::from(u16::MAX)).contains(&session.seq);
+        if !is_operation || !header.first || !header.last {
+            return None;
+        }
         Self::parse(payload, header.rid, count)
-            .filter(|_| is_operation && header.first && header.last)
     }
 }
 
@@ -99,65 +99,70 @@ impl Iterator for Items<'_> {
     #[inline]
     fn next(&mut self) -> Option<Item> {
         let left = self.left.checked_sub(1)?;
-        let (&[a, b, c, d, status, e, f], rest) = self.body[self.at..].split_first_chunk()?;
-        let len = rest.get(..u16::from_be_bytes([e, f]).into())?.len();
-        let status = if status == 0 {
-            None
-        } else {
-            Some(ReplyStatus::from_wire(status)?)
+        let (header, rest) = self.body[self.at..].split_first_chunk::<ITEM_LEN>()?;
+        let field = |at: usize| u16::from_be_bytes([header[at], header[at + 1]]);
+
+        let len = rest.get(..field(5).into())?.len();
+        let status = match header[4] {
+            0 => None,
+            status => Some(ReplyStatus::from_wire(status)?),
         };
+
         let body = self.at + ITEM_LEN..self.at + ITEM_LEN + len;
-        (self.at, self.left) = (body.end, left);
+        self.at = body.end;
+        self.left = left;
         Some(Item {
-            rid: u16::from_be_bytes([a, b]),
-            offset: u16::from_be_bytes([c, d]),
+            rid: field(0),
+            offset: field(2),
             status,
             body,
         })
     }
 }
 
-/// Builds the body of a bundle: a packet that carries the requests or replies of several operations
-/// of one session.
+/// Builds the body of a bundle.
 #[derive(Debug, Default)]
 pub struct BundleWriter {
     body: Vec<u8>,
     count: u8,
-    /// The sequence numbers of the first and the last item.
-    seqs: (u64, u64),
+    first_seq: u64,
+    last_seq: u64,
 }
 
 impl BundleWriter {
-    /// Appends one operation's request or reply to the bundle, a packet body with several
-    /// operations. Returns `false` and adds nothing if the bundle would exceed `room` bytes, or has
-    /// the maximum number of items. It also does so if `seq` is not above the previous item's, or
-    /// is too far above the first item's.
+    /// Appends an item. Returns `false` if the bundle is full or would exceed `capacity` bytes, or
+    /// if `seq` is out of order or range.
     #[inline]
     pub fn push(
         &mut self,
         (rid, seq): (u16, u64),
         status: Option<ReplyStatus>,
         body: &[u8],
-        room: usize,
+        capacity: usize,
     ) -> bool {
-        let first = if self.count == 0 { seq } else { self.seqs.0 };
-        let follows = self.count == 0 || self.count < BUNDLE_MAX && seq > self.seqs.1;
-        let (Ok(offset), Ok(len)) = (
-            u16::try_from(seq.wrapping_sub(first)),
-            u16::try_from(body.len()),
-        ) else {
+        let first = if self.count == 0 { seq } else { self.first_seq };
+        let follows = self.count == 0 || self.count < BUNDLE_MAX && seq > self.last_seq;
+        let Ok(offset) = u16::try_from(seq.wrapping_sub(first)) else {
             return false;
         };
-        if !follows || self.body.len() + ITEM_LEN + body.len() > room {
+        let Ok(len) = u16::try_from(body.len()) else {
+            return false;
+        };
+        if !follows || self.body.len() + ITEM_LEN + body.len() > capacity {
             return false;
         }
-        let [a, b] = rid.to_be_bytes();
-        let [c, d] = offset.to_be_bytes();
-        let [e, f] = len.to_be_bytes();
-        self.body
-            .extend_from_slice(&[a, b, c, d, status.map_or(0, |status| status as u8), e, f]);
+
+        let mut header = [0; ITEM_LEN];
+        header[..2].copy_from_slice(&rid.to_be_bytes());
+        header[2..4].copy_from_slice(&offset.to_be_bytes());
+        header[4] = status.map_or(0, |status| status as u8);
+        header[5..].copy_from_slice(&len.to_be_bytes());
+        self.body.extend_from_slice(&header);
         self.body.extend_from_slice(body);
-        (self.count, self.seqs) = (self.count + 1, (first, seq));
+
+        self.count += 1;
+        self.first_seq = first;
+        self.last_seq = seq;
         true
     }
 
@@ -166,13 +171,12 @@ impl BundleWriter {
         self.count
     }
 
-    /// Returns the packet body written so far: the encoded operations or replies that share this
-    /// packet.
+    /// Returns the encoded items.
     pub fn as_bytes(&self) -> &[u8] {
         &self.body
     }
 
-    /// Removes all items, and keeps the memory.
+    /// Removes all items, keeping the allocation.
     pub fn clear(&mut self) {
         self.body.clear();
         self.count = 0;
@@ -228,7 +232,7 @@ mod tests {
         assert!(Items::parse(full.as_bytes(), 1, BUNDLE_MAX).is_some());
         assert!(!full.push((0, 99), None, b"", usize::MAX));
         assert_eq!(
-            [17, 18].map(|room| written(&[5]).push((0, 6), None, b"ab", room)),
+            [17, 18].map(|capacity| written(&[5]).push((0, 6), None, b"ab", capacity)),
             [false, true]
         );
         let follows = |seq| written(&[5]).push((0, seq), None, b"", usize::MAX);
@@ -250,6 +254,7 @@ mod tests {
             Items::parse(&good, 2, 3).is_none()
                 && Items::parse(&good[..good.len() - 1], 1, 3).is_none()
         );
+
         let mut repeated = good;
         repeated[2 * 9 + 3] = 1;
         assert!(Items::parse(&repeated, 1, 3).is_none());
@@ -257,11 +262,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn damaged_bundles_never_reach_beyond_their_bytes(at in 0..27_usize, byte: u8, count in 0..5_u8) {
+        fn damaged_bundles_never_reach_beyond_their_bytes(
+            at in 0..27_usize,
+            byte: u8,
+            count in 0..5_u8,
+        ) {
             let mut body = written(&[1, 2, 3]).as_bytes().to_vec();
             body[at] = byte;
             if let Some(items) = Items::parse(&body, 1, count) {
-                prop_assert_eq!(items.filter(|item| body.get(item.body.clone()).is_some()).count(), usize::from(count));
+                let in_bounds = items.filter(|item| body.get(item.body.clone()).is_some());
+                prop_assert_eq!(in_bounds.count(), usize::from(count));
             }
         }
     }

@@ -8,34 +8,28 @@ use bytes::Bytes;
 use super::{Extensions, HEADER_LEN, Header, MessageType, ParseError, Policy};
 use crate::Address;
 
-/// Body of a FEEDBACK: a server tells a gateway or router that it has answered a request, which
-/// frees room for another one.
+/// A server's report to a gateway or router that it has answered a request.
 ///
-/// | offset in the body | field |
+/// | Bytes | Field |
 /// |---|---|
 /// | 0..2 | rid |
 /// | 2..4 | client port |
-/// | 4..20 | client IP address; 4..8 in a packet of the C implementation, which has only IPv4 |
+/// | 4..20 | client IP address (4..8 in the IPv4-only C implementation) |
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Feedback {
-    /// The client's number for the answered request.
+    /// The request id.
     pub rid: u16,
-    /// Address of the client.
+    /// The client's address.
     pub client: Address,
 }
 
 impl Feedback {
-    /// Length in bytes of one item of a FEEDBACK packet: the request id and the client address of a
-    /// finished request.
+    /// Encoded length in bytes.
     pub const LEN: usize = 2 + Address::LEN;
-    /// Length of a FEEDBACK packet of the C implementation, in bytes.
+    /// Length of the C implementation's FEEDBACK packet, in bytes.
     pub const PACKET_LEN: usize = HEADER_LEN + 8;
 
-    /// Parses the body of a FEEDBACK with one item.
-    ///
-    /// # Errors
-    ///
-    /// [`ParseError::BadFeedback`] unless `payload` has 8 or [`LEN`](Self::LEN) bytes.
+    /// Parses a single item, which must be 8 or [`LEN`](Self::LEN) bytes long.
     pub fn parse(payload: &[u8]) -> Result<Self, ParseError> {
         let bad = ParseError::BadFeedback { len: payload.len() };
         let (&[rid_high, rid_low, port_high, port_low], ip) =
@@ -44,6 +38,7 @@ impl Feedback {
             [a, b, c, d] => IpAddr::from([a, b, c, d]),
             _ => IpAddr::from(<[u8; 16]>::try_from(ip).map_err(|_| bad)?),
         };
+
         let rid = u16::from_be_bytes([rid_high, rid_low]);
         let port = u16::from_be_bytes([port_high, port_low]);
         Ok(Self {
@@ -52,8 +47,7 @@ impl Feedback {
         })
     }
 
-    /// Writes the body of a FEEDBACK packet, which reports a finished request: the request id, and
-    /// the client's port and IP address.
+    /// Encodes the item.
     pub fn emit(&self, payload: &mut [u8; Self::LEN]) {
         payload[0..2].copy_from_slice(&self.rid.to_be_bytes());
         payload[2..4].copy_from_slice(&self.client.port().to_be_bytes());
@@ -67,25 +61,22 @@ impl fmt::Display for Feedback {
     }
 }
 
-/// Returns an ACK, which asks a client for the remaining packets of the request `rid`.
+/// Builds an ACK, which asks a client for the remaining packets of request `rid`.
 pub fn write_ack(rid: u16) -> Bytes {
     write_ack_for(rid, &Extensions::default())
 }
 
-/// Returns an ACK packet for the request with the id `rid`. `request` holds that request's header
-/// extensions; the ACK echoes those that identify the request.
+/// Like [`write_ack`], but [echoes](Extensions::echo) the `request`'s extensions.
 pub fn write_ack_for(rid: u16, request: &Extensions) -> Bytes {
     write_control(MessageType::Ack, Policy::Fixed, rid, request.echo(), b"ACK")
 }
 
-/// Returns a DROP, which tells a client that the request `rid` was not accepted.
+/// Builds a DROP, which tells a client that request `rid` was refused.
 pub fn write_drop(rid: u16) -> Bytes {
     write_drop_for(rid, &Extensions::default())
 }
 
-/// Returns a DROP packet, which tells a client that its request with the id `rid` was refused.
-/// `request` has the header extensions of that request. The packet echoes those that identify the
-/// request.
+/// Like [`write_drop`], but [echoes](Extensions::echo) the `request`'s extensions.
 pub fn write_drop_for(rid: u16, request: &Extensions) -> Bytes {
     write_control(
         MessageType::Drop,
@@ -96,15 +87,14 @@ pub fn write_drop_for(rid: u16, request: &Extensions) -> Bytes {
     )
 }
 
-/// Returns a FEEDBACK packet with one item. For an IPv4 client it has the format of the C
-/// implementation.
+/// Builds a single-item FEEDBACK packet, in the C implementation's format if the client is IPv4.
 pub fn write_feedback(feedback: &Feedback) -> Bytes {
     let mut payload = [0; Feedback::LEN];
     feedback.emit(&mut payload);
-    let payload = feedback.client.ipv4().map_or_else(
-        || payload.to_vec(),
-        |ip| [&payload[..4], &ip.octets()].concat(),
-    );
+    let payload = match feedback.client.ipv4() {
+        Some(ip) => [&payload[..4], &ip.octets()].concat(),
+        None => payload.to_vec(),
+    };
     write_control(
         MessageType::Feedback,
         Policy::LoadBalanced,
@@ -114,8 +104,7 @@ pub fn write_feedback(feedback: &Feedback) -> Bytes {
     )
 }
 
-/// Returns a FEEDBACK packet with one extension and `body_len` zero bytes, which the caller
-/// overwrites with the body.
+/// Builds a FEEDBACK packet with one extension and a zeroed body for the caller to fill in.
 pub(super) fn feedback_with(kind: u8, value: &[u8], body_len: usize) -> Vec<u8> {
     let header = Header {
         kind: MessageType::Feedback,
@@ -126,11 +115,13 @@ pub(super) fn feedback_with(kind: u8, value: &[u8], body_len: usize) -> Vec<u8> 
         order: 1,
         extensions: Extensions::default(),
     };
+
     let header_len = HEADER_LEN + 2 + value.len();
     let mut packet = vec![0; header_len + body_len];
     header.emit(&mut packet);
     packet[1] = header_len as u8;
-    (packet[HEADER_LEN], packet[HEADER_LEN + 1]) = (kind, value.len() as u8);
+    packet[HEADER_LEN] = kind;
+    packet[HEADER_LEN + 1] = value.len() as u8;
     packet[HEADER_LEN + 2..header_len].copy_from_slice(value);
     packet
 }
@@ -151,6 +142,7 @@ pub(super) fn write_control(
         order: 1,
         extensions,
     };
+
     let mut packet = vec![0; header.header_len() + payload.len()];
     header.emit(&mut packet);
     packet[header.header_len()..].copy_from_slice(payload);

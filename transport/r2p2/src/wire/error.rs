@@ -1,70 +1,64 @@
-//! Reasons for refusing to parse a packet.
-
-/// Reason why received bytes are not a valid R2P2 packet. Each reason has a stable
-/// [`index`](Self::index) and [`name`](Self::name) for counters.
+/// Why a datagram isn't a valid R2P2 packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ParseError {
     /// The packet is shorter than a header.
     #[error("the packet has {len} bytes, fewer than a header")]
     Truncated {
-        /// Length of the packet in bytes.
+        /// Packet length in bytes.
         len: usize,
     },
-    /// The first byte is not [`MAGIC`](super::MAGIC), so this is not R2P2.
+    /// The first byte isn't [`MAGIC`](super::MAGIC).
     #[error("the first byte is {0:#04x} instead of 0xcc")]
     BadMagic(u8),
-    /// The header size is less than the fixed part, or more than the packet.
+    /// The header size is below the minimum or exceeds the packet.
     #[error("invalid header size {header_size} in a packet of {len} bytes")]
     BadHeaderSize {
-        /// Header size that the packet states.
+        /// The stated header size.
         header_size: u8,
-        /// Length of the packet in bytes.
+        /// Packet length in bytes.
         len: usize,
     },
-    /// The message type is not one of docs/internals/protocol/wire.md#header.
+    /// The message type is unknown.
     #[error("unknown message type {0}")]
     UnknownType(u8),
-    /// The policy is not one of docs/internals/protocol/wire.md#header.
+    /// The routing policy is unknown.
     #[error("unknown policy {0}")]
     UnknownPolicy(u8),
-    /// The packet has flags that are not defined.
+    /// Undefined flags are set.
     #[error("unknown flags {0:#04x}")]
     BadFlags(u8),
-    /// The header's `order` field contradicts the flags. As a packet count, it must be 1 in a
-    /// single packet, and more than 1 in the first of several packets. As the index of a later
-    /// packet, it is never 0. Control messages have a single packet.
+    /// The `order` field contradicts the flags, or a control message spans several packets.
     #[error("invalid packet order {order} with flags {flags:#04x}")]
     BadOrder {
-        /// Flags of the packet: 0x80 first, 0x40 last.
+        /// 0x80 for first, 0x40 for last.
         flags: u8,
-        /// The header's order field: the message's number of packets in a first packet, and the
-        /// packet's index in any other.
+        /// The packet count in a first packet, otherwise the index.
         order: u16,
     },
-    /// An extension extends beyond the header, or a known extension has the wrong length.
+    /// An extension overruns the header or has the wrong length for its type.
     #[error("extension {kind} has an invalid length of {len} bytes")]
     BadExtension {
-        /// Type of the extension.
+        /// The extension type.
         kind: u8,
-        /// Length that the extension states, or 0 if the length byte is missing.
+        /// The stated length, or 0 if missing.
         len: u8,
     },
-    /// The packet has a known extension twice.
+    /// A known extension occurs twice.
     #[error("extension {0} occurs twice")]
     RepeatedExtension(u8),
-    /// The reply status is not one of [`ReplyStatus`](super::ReplyStatus).
+    /// The [`ReplyStatus`](super::ReplyStatus) is unknown.
     #[error("unknown reply status {0}")]
     UnknownStatus(u8),
-    /// The body of a FEEDBACK has an invalid length or content.
+    /// A FEEDBACK body is malformed.
     #[error("malformed FEEDBACK body of {len} bytes")]
     BadFeedback {
-        /// Length of the body in bytes.
+        /// Body length in bytes.
         len: usize,
     },
 }
 
 impl ParseError {
-    /// Number of distinct reasons why a packet can fail to parse.
+    /// Number of distinct reasons.
     pub const COUNT: usize = Self::NAMES.len();
 
     pub(crate) const NAMES: [&'static str; 11] = [
@@ -81,7 +75,7 @@ impl ParseError {
         "packets_refused_bad_feedback",
     ];
 
-    /// Returns the reason's index, which is less than [`COUNT`](Self::COUNT).
+    /// Returns a stable index below [`COUNT`](Self::COUNT).
     pub const fn index(&self) -> usize {
         match self {
             Self::Truncated { .. } => 0,
@@ -98,18 +92,18 @@ impl ParseError {
         }
     }
 
-    /// Returns the reason's name for counters.
+    /// Returns the name of this reason's counter.
     pub const fn name(&self) -> &'static str {
         Self::NAMES[self.index()]
     }
 }
 
-/// Number of malformed packets by reason.
+/// Malformed packets, counted by reason.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct ParseErrors([u64; ParseError::COUNT]);
 
 impl ParseErrors {
-    /// Increments the count of this reason.
+    /// Counts one error.
     pub fn count(&mut self, error: &ParseError) {
         if let Some(count) = self.0.get_mut(error.index()) {
             *count += 1;

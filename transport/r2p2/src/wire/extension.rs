@@ -1,118 +1,104 @@
-//! Typed extensions between header and body (docs/internals/protocol/sessions.md).
-
 use std::fmt;
 use std::time::Duration;
 
 use super::{Digest, HEADER_LEN, Mark, ParseError, Timing};
 use crate::Address;
 
-/// Extensions of a header: the fields beyond its fixed part.
+/// The optional fields between the fixed header and the body.
 ///
-/// On the wire an extension is a type byte, a length byte and the value, with all numbers in
-/// network order. Type 0 has no length byte and is padding. Parsers skip unknown types.
+/// Each is encoded as a type byte, a length byte and a big-endian value, except for padding, which
+/// is a single zero byte. Parsers skip unknown types. See docs/internals/protocol/sessions.md.
 ///
-/// | type | length | extension | on |
+/// | Type | Length | Extension | Sent on |
 /// |---|---|---|---|
 /// | 0 | - | padding | |
-/// | 1 | 24 | session: client id, seq, first-unacknowledged seq | every packet, both directions |
-/// | 2 | 8 | entry index | every packet of a response; a [pull](super::Pull) |
-/// | 3 | 1 | reply status | first packet of a response |
-/// | 4 | 16 | digest | first packet of a message of several packets |
-/// | 5 | 0 | no handshake | first packet of a request of several packets |
-/// | 6 | 19 | forwarded: client IP address, client port, hop | every packet from a forwarder |
-/// | 7 | 0 | admin | first packet of a request |
-/// | 8 | 5 or 52 | key: its number u32 and rights u8; in a sealed packet also everything that opens it ([`KEY_LEN`]) | every packet of an authenticated client, both directions |
-/// | 9 | 8 | epoch of the membership | first packet of a response |
-/// | 10 | 17 | answered: see [`Answered`](super::Answered) | FEEDBACK |
-/// | 11 | 24 | nodes: see [`Nodes`](super::Nodes) | FEEDBACK |
-/// | 12 | 8 | cluster | every packet of a message with a session |
+/// | 1 | 24 | session: client id, seq, first unacknowledged seq | every packet, both directions |
+/// | 2 | 8 | entry index | every response packet; [pulls](super::Pull) |
+/// | 3 | 1 | reply status | first response packet |
+/// | 4 | 16 | digest | first packet of a multi-packet message |
+/// | 5 | 0 | no handshake | first packet of a multi-packet request |
+/// | 6 | 19 | forwarded: client IP address, port, hop | every forwarded packet |
+/// | 7 | 0 | admin | first request packet |
+/// | 8 | 5 or 52 | key: number u32, rights u8; more if [sealed](SEALED_KEY_LEN) | every authenticated packet, both directions |
+/// | 9 | 8 | membership epoch | first response packet |
+/// | 10 | 17 | [answered](super::Answered) | FEEDBACK |
+/// | 11 | 24 | [nodes](super::Nodes) | FEEDBACK |
+/// | 12 | 8 | cluster | every packet with a session |
 /// | 13 | 5 | [timing](Timing): µs u32, mark u8 | first packet of an operation's request and response |
-/// | 14 | 1 | bundle: the number of [items](super::Items) in the body | a request or response of one packet |
+/// | 14 | 1 | bundle: [item](super::Items) count | single-packet requests and responses |
 ///
-/// This struct does not store types 10 and 11: receivers of FEEDBACK read them separately. Never
-/// send an extension to the C implementation, which treats everything after the first 8 bytes as
-/// the body.
+/// Types 10 and 11 are parsed separately. Never send extensions to the C implementation, which
+/// treats everything after byte 8 as the body.
 #[derive(Default, Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Extensions {
-    /// The session id and sequence number of the client operation to which this message belongs.
+    /// The operation that this message belongs to.
     pub session: Option<Session>,
-    /// The signals of congestion control. Only a message with a session has them.
+    /// Congestion signals. Requires a session.
     pub timing: Option<Timing>,
-    /// In a reply to a client with a session, this is the index of the log entry at which the
-    /// request was executed. Such a client sets the field itself only when it [asks for packets of
-    /// a response](super::Pull), or asks which of its own packets are missing.
+    /// In a reply with a session, the log index at which the request was executed. Such clients
+    /// only set it themselves in [pulls](super::Pull) and inquiries.
     ///
-    /// A client without a session puts a nonce here instead, which every reply echoes.
+    /// Sessionless clients use it as a nonce, which every reply echoes.
     pub entry_index: Option<u64>,
-    /// Status of a reply, unless the request simply succeeded.
+    /// Reply status, or `None` for success.
     pub status: Option<ReplyStatus>,
-    /// Digest of the whole message (see [`digest`](super::digest)).
+    /// The [`digest`](super::digest) of the whole message.
     pub digest: Option<Digest>,
-    /// Whether the client sends all packets of a multi-packet request at once, instead of waiting
-    /// for an ACK of the first packet.
+    /// The client sends all packets without waiting for an ACK.
     pub no_handshake: bool,
     /// Set if a gateway or router forwarded the packet.
     pub forwarded: Option<Forwarded>,
-    /// The request is for the receiving node itself, and the group does not order it.
+    /// The request is for the receiving node itself, and bypasses the log.
     pub admin: bool,
-    /// Epoch of the membership that the answering node knows. It increases with every membership
-    /// change.
+    /// The replying node's membership epoch.
     pub epoch: Option<u64>,
-    /// Id of the cluster that the message belongs to, so that clusters on the same addresses do not
-    /// receive each other's requests.
+    /// Cluster id, which isolates clusters that share addresses.
     pub cluster: Option<u64>,
-    /// Number of operations in the body, if the body is a [bundle](super::Items) of several
-    /// requests or replies.
+    /// Number of items, if the body is a [bundle](super::Items).
     pub bundle: Option<u8>,
-    /// The key with which the client has authenticated itself. It is always the last extension.
+    /// The key that the client authenticated with. Always encoded last.
     ///
-    /// Only the process that decrypts and encrypts packets may be trusted to write it. Without
-    /// packet encryption, anyone can claim any key.
+    /// Only trustworthy if set by the process that opens sealed packets. Without encryption, anyone
+    /// can claim any key.
     pub key: Option<ClientKey>,
 }
 
-/// A client's key: who a client is, and what it may do.
+/// A client's identity and permissions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ClientKey {
-    /// Number that identifies the client's key; it is not the secret itself. It is never 0, which
-    /// stands for no key.
+    /// Identifies the key, and isn't secret. Never 0, which means no key.
     pub number: u32,
-    /// Rights: a sum of [`ClientKey::WRITE`] and [`ClientKey::OPERATE`]. Every key may read.
+    /// Bit set of [`ClientKey::WRITE`] and [`ClientKey::OPERATE`]. Every key may read.
     pub rights: u8,
 }
 
 impl ClientKey {
-    /// Serial number of the key with which holders of the cluster's key file act as clients.
+    /// Serial number used by clients that hold the cluster's key file.
     pub const OWNER: u32 = 1;
 
-    /// Returns the number of a client key: 4 bits of its secret's epoch (generation in key
-    /// rotation), and 28 bits of its serial number. The epoch is included because log entries
-    /// record only this number.
+    /// Packs a 4-bit key rotation epoch and a 28-bit serial into a key number. The epoch is
+    /// included because log entries record only this number.
     pub const fn number(epoch: u8, serial: u32) -> u32 {
         (epoch as u32) << 28 | serial & 0x0fff_ffff
     }
 
-    /// Returns the epoch (generation in key rotation) of the secret from which the key with this
-    /// number is derived.
+    /// Extracts the key rotation epoch from a key number.
     pub const fn epoch(number: u32) -> u8 {
         (number >> 28) as u8
     }
 
-    /// Returns whether `number` identifies the owner's key: the credential of clients that
-    /// authenticate with the cluster's own key file. That key keeps the serial number
-    /// [`Self::OWNER`] across key rotations.
+    /// Returns whether `number` is the [owner](Self::OWNER)'s key, in any epoch.
     pub const fn is_of_owner(number: u32) -> bool {
         Self::number(0, number) == Self::OWNER
     }
 
-    /// Right to send requests that change the service's state.
+    /// Permission to modify the service's state.
     pub const WRITE: u8 = 1;
-    /// Right to send commands of an operator.
+    /// Permission to run operator commands.
     pub const OPERATE: u8 = 2;
 
-    /// Returns the header extension that names the client's cryptographic key, by its `number`, in
-    /// a reply. The access rights in the extension are 0, because they mean nothing in a reply.
-    /// `None` if `number` is 0, which stands for a client without a key.
+    /// Returns the extension for a reply to key `number`, or `None` for 0. Replies carry no
+    /// permissions.
     pub const fn of_reply(number: u32) -> Option<Self> {
         if number == 0 {
             None
@@ -121,55 +107,49 @@ impl ClientKey {
         }
     }
 
-    /// Returns whether the client has all of these rights.
+    /// Returns whether the client has all of these permissions.
     pub const fn may(&self, rights: u8) -> bool {
         self.rights & rights == rights
     }
 }
 
-/// The header extension that identifies an operation by session and sequence number. These stay the
-/// same for all its retransmissions.
+/// Identifies an operation across retransmissions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Session {
-    /// Id of the client's session. 0 requests a new session, and `seq` is then a nonce.
+    /// Session id. 0 requests a new session, with `seq` as a nonce.
     pub client: u64,
-    /// Number of the operation within the session.
+    /// Sequence number within the session.
     pub seq: u64,
-    /// The client has a reply to all operations below this sequence number, or has given them up.
-    /// In a session update (such as a keep-alive), which has `seq` 0, this field holds the update's
-    /// number instead. In a request for a new session, it holds the `SessionTerms`.
+    /// All operations below this have been answered or abandoned.
+    ///
+    /// In a session update (`seq` 0) this holds the update's number instead, and in a request for a
+    /// new session the [`SessionTerms`].
     pub first_unacked: u64,
 }
 
 impl Session {
-    /// Maximum sequence number of a session update, such as a keep-alive. These numbers have 31
-    /// bits.
+    /// Maximum number of a session update, such as a keep-alive.
     pub const UPDATE_NUMBER_MAX: u32 = u32::MAX >> 1;
 }
 
-/// The properties that a client chooses for its session, such as the expiry time. The request that
-/// opens the session carries them in the field [`Session::first_unacked`]. That field is free then,
-/// because the session has no sequence numbers yet.
+/// Options for a new session, sent in the otherwise unused [`Session::first_unacked`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SessionTerms {
-    /// Time without any request after which the session ends. Zero selects the servers' own expiry
-    /// time.
+    /// Idle timeout. Zero selects the servers' default.
     pub expiry: Duration,
-    /// Whether the session is hidden from the replicated service. Such a session is used only to
-    /// deduplicate requests.
+    /// Hides the session from the service, so that it only deduplicates requests.
     pub is_anonymous: bool,
 }
 
 impl SessionTerms {
-    /// Shortest expiry time that a client can choose.
+    /// Minimum `expiry`.
     pub const EXPIRY_MIN: Duration = Duration::from_millis(100);
-    /// Longest expiry time that a client can choose. The servers' own expiry time is never shorter.
+    /// Maximum `expiry`. The servers' default is at least this long.
     pub const EXPIRY_MAX: Duration = Duration::from_secs(120);
 
     const ANONYMOUS: u64 = 1 << 63;
 
-    /// Decodes the properties that a client chooses for its session: its expiry time, and whether
-    /// the service sees it. Every value of `word` is valid.
+    /// The inverse of [`to_word`](Self::to_word). Every value is valid.
     pub const fn from_word(word: u64) -> Self {
         Self {
             expiry: Duration::from_nanos(word & !Self::ANONYMOUS),
@@ -177,20 +157,17 @@ impl SessionTerms {
         }
     }
 
-    /// Encodes these session options as one word. The highest bit is set for an anonymous session
-    /// (one hidden from the service), and the other bits hold the expiry time in ns.
+    /// Encodes `is_anonymous` in the top bit, and `expiry` in nanoseconds in the rest.
     pub fn to_word(self) -> u64 {
         let expiry = self.expiry.as_nanos().min(u128::from(!Self::ANONYMOUS)) as u64;
-        expiry
-            | if self.is_anonymous {
-                Self::ANONYMOUS
-            } else {
-                0
-            }
+        if self.is_anonymous {
+            expiry | Self::ANONYMOUS
+        } else {
+            expiry
+        }
     }
 
-    /// Decodes the properties that a client wants for a new session, such as the expiry time.
-    /// `opening` is the session header extension of the request that opens the session.
+    /// Extracts the options from the request that opens a session.
     pub fn of(opening: Option<Session>) -> Self {
         Self::from_word(opening.map_or(0, |opening| opening.first_unacked))
     }
@@ -199,31 +176,29 @@ impl SessionTerms {
 /// Origin of a forwarded packet.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Forwarded {
-    /// Address of the client, to which servers send the reply.
+    /// The client to reply to.
     pub client: Address,
-    /// How often the packet has been forwarded. It prevents loops.
+    /// Hop count, to prevent loops.
     pub hop: u8,
 }
 
-/// Status code of a reply that reports something other than plain success. An ordinary successful
-/// reply carries no status.
+/// The outcome of a request that didn't simply succeed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum ReplyStatus {
-    /// The session does not exist, so this transmission of the request was not executed. An earlier
-    /// one may have been.
+    /// The session doesn't exist. This transmission wasn't executed, but an earlier one may have
+    /// been.
     Expired = 1,
     /// The request was executed, but the server no longer has the reply.
     ReplyGone,
-    /// The request is too large and was not executed. The body is the limit in bytes (u64, network
-    /// order) or empty.
+    /// The request is too large and wasn't executed. The body is empty, or the limit as a
+    /// big-endian u64.
     TooLarge,
     /// The service failed. The body contains its error message.
     ServiceError,
-    /// Another node is the leader. The request was not executed, and the body may name the leader.
+    /// This node isn't the leader and didn't execute the request. The body may identify the leader.
     NotLeader,
-    /// The request was not executed, and no retransmission of it ever will be. The body is the
-    /// reason, in UTF-8.
+    /// The request wasn't executed and never will be. The body is the reason in UTF-8.
     Refused,
 }
 
@@ -238,14 +213,12 @@ const EPOCH: u8 = 9;
 const CLUSTER: u8 = 12;
 const TIMING: u8 = 13;
 const BUNDLE: u8 = 14;
-/// Type code of the header extension *key*, which identifies the client's key and states its
-/// rights.
+/// Type of the *key* extension.
 pub const KEY: u8 = 8;
 const PADDING: u8 = 0;
 
-/// Length of the type and length bytes.
+/// The type and length bytes.
 const PREFIX_LEN: usize = 2;
-/// Length of the extension *session*.
 const SESSION_END: usize = PREFIX_LEN + SESSION_LEN;
 const SESSION_LEN: usize = 24;
 const ENTRY_INDEX_LEN: usize = 8;
@@ -256,36 +229,33 @@ const EPOCH_LEN: usize = 8;
 const CLUSTER_LEN: usize = 8;
 const TIMING_LEN: usize = 5;
 const BUNDLE_LEN: usize = 1;
-/// Length in bytes of the value of the header extension *key*, which identifies the client's
-/// credential, in an unencrypted packet.
+/// Length of the *key* extension's value in an unsealed packet.
 pub const KEY_LEN: usize = 5;
-/// Length in bytes of the value of the extension *key* in a sealed (encrypted) packet. Its first
-/// [`KEY_LEN`] bytes are the same as in an unsealed packet.
+/// Length of the *key* extension's value in a sealed packet. The first [`KEY_LEN`] bytes are
+/// unchanged.
 pub const SEALED_KEY_LEN: usize = 52;
-/// Length in bytes of the authentication tag at the end of an encrypted packet.
+/// Length of the authentication tag that ends a sealed packet.
 pub const SEAL_TAG_LEN: usize = 16;
-/// Bytes that sealing (encryption and authentication) adds to a packet that does not yet have the
-/// header extension *key*, which names the client's key.
+/// Bytes that sealing adds to a packet without a *key* extension.
 pub const SEAL_LEN: usize = PREFIX_LEN + SEALED_KEY_LEN + SEAL_TAG_LEN;
-/// Bytes that encryption and authentication add to a packet whose header already has the extension
-/// *key*, which identifies the client's key.
+/// Bytes that sealing adds to a packet with a *key* extension.
 pub(crate) const SEAL_GROWTH: usize = SEALED_KEY_LEN - KEY_LEN + SEAL_TAG_LEN;
 
 impl Extensions {
-    /// Length in bytes of the header extension *forwarded*, in which a gateway or router states the
-    /// origin of a packet.
     pub(crate) const FORWARDED_LEN: usize = PREFIX_LEN + FORWARDED_LEN;
-    /// Bytes that the extension *timing* takes in a header.
     pub(crate) const TIMING_LEN: usize = PREFIX_LEN + TIMING_LEN;
 
-    /// Returns the header extensions for an ACK or DROP packet that answers a request with these
-    /// extensions. If the client has a key, the result identifies that request. A replayed ACK or
-    /// DROP then cannot affect another request with the same request id
-    /// (docs/internals/protocol/keys.md).
+    /// Returns the extensions for an ACK or DROP of this request.
+    ///
+    /// For authenticated clients they identify the request, so that a replay can't affect another
+    /// with the same request id. See docs/internals/protocol/keys.md.
     pub fn echo(&self) -> Self {
         let key = self.key.and_then(|key| ClientKey::of_reply(key.number));
-        // Without a key anyone can write a DROP, so the session would only add bytes.
-        let session = self.session.filter(|_| key.is_some());
+        let session = match key {
+            Some(_) => self.session,
+            // Anyone can forge an unauthenticated DROP, so the session would only add bytes.
+            None => None,
+        };
         Self {
             session,
             entry_index: self.entry_index,
@@ -294,7 +264,7 @@ impl Extensions {
         }
     }
 
-    /// Length of a header with every extension, in bytes.
+    /// Length of a header with every extension.
     pub const HEADER_LEN_MAX: usize = HEADER_LEN
         + 12 * PREFIX_LEN
         + SESSION_LEN
@@ -308,13 +278,14 @@ impl Extensions {
         + BUNDLE_LEN
         + KEY_LEN;
 
-    /// Returns the length of a header with these extensions, in bytes.
+    /// Returns the length of a header with these extensions.
     #[inline(always)]
     pub const fn header_len(&self) -> usize {
         #[inline]
         const fn len(present: bool, value_len: usize) -> usize {
             if present { PREFIX_LEN + value_len } else { 0 }
         }
+
         HEADER_LEN
             + len(self.session.is_some(), SESSION_LEN)
             + len(self.timing.is_some(), TIMING_LEN)
@@ -330,9 +301,7 @@ impl Extensions {
             + len(self.key.is_some(), KEY_LEN)
     }
 
-    /// Returns the header extensions for the packets of a message after its first. It keeps those
-    /// that tell which message a packet belongs to, and omits those that describe the message as a
-    /// whole.
+    /// Returns the subset that later packets repeat to identify their message.
     pub const fn of_later_packets(&self) -> Self {
         Self {
             session: self.session,
@@ -350,10 +319,10 @@ impl Extensions {
         }
     }
 
-    /// Fast path that parses the header extensions of a typical request or response without a loop.
-    /// They must be in the order in which [`emit`](Self::emit) writes them, except that the
-    /// extension *forwarded*, which a gateway adds, comes first. Returns `None` for any other
-    /// extensions or order.
+    /// Loop-free fast path for typical requests and responses.
+    ///
+    /// Expects [`emit`](Self::emit)'s order, except that *forwarded* comes first because gateways
+    /// prepend it. Returns `None` for anything else.
     #[inline]
     pub(super) fn parse_usual(raw: RawExtensions<'_>) -> Option<Self> {
         let mut rest = raw.rest;
@@ -370,7 +339,11 @@ impl Extensions {
             key: take(&mut rest, KEY).and_then(key_of),
             ..Self::default()
         };
-        rest.is_empty().then_some(usual)
+
+        if !rest.is_empty() {
+            return None;
+        }
+        Some(usual)
     }
 
     /// Parses any extensions in any order.
@@ -382,6 +355,7 @@ impl Extensions {
             if kind > EPOCH && !(CLUSTER..=BUNDLE).contains(&kind) {
                 continue;
             }
+
             if seen & 1 << kind != 0 {
                 return Err(ParseError::RepeatedExtension(kind));
             }
@@ -392,35 +366,28 @@ impl Extensions {
     }
 
     fn set(&mut self, kind: u8, value: &[u8]) -> Result<(), ParseError> {
-        // The length is at most 255, because it is one byte on the wire.
         let bad = ParseError::BadExtension {
             kind,
             len: value.len() as u8,
         };
+
         match kind {
-            SESSION => self.session = Some(session_of(value.try_into().map_err(|_| bad)?)),
-            TIMING => self.timing = Some(timing_of(value.try_into().map_err(|_| bad)?)),
-            ENTRY_INDEX => {
-                self.entry_index = Some(u64::from_be_bytes(value.try_into().map_err(|_| bad)?))
-            }
+            SESSION => self.session = Some(session_of(exact(value, bad)?)),
+            TIMING => self.timing = Some(timing_of(exact(value, bad)?)),
+            ENTRY_INDEX => self.entry_index = Some(u64::from_be_bytes(exact(value, bad)?)),
             STATUS => {
-                let [status] = value else { return Err(bad) };
-                self.status = Some(
-                    ReplyStatus::from_wire(*status).ok_or(ParseError::UnknownStatus(*status))?,
-                );
+                let [code] = exact(value, bad)?;
+                let status = ReplyStatus::from_wire(code).ok_or(ParseError::UnknownStatus(code))?;
+                self.status = Some(status);
             }
-            DIGEST => {
-                self.digest = Some(Digest(u128::from_be_bytes(
-                    value.try_into().map_err(|_| bad)?,
-                )))
-            }
-            FORWARDED => self.forwarded = Some(forwarded_of(value.try_into().map_err(|_| bad)?)),
+            DIGEST => self.digest = Some(Digest(u128::from_be_bytes(exact(value, bad)?))),
+            FORWARDED => self.forwarded = Some(forwarded_of(exact(value, bad)?)),
             NO_HANDSHAKE | ADMIN if !value.is_empty() => return Err(bad),
             NO_HANDSHAKE => self.no_handshake = true,
             ADMIN => self.admin = true,
-            EPOCH => self.epoch = Some(u64::from_be_bytes(value.try_into().map_err(|_| bad)?)),
-            CLUSTER => self.cluster = Some(u64::from_be_bytes(value.try_into().map_err(|_| bad)?)),
-            BUNDLE => self.bundle = Some(u8::from_be_bytes(value.try_into().map_err(|_| bad)?)),
+            EPOCH => self.epoch = Some(u64::from_be_bytes(exact(value, bad)?)),
+            CLUSTER => self.cluster = Some(u64::from_be_bytes(exact(value, bad)?)),
+            BUNDLE => self.bundle = Some(u8::from_be_bytes(exact(value, bad)?)),
             KEY => {
                 let (key, rest) = value.split_first_chunk().ok_or(bad)?;
                 if !rest.is_empty() && value.len() != SEALED_KEY_LEN {
@@ -433,8 +400,7 @@ impl Extensions {
         Ok(())
     }
 
-    /// Encodes the header extensions into `buffer`. Writes exactly `header_len() - HEADER_LEN`
-    /// bytes.
+    /// `buffer` must be exactly `header_len() - HEADER_LEN` bytes long.
     #[inline(always)]
     pub(super) fn emit(&self, buffer: &mut [u8]) {
         let mut rest = buffer;
@@ -488,6 +454,7 @@ impl Extensions {
             value[..4].copy_from_slice(&number.to_be_bytes());
             value[4] = rights;
         }
+
         verify!(
             rest.is_empty(),
             "header_len equals the number of bytes written"
@@ -495,8 +462,12 @@ impl Extensions {
     }
 }
 
-/// Splits an extension off the front of `rest`, writes its type and length, and returns its value
-/// for the caller to fill in.
+#[inline]
+fn exact<const LEN: usize>(value: &[u8], error: ParseError) -> Result<[u8; LEN], ParseError> {
+    value.try_into().map_err(|_| error)
+}
+
+/// Writes an extension's prefix, advances `rest`, and returns the value to fill in.
 #[inline]
 fn put<'a>(rest: &mut &'a mut [u8], kind: u8, len: usize) -> &'a mut [u8] {
     let (extension, after) = std::mem::take(rest).split_at_mut(PREFIX_LEN + len);
@@ -506,8 +477,7 @@ fn put<'a>(rest: &mut &'a mut [u8], kind: u8, len: usize) -> &'a mut [u8] {
     value
 }
 
-/// Splits an extension off the front of `rest` and returns its value, if the extension has the type
-/// `kind` and the length `LEN`.
+/// Consumes the next extension if it has type `kind` and length `LEN`.
 #[inline]
 fn take<const LEN: usize>(rest: &mut &[u8], kind: u8) -> Option<[u8; LEN]> {
     let [next_kind, next_len, after @ ..] = *rest else {
@@ -539,23 +509,22 @@ fn forwarded_of([client @ .., hop]: [u8; FORWARDED_LEN]) -> Forwarded {
     }
 }
 
-/// Decodes the *key* header extension, which identifies the credential with which a client has
-/// authenticated. Returns `None` for key number 0. Nodes, gateways, routers and aggregators use
-/// that number, because they encrypt their messages but have no client credential.
-fn key_of([a, b, c, d, rights]: [u8; KEY_LEN]) -> Option<ClientKey> {
-    let number = u32::from_be_bytes([a, b, c, d]);
-    (number != 0).then_some(ClientKey { number, rights })
+/// Key number 0 yields `None`. Nodes and network roles use it to seal packets without a client key.
+fn key_of([number @ .., rights]: [u8; KEY_LEN]) -> Option<ClientKey> {
+    match u32::from_be_bytes(number) {
+        0 => None,
+        number => Some(ClientKey { number, rights }),
+    }
 }
 
-const fn timing_of([a, b, c, d, mark]: [u8; TIMING_LEN]) -> Timing {
+const fn timing_of([micros @ .., mark]: [u8; TIMING_LEN]) -> Timing {
     Timing {
-        micros: u32::from_be_bytes([a, b, c, d]),
+        micros: u32::from_be_bytes(micros),
         mark: Mark::from_bits(mark),
     }
 }
 
-/// Returns the byte offset of the value of the header extension *timing*, or `None` if it is
-/// absent. This module must have written the header.
+/// Returns the offset of the timing value in a header written by [`Extensions::emit`].
 pub(super) const fn timing_offset(header: &[u8]) -> Option<usize> {
     const AT: usize = HEADER_LEN + SESSION_END;
     let has_timing = header.len() > AT && header[HEADER_LEN] == SESSION && header[AT] == TIMING;
@@ -587,17 +556,17 @@ impl ReplyStatus {
     }
 }
 
-/// One extension as received.
+/// An unparsed extension.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RawExtension<'a> {
-    /// Type of the extension.
+    /// The type byte.
     pub kind: u8,
-    /// Value of the extension.
+    /// The value, without the prefix.
     pub value: &'a [u8],
 }
 
-/// Iterator over the extensions of a packet. It returns unknown extensions too, skips padding, and
-/// ends after an extension that extends beyond the header.
+/// Iterator over a packet's extensions, including unknown ones. Skips padding, and ends after an
+/// error.
 #[derive(Clone, Debug)]
 pub struct RawExtensions<'a> {
     rest: &'a [u8],
@@ -616,6 +585,7 @@ impl<'a> Iterator for RawExtensions<'a> {
         while let [PADDING, rest @ ..] = self.rest {
             self.rest = rest;
         }
+
         let (kind, len, rest) = match std::mem::take(&mut self.rest) {
             [] => return None,
             [kind] => {
@@ -626,6 +596,7 @@ impl<'a> Iterator for RawExtensions<'a> {
             }
             [kind, len, rest @ ..] => (*kind, *len, rest),
         };
+
         let Some((value, rest)) = rest.split_at_checked(len.into()) else {
             return Some(Err(ParseError::BadExtension { kind, len }));
         };
@@ -635,7 +606,6 @@ impl<'a> Iterator for RawExtensions<'a> {
 }
 
 impl fmt::Display for Extensions {
-    /// Writes each extension after a comma.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(Session {
             client,

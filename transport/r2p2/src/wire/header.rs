@@ -1,11 +1,9 @@
-//! [`Header`]: everything in front of the body, as a value.
-
 use std::fmt;
 
 use super::packet::field;
 use super::{Extensions, HEADER_LEN, HEADER_LEN_MAX, MAGIC, Packet, ParseError};
 
-/// Type of a message (docs/internals/protocol/wire.md#header).
+/// Message type. See docs/internals/protocol/wire.md#header.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum MessageType {
@@ -13,11 +11,11 @@ pub enum MessageType {
     Request = 0,
     /// Reply from a server to a client.
     Response,
-    /// Notice from a server to a gateway or router that it has answered a request.
+    /// Tells a gateway or router that a request was answered.
     Feedback,
-    /// A server asks the client for the remaining or missing packets of a request.
+    /// Asks a client for the remaining or missing packets of a request.
     Ack,
-    /// A gateway, router or server did not accept a request.
+    /// Tells a client that its request was refused.
     Drop,
     /// Message between servers that expects a [`RaftReply`](Self::RaftReply).
     RaftRequest,
@@ -25,54 +23,46 @@ pub enum MessageType {
     RaftReply,
     /// Message between servers that expects no reply.
     RaftMessage,
-    /// Message of the service to a client, which has not asked for it
-    /// (docs/internals/protocol/services.md#events).
+    /// Unsolicited message from the service to a client.
     Event,
 }
 
-/// How gateways and routers handle a request (docs/internals/protocol/wire.md#header).
+/// How gateways and routers handle a request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum Policy {
     /// A router chooses the server.
     LoadBalanced = 0,
-    /// The message goes to its destination address. Responses, ACKs and DROPs always have this
-    /// policy.
+    /// Goes straight to its destination. Used by all responses, ACKs and DROPs.
     Fixed,
-    /// The request goes to a group of replicas, which orders it in its log.
+    /// Goes to a replica group, which orders it in its log.
     Replicated,
-    /// Like `Replicated`, and the client expects the request to be read-only. Servers treat that as
-    /// a hint and never rely on it
+    /// Like `Replicated`, with a read-only hint that servers never rely on
     /// (docs/internals/protocol/invariants.md#the-service-classifies-requests).
     ReplicatedNoSideEffects,
 }
 
-/// The header of an R2P2 packet in parsed form: everything in front of the body.
+/// A parsed packet header, including extensions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header {
-    /// Type of the message.
+    /// Message type.
     pub kind: MessageType,
-    /// How the network may route the message.
+    /// Routing policy.
     pub policy: Policy,
     /// Whether this is the first packet of its message.
     pub first: bool,
     /// Whether this is the last packet of its message.
     pub last: bool,
-    /// The client's number for the request.
+    /// Request id, chosen by the client.
     pub rid: u16,
-    /// In the first packet of a message, the number of packets in that message. In each later
-    /// packet, that packet's index.
+    /// The packet count in a first packet, otherwise the packet's index.
     pub order: u16,
-    /// Extensions. The C implementation understands none.
+    /// Optional fields.
     pub extensions: Extensions,
 }
 
 impl Header {
-    /// Parses the header of a packet.
-    ///
-    /// # Errors
-    ///
-    /// [`ParseError`] if an extension is malformed, has an unknown value, or occurs twice.
+    /// Parses a packet's header. Fails if an extension is malformed or repeated.
     #[inline]
     pub fn parse<T: AsRef<[u8]>>(packet: &Packet<T>) -> Result<Self, ParseError> {
         let with = |extensions| Self {
@@ -84,9 +74,11 @@ impl Header {
             order: packet.order(),
             extensions,
         };
+
         if packet.header_len() == HEADER_LEN {
             return Ok(with(Extensions::default()));
         }
+
         let raw = packet.raw_extensions();
         match Extensions::parse_usual(raw.clone()) {
             Some(extensions) => Ok(with(extensions)),
@@ -100,31 +92,31 @@ impl Header {
         self.extensions.header_len()
     }
 
-    /// Writes the header to the front of `buffer` and ignores the previous contents.
+    /// Writes the header to the front of `buffer`.
     ///
     /// # Panics
     ///
-    /// If `buffer` is shorter than [`header_len`](Self::header_len).
+    /// Panics if `buffer` is shorter than [`header_len`](Self::header_len).
     #[inline(always)]
     pub fn emit(&self, buffer: &mut [u8]) {
         let len = self.header_len();
-        let buffer = &mut buffer[..len];
-        let (fixed, extensions) = buffer.split_at_mut(HEADER_LEN);
+        let (fixed, extensions) = buffer[..len].split_at_mut(HEADER_LEN);
+        let first = if self.first { field::FIRST } else { 0 };
+        let last = if self.last { field::LAST } else { 0 };
+
         fixed[field::MAGIC] = MAGIC;
         fixed[field::HEADER_SIZE] = len as u8; // `HEADER_LEN_MAX` fits in a byte.
         fixed[field::TYPE_POLICY] = (self.kind as u8) << 4 | self.policy as u8;
-        fixed[field::FLAGS] =
-            if self.first { field::FIRST } else { 0 } | if self.last { field::LAST } else { 0 };
+        fixed[field::FLAGS] = first | last;
         fixed[field::RID].copy_from_slice(&self.rid.to_be_bytes());
         fixed[field::ORDER].copy_from_slice(&self.order.to_be_bytes());
+
         if !extensions.is_empty() {
             self.extensions.emit(extensions);
         }
     }
 
-    /// Returns whether the client waits for an ACK before it sends the remaining packets
-    /// (docs/internals/protocol/wire.md#multi-packet-messages). That is the case for the first
-    /// packet of a multi-packet request without `no_handshake`.
+    /// Returns whether the client is waiting for an ACK before sending the rest of this request.
     pub const fn wants_ack(&self) -> bool {
         matches!(self.kind, MessageType::Request)
             && self.first
@@ -151,7 +143,7 @@ impl MessageType {
         })
     }
 
-    /// Returns whether messages of this type always have a single packet.
+    /// Returns whether this is a control message, which is always a single packet.
     pub const fn is_control(self) -> bool {
         matches!(self, Self::Feedback | Self::Ack | Self::Drop)
     }
@@ -197,14 +189,13 @@ impl fmt::Display for Policy {
 }
 
 impl fmt::Display for Header {
-    /// Writes one line in the style of tcpdump.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "R2P2 {} {} rid {}", self.kind, self.policy, self.rid)?;
-        match (self.first, self.last) {
-            (true, true) => {}
-            (true, false) => write!(f, ", first of {}", self.order)?,
-            (false, false) => write!(f, ", packet {}", self.order)?,
-            (false, true) => write!(f, ", packet {} last", self.order)?,
+        if self.first && !self.last {
+            write!(f, ", first of {}", self.order)?;
+        } else if !self.first {
+            let suffix = if self.last { " last" } else { "" };
+            write!(f, ", packet {}{suffix}", self.order)?;
         }
         write!(f, "{}", self.extensions)
     }

@@ -1,9 +1,8 @@
-//! The inquiry, with which a client asks which packets of its request are missing, and the ACK that
-//! names them (docs/internals/protocol/wire.md#multi-packet-messages).
+//! Inquiries, with which a client asks which packets of its request are missing.
 //!
-//! An inquiry is a request of one packet with the rid and the session of the long request. Its
-//! extension *entry index* is the client's time in ns, and its body the number of packets as u16.
-//! The ACK repeats that extension, and its body is a list of [`Pull`]s.
+//! An inquiry is a single-packet request with the original's rid and session, the client's time in
+//! nanoseconds as its *entry index*, and the packet count (u16) as its body. The ACK echoes the
+//! time and lists the missing packets as [`Pull`]s.
 
 use std::collections::BTreeSet;
 
@@ -14,20 +13,18 @@ use super::{Digest, Extensions, Header, MessageType, Policy, Pull};
 use crate::Instant;
 use crate::message::MessageHead;
 
-/// Limit on the `Pull`s (bitmaps of missing packets) in one ACK, which keeps it short. The next ACK
-/// lists further packets.
+/// Keeps ACKs small. Further missing packets are left for the next one.
 const PULLS_MAX: usize = 32;
 
-/// Returns an inquiry, which asks the servers which packets of a request they lack. `request` is
-/// the head of that request, and `packets` its number of packets.
 pub(crate) fn write_inquiry(request: &MessageHead, now: Instant, packets: u16) -> Bytes {
     let Extensions {
         session, cluster, ..
     } = request.extensions;
-    // The wrong digest keeps a receiver that knows no inquiries from taking this one for the
-    // request.
     let entry_index = Some(now.as_nanos());
+    // A deliberately wrong digest stops receivers that don't support inquiries from mistaking this
+    // for the request.
     let digest = Some(Digest(0));
+
     let extensions = Extensions {
         session,
         cluster,
@@ -44,19 +41,16 @@ pub(crate) fn write_inquiry(request: &MessageHead, now: Instant, packets: u16) -
     )
 }
 
-/// If the packet is an inquiry about the missing packets of a request, returns the number of
-/// packets that this request has.
+/// If the packet is an inquiry, returns its request's packet count.
 #[inline]
 pub(crate) fn inquired_packets(header: &Header, body: &[u8]) -> Option<u16> {
-    header
-        .extensions
-        .entry_index
-        .and(header.extensions.session)?;
+    if header.extensions.entry_index.is_none() || header.extensions.session.is_none() {
+        return None;
+    }
     body.try_into().ok().map(u16::from_be_bytes)
 }
 
-/// Returns the ACK that answers the packet with `header` by listing the `missing` packets, which
-/// must be ascending. If they are too many, it lists only the first ones.
+/// Builds an ACK that lists as many of the `missing` packets as fit. They must be ascending.
 pub(crate) fn write_lacking(header: &Header, missing: impl Iterator<Item = u16>) -> Bytes {
     let mut missing = missing.peekable();
     let pulls = std::iter::from_fn(|| {
@@ -65,6 +59,7 @@ pub(crate) fn write_lacking(header: &Header, missing: impl Iterator<Item = u16>)
             missing.next_if(|packet| usize::from(*packet) < end)
         }))
     });
+
     let body = Vec::from_iter(pulls.take(PULLS_MAX).flat_map(Pull::emit));
     write_control(
         MessageType::Ack,
@@ -75,27 +70,25 @@ pub(crate) fn write_lacking(header: &Header, missing: impl Iterator<Item = u16>)
     )
 }
 
-/// The decoded contents of an ACK that lists the missing packets of a request.
+/// A decoded ACK that lists missing packets.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Lacking {
-    /// Time at which the client sent the inquiry (a query for missing packets) that this ACK
-    /// answers. `None` if the request's last packet has triggered the ACK instead.
+    /// When the inquiry was sent, or `None` if the request's last packet triggered the ACK.
     pub(crate) inquired: Option<Instant>,
     pub(crate) missing: BTreeSet<u16>,
-    /// Number of the first packet of the request that the ACK does not cover. The ACK does not say
-    /// whether this packet or later ones are missing.
+    /// The ACK says nothing about packets from this index on.
     pub(crate) end: usize,
 }
 
 impl Lacking {
-    /// Decodes an ACK, in which a server lists the packets of a request that it lacks. Returns
-    /// `None` if the ACK lists no packet. Malformed input is safe to pass.
+    /// Returns `None` if the ACK lists no packets.
     pub(crate) fn parse(header: &Header, body: &[u8]) -> Option<Self> {
         let pulls = body.chunks(Pull::LEN).take(PULLS_MAX);
         let missing: BTreeSet<u16> = pulls
             .filter_map(Pull::parse)
             .flat_map(Pull::packets)
             .collect();
+
         let after_last = usize::from(*missing.last()?) + 1;
         let end = if body.len() >= PULLS_MAX * Pull::LEN {
             after_last

@@ -1,9 +1,7 @@
-//! The wire format (docs/internals/protocol/wire.md): views and values of headers, extensions and
-//! control packets.
+//! The wire format. See docs/internals/protocol/wire.md.
 //!
-//! [`Packet`] is a view of received bytes. [`Header`] is the value of everything in front of the
-//! body. Parsing accepts any bytes and returns a named reason for a refusal ([`ParseError`]).
-//! Packets without extensions are byte-identical to those of the published C implementation.
+//! [`Packet`] is a view of received bytes, and [`Header`] the parsed form of everything before the
+//! body. Packets without extensions are byte-identical to those of the C implementation.
 
 mod answered;
 mod bundle;
@@ -45,21 +43,19 @@ pub const MAGIC: u8 = 0xCC;
 /// Length of a header without extensions, in bytes.
 pub const HEADER_LEN: usize = 8;
 
-/// Maximum number of body bytes in a packet exchanged with the C implementation of R2P2, which
-/// cannot read longer packets. It is Ethernet's MTU of 1500 bytes minus the IP, UDP and R2P2
-/// headers.
+/// Largest packet body that the C implementation can read: the Ethernet MTU minus the IP, UDP and
+/// R2P2 headers.
 pub const PAYLOAD_MAX: usize = 1500 - 20 - 8 - HEADER_LEN;
 
-/// Longest UDP payload that is safe without path MTU probing, in bytes. It fits into the 1280 bytes
-/// that IPv6 guarantees, and that tunnels such as VXLAN or WireGuard leave.
+/// Largest UDP payload that's safe without path MTU discovery. It fits the 1,280 bytes that IPv6
+/// guarantees and that tunnels such as VXLAN or WireGuard leave.
 pub const BASE_PACKET_MAX: usize = 1232;
 
-/// Body bytes in the first packet of a multi-packet request that waits for an ACK. The packet then
-/// fills the smallest Ethernet frame: every member of a group receives it, although only one will
-/// receive the rest.
+/// Body bytes in a first packet that waits for an ACK. Sized for a minimal Ethernet frame, since
+/// the whole group receives it but only one member gets the rest.
 pub const FIRST_BODY_LEN: usize = 64 - 14 - 20 - 8 - HEADER_LEN;
 
-/// Length limit of a header in bytes: the field for it has one byte.
+/// Maximum header length in bytes.
 pub const HEADER_LEN_MAX: usize = u8::MAX as usize;
 
 const _: () = assert!(PAYLOAD_MAX == 1464);

@@ -1,54 +1,43 @@
-//! The FEEDBACK extension *nodes*: nodes tell a gateway which nodes their group has
-//! (docs/internals/protocol/flow-control.md).
-
 use bytes::Bytes;
 
 use super::control::feedback_with;
 use super::{Packet, ParseError};
 use crate::Address;
 
-/// The list of a Raft group's members that one node reports to the gateway, the proxy that admits
-/// client requests to the group.
+/// A node's report of its group's members to the gateway.
 ///
-/// On the wire this is a FEEDBACK packet with extension 11, whose value is `cluster`, `epoch` and
-/// `shared` (u64 each, network order). The body has 36 bytes for each node: the two addresses of
-/// [`NodeAddresses`], each as [`Address::to_bytes`].
+/// Sent as FEEDBACK with extension 11, which holds `cluster`, `epoch` and `shared` as big-endian
+/// u64s. The body has two [encoded](Address::to_bytes) addresses per node. See
+/// docs/internals/protocol/flow-control.md.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Nodes {
-    /// Id of the cluster; 0 if the node does not know it yet.
+    /// Cluster id, or 0 if not yet known.
     pub cluster: u64,
-    /// Epoch of the membership. It increases with every change.
+    /// Membership epoch.
     pub epoch: u64,
-    /// Number of the gateway's packets that the reporting node has received by multicast, that is,
-    /// at the address that all nodes share.
+    /// Number of the gateway's packets that the node has received by multicast.
     pub shared: u64,
-    /// Addresses of the nodes: at least one, at most [`NODES_MAX`].
+    /// Between 1 and [`NODES_MAX`] members.
     pub nodes: Vec<NodeAddresses>,
 }
 
 /// Addresses at which a node receives requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NodeAddresses {
-    /// Address for requests to this node alone. The node also sends from it.
+    /// For unicast requests. Also the node's source address.
     pub requests: Address,
-    /// Address for requests to all nodes, where the network has no multicast.
+    /// For requests to the whole group, on networks without multicast.
     pub group_requests: Address,
 }
 
-/// Limit on the number of nodes in one FEEDBACK.
+/// Maximum number of nodes in a report.
 pub const NODES_MAX: usize = 16;
 
 const KIND: u8 = 11;
 const NODE_LEN: usize = 2 * Address::LEN;
 
 impl Nodes {
-    /// Parses the list of cluster nodes from a FEEDBACK packet, which a node sends to a gateway.
-    /// Returns `None` if the packet lacks the *nodes* header extension.
-    ///
-    /// # Errors
-    ///
-    /// [`ParseError`] if the extension or the body is malformed, or if an address cannot belong to
-    /// a single host.
+    /// Extracts the report, if present. Fails if it's malformed or contains a non-unicast address.
     pub fn of(packet: &Packet<&[u8]>) -> Result<Option<Self>, ParseError> {
         let Some(value) = packet.only_extension(KIND)? else {
             return Ok(None);
@@ -62,6 +51,7 @@ impl Nodes {
         };
         let [cluster, epoch, shared] =
             [cluster, epoch, shared].map(|bytes| u64::from_be_bytes(*bytes));
+
         let payload = packet.payload();
         let (items, rest) = payload.as_chunks::<NODE_LEN>();
         let nodes: Vec<NodeAddresses> = items
@@ -69,12 +59,14 @@ impl Nodes {
             .take(NODES_MAX)
             .map(NodeAddresses::parse)
             .collect();
+
         let all_hosts = nodes
             .iter()
             .all(|node| node.requests.is_host() && node.group_requests.is_host());
         if !rest.is_empty() || !(1..=NODES_MAX).contains(&items.len()) || !all_hosts {
             return Err(ParseError::BadFeedback { len: payload.len() });
         }
+
         Ok(Some(Self {
             cluster,
             epoch,
@@ -94,11 +86,7 @@ impl NodeAddresses {
     }
 }
 
-/// Returns a FEEDBACK packet that tells a gateway the addresses of a cluster's nodes. It lists the
-/// first [`NODES_MAX`] of `nodes`.
-///
-/// The packet also carries the id `cluster` and the membership's sequence number `epoch`. `shared`
-/// is the number of the gateway's packets that the reporting node has received by multicast.
+/// Builds a [`Nodes`] report of the first [`NODES_MAX`] of `nodes`.
 pub fn write_nodes(
     cluster: u64,
     epoch: u64,
@@ -108,13 +96,12 @@ pub fn write_nodes(
     let count = nodes.len().min(NODES_MAX);
     let value = [cluster, epoch, shared].map(u64::to_be_bytes);
     let mut packet = feedback_with(KIND, value.as_flattened(), count * NODE_LEN);
+
     let start = packet.len() - count * NODE_LEN;
-    for (node, place) in nodes.zip(packet[start..].as_chunks_mut::<NODE_LEN>().0) {
-        place.copy_from_slice(
-            [node.requests, node.group_requests]
-                .map(Address::to_bytes)
-                .as_flattened(),
-        );
+    let (slots, _) = packet[start..].as_chunks_mut::<NODE_LEN>();
+    for (node, slot) in nodes.zip(slots) {
+        let addresses = [node.requests, node.group_requests].map(Address::to_bytes);
+        slot.copy_from_slice(addresses.as_flattened());
     }
     packet.into()
 }
@@ -171,6 +158,7 @@ mod tests {
         let all: Vec<NodeAddresses> = (1..=NODES_MAX as u8 + 1).map(node).collect();
         let full = write_nodes(7, 1, 0, all.iter().copied());
         assert_eq!(read(&full).unwrap().unwrap().nodes, all[..NODES_MAX]);
+
         let mut beyond = full.to_vec();
         beyond.extend_from_slice(&BYTES[34..]);
         assert!(matches!(read(&beyond), Err(ParseError::BadFeedback { .. })));
@@ -191,8 +179,9 @@ mod tests {
             bytes[at] = value;
             assert!(matches!(read(&bytes), Err(ParseError::BadFeedback { .. })));
         }
+
         let mut bytes = BYTES;
-        (bytes[50], bytes[51]) = (0, 0);
+        bytes[50..52].fill(0);
         assert!(
             matches!(read(&bytes), Err(ParseError::BadFeedback { .. })),
             "port 0"
@@ -203,7 +192,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parsing_arbitrary_bytes_does_not_panic(bytes in super::super::tests::plausible_packet()) {
+        fn parsing_arbitrary_bytes_does_not_panic(
+            bytes in super::super::tests::plausible_packet(),
+        ) {
             if let Ok(packet) = Packet::new_checked(&bytes[..]) {
                 let _ = Nodes::of(&packet);
             }

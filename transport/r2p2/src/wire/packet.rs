@@ -1,24 +1,19 @@
-//! [`Packet`]: a view of received bytes.
-
 use std::fmt;
 
 use super::extension::RawExtensions;
 use super::{Feedback, HEADER_LEN, Header, MAGIC, MessageType, ParseError, Policy};
 
-/// View of one packet, which is the payload of a UDP datagram.
+/// A view of a UDP payload whose fixed header has been validated.
 ///
-/// | offset | field |
+/// | Bytes | Field |
 /// |---|---|
 /// | 0 | magic 0xCC |
-/// | 1 | header size in bytes, extensions included |
-/// | 2 | high nibble type, low nibble policy |
+/// | 1 | header size, including extensions |
+/// | 2 | type (high nibble), policy (low nibble) |
 /// | 3 | flags: 0x80 first packet, 0x40 last packet |
 /// | 4..6 | rid |
-/// | 6..8 | in the first packet the number of packets, in later ones their index |
+/// | 6..8 | packet count in the first packet, otherwise the index |
 /// | 8.. | extensions, then body |
-///
-/// The getters do not panic, because [`new_checked`](Self::new_checked) has checked the fixed
-/// header.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Packet<T: AsRef<[u8]>> {
     bytes: T,
@@ -41,12 +36,7 @@ pub(super) mod field {
 const _: () = assert!(field::ORDER.end == HEADER_LEN);
 
 impl<T: AsRef<[u8]>> Packet<T> {
-    /// Creates a view of `bytes`.
-    ///
-    /// # Errors
-    ///
-    /// [`ParseError`] if a field of the fixed header is invalid. [`Header::parse`] checks the
-    /// extensions.
+    /// Validates the fixed header of `bytes`. Extensions are checked by [`Header::parse`].
     pub fn new_checked(bytes: T) -> Result<Self, ParseError> {
         let packet = Self { bytes };
         packet.check()?;
@@ -64,6 +54,7 @@ impl<T: AsRef<[u8]>> Packet<T> {
         if magic != MAGIC {
             return Err(ParseError::BadMagic(magic));
         }
+
         let kind = MessageType::from_wire(type_policy >> 4)
             .ok_or(ParseError::UnknownType(type_policy >> 4))?;
         Policy::from_wire(type_policy & 0x0F)
@@ -71,49 +62,51 @@ impl<T: AsRef<[u8]>> Packet<T> {
         if self.is_c_feedback() {
             return Ok(());
         }
+
         if usize::from(header_size) < HEADER_LEN || usize::from(header_size) > len {
             return Err(ParseError::BadHeaderSize { header_size, len });
         }
         if flags & !(field::FIRST | field::LAST) != 0 {
             return Err(ParseError::BadFlags(flags));
         }
+
         let order = u16::from_be_bytes(order);
-        let in_order = match (flags & field::FIRST != 0, flags & field::LAST != 0) {
-            (true, true) => order == 1,
-            (true, false) => order > 1 && !kind.is_control(),
-            (false, _) => order > 0 && !kind.is_control(),
-        };
-        if in_order {
-            Ok(())
+        let is_valid = if flags & field::FIRST == 0 {
+            order > 0 && !kind.is_control()
+        } else if flags & field::LAST == 0 {
+            order > 1 && !kind.is_control()
         } else {
-            Err(ParseError::BadOrder { flags, order })
+            order == 1
+        };
+        if !is_valid {
+            return Err(ParseError::BadOrder { flags, order });
         }
+        Ok(())
     }
 
-    /// Returns whether this is a FEEDBACK of the C implementation of R2P2, which is recognised by
-    /// its length. That implementation leaves header size, flags, rid and packet order
-    /// uninitialised, so these four fields are not read.
+    /// The C implementation leaves a FEEDBACK's header size, flags, rid and order uninitialized, so
+    /// we recognize it by length and ignore those fields.
     fn is_c_feedback(&self) -> bool {
         let bytes = self.bytes.as_ref();
         bytes.len() == Feedback::PACKET_LEN
             && bytes[field::TYPE_POLICY] >> 4 == MessageType::Feedback as u8
     }
 
-    /// Type of the message.
+    /// Message type.
     pub fn kind(&self) -> MessageType {
         let kind = MessageType::from_wire(self.byte(field::TYPE_POLICY) >> 4);
         debug_assert!(kind.is_some(), "new_checked accepts only known types");
         kind.unwrap_or(MessageType::Drop)
     }
 
-    /// How the network may route the message.
+    /// Routing policy.
     pub fn policy(&self) -> Policy {
         let policy = Policy::from_wire(self.byte(field::TYPE_POLICY) & 0x0F);
         debug_assert!(policy.is_some(), "new_checked accepts only known policies");
         policy.unwrap_or(Policy::Fixed)
     }
 
-    /// Length of the header in bytes, extensions included.
+    /// Header length in bytes, including extensions.
     pub fn header_len(&self) -> usize {
         if self.is_c_feedback() {
             HEADER_LEN
@@ -132,7 +125,7 @@ impl<T: AsRef<[u8]>> Packet<T> {
         self.is_c_feedback() || self.byte(field::FLAGS) & field::LAST != 0
     }
 
-    /// The client's number for the request.
+    /// Request id.
     pub fn rid(&self) -> u16 {
         if self.is_c_feedback() {
             0
@@ -141,7 +134,7 @@ impl<T: AsRef<[u8]>> Packet<T> {
         }
     }
 
-    /// In the first packet the number of packets, in later ones the packet's index.
+    /// The packet count in a first packet, otherwise the packet's index.
     pub fn order(&self) -> u16 {
         if self.is_c_feedback() {
             1
@@ -150,7 +143,7 @@ impl<T: AsRef<[u8]>> Packet<T> {
         }
     }
 
-    /// Length of the whole packet in bytes.
+    /// Packet length in bytes.
     #[expect(clippy::len_without_is_empty, reason = "a packet is never empty")]
     pub fn len(&self) -> usize {
         self.bytes.as_ref().len()
@@ -171,16 +164,12 @@ impl<T: AsRef<[u8]>> Packet<T> {
 }
 
 impl<'a, T: AsRef<[u8]> + ?Sized> Packet<&'a T> {
-    /// Returns the extensions in the order in which the packet has them.
+    /// Iterates over the extensions in wire order.
     pub fn extensions(&self) -> RawExtensions<'a> {
         RawExtensions::new(&self.bytes.as_ref()[HEADER_LEN..self.header_len()])
     }
 
-    /// Returns the value of the only extension of type `kind`, or `None` if the packet has none.
-    ///
-    /// # Errors
-    ///
-    /// [`ParseError`] if an extension is malformed, or if there are two of this type.
+    /// Returns the value of extension `kind`, which must not be repeated.
     pub(super) fn only_extension(&self, kind: u8) -> Result<Option<&'a [u8]>, ParseError> {
         let mut found = None;
         for extension in self.extensions() {
@@ -204,7 +193,6 @@ impl<'a, T: AsRef<[u8]> + ?Sized> Packet<&'a T> {
 }
 
 impl<T: AsRef<[u8]>> fmt::Display for Packet<T> {
-    /// Writes one line in the style of tcpdump: the header, and the length of the body.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let view = Packet {
             bytes: self.bytes.as_ref(),

@@ -1,15 +1,11 @@
-//! The pull, with which a client asks for packets of a long response
-//! (docs/internals/protocol/wire.md#multi-packet-messages).
-
-/// Number of packets at the start of a long response that a server sends without being asked, if
-/// the client has a session. The client must request (pull) the remaining packets, and any that
-/// were lost.
+/// Number of packets of a response that are sent up front to a client with a session. It must pull
+/// the rest.
 pub const UNASKED_PACKETS: u16 = 32;
 
-/// A set of packets of one long response that a client asks the server to send. It is the body of a
-/// request that names the session and the log index of that response.
+/// A set of response packets that a client asks for, in a request with that response's session and
+/// log index.
 ///
-/// On the wire it is `first` u16 and `bits` u64. Bit n stands for the packet `first + n`.
+/// Encoded as `first` (u16) and `bits` (u64), where bit n stands for packet `first + n`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Pull {
     first: u16,
@@ -17,15 +13,12 @@ pub struct Pull {
 }
 
 impl Pull {
-    /// Length in bytes of an encoded pull, with which a client asks for packets of a long response.
+    /// Encoded length in bytes.
     pub const LEN: usize = 10;
-    /// Maximum number of packets of a long response that a client can ask for in one request (a
-    /// pull).
+    /// Maximum number of packets per pull.
     pub const PACKETS_MAX: usize = u64::BITS as usize;
 
-    /// Builds a request for missing packets of a response. `packets` yields their numbers in
-    /// ascending order, and the request covers as many of them as fit into its 64-bit bitmap.
-    /// Returns `None` if `packets` is empty.
+    /// Covers as many of the ascending `packets` as fit. Returns `None` if there are none.
     pub fn of(mut packets: impl Iterator<Item = u16>) -> Option<Self> {
         let first = packets.next()?;
         let bits = packets.map_while(|packet| 1_u64.checked_shl(packet.checked_sub(first)?.into()));
@@ -42,7 +35,7 @@ impl Pull {
             .filter_map(move |bit| self.first.checked_add(bit))
     }
 
-    /// Encodes this pull, a client's request for specific packets of a long response.
+    /// Encodes the pull.
     pub fn emit(self) -> [u8; Self::LEN] {
         let mut bytes = [0; Self::LEN];
         bytes[..2].copy_from_slice(&self.first.to_be_bytes());
@@ -50,8 +43,7 @@ impl Pull {
         bytes
     }
 
-    /// Decodes a pull, a client's request for specific packets of a long response. `None` if
-    /// `bytes` has the wrong length.
+    /// Decodes a pull, or returns `None` if the length is wrong.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (first, bits) = bytes.split_first_chunk()?;
         Some(Self {

@@ -1,56 +1,45 @@
-//! The selective acknowledgement (SACK), in which a client states which messages of the service it
-//! lacks (docs/internals/protocol/services.md#events).
-
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
 
-/// Size in bytes of a client's buffer for messages of the service that its application has not
-/// taken. Each message counts with its body and [`MESSAGE_COST`].
+/// Size of a client's buffer for unconsumed events, counting [`MESSAGE_COST`] for each.
 pub const INBOX_BYTES: usize = 8 << 20;
 
-/// Bytes of overhead that each message of the service counts in addition to its body, in budgets
-/// and windows. It approximates both the length of its headers and the memory needed to keep it.
+/// Bytes charged per event on top of its body, approximating both header and memory overhead.
 pub const MESSAGE_COST: usize = 128;
 
-/// A selective acknowledgement, in which a client states which of the service's messages to its
-/// session it lacks. It is the body of a request with sequence number 0.
+/// A selective acknowledgement of events, sent as a request with sequence number 0.
 ///
-/// On the wire it is `taken` u64, `newest` u64, `room` u64 and `label` u16. Each gap follows as two
-/// numbers in LEB128: its distance from the previous gap or from `taken + 1`, and its length.
+/// Encoded as `taken`, `newest`, `room` and `label`, followed by two LEB128 numbers per gap: its
+/// distance from the previous gap (or `taken + 1`) and its length. See
+/// docs/internals/protocol/services.md#events.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Sack {
-    /// Number of the last message pushed by the service that the client is done with. Its
-    /// application has either consumed that message or missed it for good.
+    /// The last event that the application has consumed or permanently missed.
     pub taken: u64,
-    /// Number of the last message that the SACK covers. Up to it, all messages outside of `gaps`
-    /// have arrived.
+    /// The last event covered. Everything up to it has arrived, except for `gaps`.
     pub newest: u64,
-    /// Free space in the client's buffer for messages, in bytes; at most [`INBOX_BYTES`].
+    /// Free buffer space in bytes, at most [`INBOX_BYTES`].
     pub room: u64,
-    /// Echo of the label on the latest labelled packet that the client has received, or 0. A label
-    /// is a tag that the leader puts on its retransmissions and probes.
+    /// The latest label received, or 0. The leader labels its retransmissions and probes.
     pub label: u16,
-    /// Ranges of the sequence numbers of the service's messages that the client lacks, in ascending
-    /// order, after `taken` and up to `newest`.
+    /// Missing events, in ascending order.
     pub gaps: Vec<Range<u64>>,
 }
 
 impl Sack {
-    /// Length in bytes of a SACK without gaps. It exceeds the length of an encrypted keep-alive or
-    /// other session update, so that a gateway can tell the two apart by length.
+    /// Length without gaps. Longer than an encrypted session update, so that gateways can tell them
+    /// apart.
     pub const LEN_MIN: usize = 26;
-    /// Length limit of a SACK in bytes. A SACK of this length fits into one packet on every path,
-    /// and holds about 500 gaps.
+    /// Maximum length, which fits one packet on any path and holds about 500 gaps.
     pub const LEN_MAX: usize = 1024;
-    /// Upper bound on the gaps in a SACK. With this many gaps, the encoding certainly exceeds
-    /// `LEN_MAX` and is truncated.
+    /// Upper bound on the number of gaps that can be encoded.
     pub const GAPS_MAX: usize = Self::LEN_MAX / 2;
 
-    /// Encodes the SACK in at most `len_max` bytes, but at least [`LEN_MIN`](Self::LEN_MIN). If a
-    /// gap does not fit, the encoded SACK covers only the messages before that gap.
+    /// Encodes the SACK, covering fewer events if its gaps don't fit in `len_max` bytes. The result
+    /// is never shorter than [`LEN_MIN`](Self::LEN_MIN).
     pub fn emit(&self, len_max: usize) -> Bytes {
-        let room = len_max.min(Self::LEN_MAX).saturating_sub(Self::LEN_MIN);
+        let gaps_len_max = len_max.min(Self::LEN_MAX).saturating_sub(Self::LEN_MIN);
         let mut gaps = Vec::new();
         let mut newest = self.newest;
         let mut from = self.taken + 1;
@@ -58,32 +47,34 @@ impl Sack {
             let len = gaps.len();
             put_leb128(&mut gaps, gap.start - from);
             put_leb128(&mut gaps, gap.end - gap.start);
-            if gaps.len() > room {
+            if gaps.len() > gaps_len_max {
                 gaps.truncate(len);
                 newest = gap.start - 1;
                 break;
             }
             from = gap.end;
         }
-        let mut to = Vec::with_capacity(Self::LEN_MIN + gaps.len());
-        [self.taken, newest, self.room]
-            .into_iter()
-            .for_each(|number| to.put_u64(number));
-        to.put_u16(self.label);
-        to.put_slice(&gaps);
-        to.into()
+
+        let mut buf = Vec::with_capacity(Self::LEN_MIN + gaps.len());
+        buf.put_u64(self.taken);
+        buf.put_u64(newest);
+        buf.put_u64(self.room);
+        buf.put_u16(self.label);
+        buf.put_slice(&gaps);
+        buf.into()
     }
 
-    /// Decodes a SACK. Any bytes are safe. `None` if they are too few or too many, or if a gap is
-    /// empty or ends after `newest`.
+    /// Decodes a SACK, or returns `None` if it's malformed.
     pub fn parse(mut bytes: &[u8]) -> Option<Self> {
         if !(Self::LEN_MIN..=Self::LEN_MAX).contains(&bytes.len()) {
             return None;
         }
+
         let taken = bytes.get_u64();
         let newest = bytes.get_u64();
         let room = bytes.get_u64();
         let label = bytes.get_u16();
+
         let mut gaps = Vec::new();
         let mut from = taken.checked_add(1)?;
         while !bytes.is_empty() {
@@ -93,6 +84,7 @@ impl Sack {
                 .filter(|end| *end > start && end - 1 <= newest)?;
             gaps.push(start..from);
         }
+
         Some(Self {
             taken,
             newest,
@@ -102,8 +94,7 @@ impl Sack {
         })
     }
 
-    /// Returns whether this SACK reports the service's message `number` as missing, that is, lists
-    /// it in one of its gaps.
+    /// Returns whether event `number` lies in a gap.
     pub fn lacks(&self, number: u64) -> bool {
         self.gaps
             .get(self.gaps.partition_point(|gap| gap.end <= number))
@@ -111,18 +102,18 @@ impl Sack {
     }
 }
 
-fn put_leb128(to: &mut Vec<u8>, mut number: u64) {
+fn put_leb128(buf: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
-        to.push(number as u8 | 0x80);
+        buf.push(number as u8 | 0x80);
         number >>= 7;
     }
-    to.push(number as u8);
+    buf.push(number as u8);
 }
 
-fn get_leb128(from: &mut &[u8]) -> Option<u64> {
+fn get_leb128(buf: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for shift in (0..u64::BITS).step_by(7) {
-        let byte = from.try_get_u8().ok()?;
+        let byte = buf.try_get_u8().ok()?;
         number |= u64::from(byte & 0x7f) << shift;
         if byte < 0x80 {
             return Some(number);

@@ -1,5 +1,3 @@
-//! Conversions between bytes and values.
-
 use std::net::Ipv4Addr;
 
 use proptest::prelude::*;
@@ -322,6 +320,7 @@ fn control_packets_match_the_c_implementation() {
         write_drop(0x1234),
         b"\xcc\x08\x41\xc0\x12\x34\x00\x01DROP"[..]
     );
+
     let feedback = Feedback {
         rid: 0x1234,
         client: Address::v4(Ipv4Addr::new(10, 0, 0, 9), 0x5678),
@@ -348,6 +347,7 @@ fn feedback_with_uninitialised_fields_is_accepted() {
         for at in [1, 3, 4, 5, 6, 7] {
             packet[at] = garbage;
         }
+
         let packet = Packet::new_checked(&packet[..]).unwrap();
         let header = Header::parse(&packet).unwrap();
         assert_eq!(
@@ -416,7 +416,10 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn parse_inverts_emit(header in any_header(), body in prop::collection::vec(any::<u8>(), 9..32)) {
+    fn parse_inverts_emit(
+        header in any_header(),
+        body in prop::collection::vec(any::<u8>(), 9..32),
+    ) {
         let mut packet = vec![0xa5; header.header_len()];
         header.emit(&mut packet);
         packet.extend_from_slice(&body);
@@ -439,7 +442,9 @@ proptest! {
     }
 
     #[test]
-    fn parsing_arbitrary_bytes_does_not_panic(bytes in prop_oneof![prop::collection::vec(any::<u8>(), 0..300), plausible_packet()]) {
+    fn parsing_arbitrary_bytes_does_not_panic(
+        bytes in prop_oneof![prop::collection::vec(any::<u8>(), 0..300), plausible_packet()],
+    ) {
         if let Ok(packet) = Packet::new_checked(&bytes[..]) {
             let _ = Header::parse(&packet);
             let _ = packet.extensions().count();
@@ -453,7 +458,8 @@ proptest! {
     fn feedback_parse_inverts_emit(rid: u16, ip: u32, port: u16) {
         let feedback = Feedback { rid, client: Address::v4(ip.into(), port) };
         let packet = write_feedback(&feedback);
-        prop_assert_eq!(Feedback::parse(Packet::new_checked(&packet[..]).unwrap().payload()), Ok(feedback));
+        let payload = Packet::new_checked(&packet[..]).unwrap().payload();
+        prop_assert_eq!(Feedback::parse(payload), Ok(feedback));
     }
 }
 
@@ -475,7 +481,6 @@ const POLICIES: [Policy; 4] = [
     Policy::ReplicatedNoSideEffects,
 ];
 
-/// Any valid header.
 pub(crate) fn any_header() -> impl Strategy<Value = Header> {
     let order = prop_oneof![
         Just((true, true, 1)),
@@ -504,7 +509,6 @@ pub(crate) fn any_header() -> impl Strategy<Value = Header> {
     )
 }
 
-/// Any combination of extensions.
 pub(crate) fn any_extensions() -> impl Strategy<Value = Extensions> {
     let session = prop::option::of(any::<[u64; 3]>());
     let status = prop::option::of(prop::sample::select(vec![
@@ -564,8 +568,7 @@ pub(crate) fn any_extensions() -> impl Strategy<Value = Extensions> {
         )
 }
 
-/// Bytes that pass the first checks more often than random ones: correct magic, a header that fits,
-/// and extensions of known types.
+/// Random packets that are likely to get past the first checks.
 pub(crate) fn plausible_packet() -> impl Strategy<Value = Vec<u8>> {
     let extension = (
         0..14u8,
@@ -596,7 +599,7 @@ pub(crate) fn plausible_packet() -> impl Strategy<Value = Vec<u8>> {
                 packet.extend_from_slice(&[kind, len]);
                 packet.extend_from_slice(&value);
             }
-            // In one of eight cases the header size is random.
+            // Occasionally corrupt the header size.
             packet[1] = if noise.is_multiple_of(8) {
                 noise
             } else {

@@ -1,6 +1,3 @@
-//! The extension *timing*, which carries the signals of congestion control
-//! (docs/internals/protocol/flow-control.md).
-
 use std::fmt;
 use std::time::Duration;
 
@@ -11,16 +8,13 @@ use super::extension::timing_offset;
 use super::packet::field;
 use crate::Instant;
 
-/// A congestion signal, similar to ECN. It says that a message has waited in a persistent queue,
-/// and roughly how long the delay of that queue is.
+/// An ECN-like congestion signal that gives the approximate delay of a standing queue.
 ///
-/// The value has 6 bits, so that it fits in the flags of a log entry. The scale is logarithmic:
-/// each increment multiplies the delay by √2.
+/// It takes 6 bits, to fit in a log entry's flags. Each step multiplies the delay by √2.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Mark(u8);
 
-/// `ROOTS[n]` is the square root of 2^n, rounded down. The table converts a `Mark`, a queueing
-/// delay on a logarithmic scale, to microseconds.
+/// `ROOTS[n]` is ⌊√(2^n)⌋, for converting a `Mark` to microseconds.
 const ROOTS: [u32; 64] = {
     let mut roots = [0; 64];
     let mut step = 0;
@@ -32,48 +26,43 @@ const ROOTS: [u32; 64] = {
 };
 
 impl Mark {
-    /// The congestion mark of a request that has met no standing (persistent) queue.
+    /// No standing queue.
     pub const NONE: Self = Self(0);
 
-    /// Returns the congestion mark for a queue whose delay exceeds the target delay by `excess`.
-    /// `None` gives the value for no congestion.
+    /// Encodes a queueing delay in excess of the target.
     #[inline]
     pub fn of(excess: Option<Duration>) -> Self {
-        excess.map_or(Self::NONE, |excess| {
-            let micros = excess.as_micros().clamp(1, 1 << 31) as u64;
-            Self(1 + (micros * micros).ilog2() as u8)
-        })
+        let Some(excess) = excess else {
+            return Self::NONE;
+        };
+        let micros = excess.as_micros().clamp(1, 1 << 31) as u64;
+        Self(1 + (micros * micros).ilog2() as u8)
     }
 
-    /// Returns the queueing delay in excess of the target delay that this congestion signal
-    /// reports, or `None` if it reports no queue.
+    /// Returns the queueing delay in excess of the target, if any.
     #[inline]
     pub fn excess(self) -> Option<Duration> {
-        self.0
-            .checked_sub(1)
-            .map(|step| Duration::from_micros(ROOTS[usize::from(step)].into()))
+        let step = self.0.checked_sub(1)?;
+        Some(Duration::from_micros(ROOTS[usize::from(step)].into()))
     }
 
-    /// Decodes a congestion mark from the lowest 6 bits of `bits`.
+    /// Decodes the low 6 bits of `bits`.
     pub const fn from_bits(bits: u8) -> Self {
         Self(bits & 0x3f)
     }
 
-    /// Encodes this congestion mark as a number below 64, for the packet header.
+    /// Encodes the mark in 6 bits.
     pub const fn to_bits(self) -> u8 {
         self.0
     }
 }
 
-/// The signs of overload that a client reports in the congestion [`Mark`] of a request. The servers
-/// use these signs only to inform their operators.
+/// Signs of overload that a client reports in a request's [`Mark`]. Only used for monitoring.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Pressure {
-    /// Whether the client has recently seen a persistent queue in the network. In a request, this
-    /// flag is bit 0 of the header's congestion field.
+    /// Bit 0: the client recently saw a standing queue in the network.
     pub in_network: bool,
-    /// Whether the client's latest operation waited for a long time inside the client before it was
-    /// sent. In a request, this flag is bit 1 of the header's congestion field.
+    /// Bit 1: the latest operation was queued in the client for a long time.
     pub in_client: bool,
 }
 
@@ -92,28 +81,23 @@ impl From<Mark> for Pressure {
     }
 }
 
-/// Number of low bits of `Timing::micros` that, in a response, contain the time that the request
-/// has spent in the server.
+/// Width of the hold time in a response's `Timing::micros`.
 const HELD_BITS: u32 = 26;
 const HELD_MAX: u32 = (1 << HELD_BITS) - 1;
 
-/// Header extension with the signals of congestion control, such as the client's remaining timeout
-/// or the time spent in the server. It is in the first packet of a request and of its response.
+/// The extension that carries congestion signals. See docs/internals/protocol/flow-control.md.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timing {
-    /// In a request, the time in µs until the client gives up. In a response, the low 26 bits give
-    /// the time that the request [spent in the server](Self::held). The high 6 bits then give the
-    /// server's [load](Self::load).
+    /// In a request, the time [left](Self::left). In a response, the [hold time](Self::held) (low
+    /// 26 bits) and the [load](Self::load) (high 6 bits).
     pub micros: u32,
-    /// Congestion signal. In a request, it is the client's [`Pressure`]: whether its operations are
-    /// queueing in the network or in the client. In a response, it is the length of any persistent
-    /// queue that the request met in the servers.
+    /// In a request, the client's [`Pressure`]. In a response, the standing queue that the request
+    /// met in the servers.
     pub mark: Mark,
 }
 
 impl Timing {
-    /// Creates the timing header extension for a request. `left` is the time until the client gives
-    /// up, and is capped at 71 minutes.
+    /// Creates a request's timing. `left` saturates at 71 minutes.
     #[inline]
     pub fn of_request(left: Duration, pressure: Pressure) -> Self {
         Self {
@@ -122,8 +106,7 @@ impl Timing {
         }
     }
 
-    /// Returns the timing of the response to a request that arrived at `arrived`. The value is
-    /// complete only after [`stamp`] has added the time of the response's departure.
+    /// Creates a response's timing, which [`stamp`] must complete on departure.
     #[inline]
     pub const fn of_response(arrived: Instant, mark: Mark) -> Self {
         Self {
@@ -132,21 +115,19 @@ impl Timing {
         }
     }
 
-    /// Returns the time until the client of a request gives up.
+    /// Returns the time until the client abandons the request.
     #[inline]
     pub const fn left(self) -> Duration {
         Duration::from_micros(self.micros as u64)
     }
 
-    /// Returns the time for which the server of a response has held the request, from its first
-    /// packet on. More than 67 s count as 67 s.
+    /// Returns how long the server held the request since its first packet, saturating at 67 s.
     #[inline]
     pub const fn held(self) -> Duration {
         Duration::from_micros((self.micros & HELD_MAX) as u64)
     }
 
-    /// Returns the load that the server reports in a response: roughly the time for which datagrams
-    /// of clients have lately queued in its sockets.
+    /// Returns the approximate recent queueing delay in the server's client sockets.
     #[inline]
     pub fn load(self) -> Duration {
         Mark::from_bits((self.micros >> HELD_BITS) as u8)
@@ -158,23 +139,24 @@ impl Timing {
 impl fmt::Display for Timing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "timing {} µs", self.micros)?;
-        self.mark.excess().map_or(Ok(()), |excess| {
-            write!(f, " queue {} µs", excess.as_micros())
-        })
+        if let Some(excess) = self.mark.excess() {
+            write!(f, " queue {} µs", excess.as_micros())?;
+        }
+        Ok(())
     }
 }
 
-/// Completes the [`Timing`] of a response with its departure time `now` and the server's `load`.
-/// Returns any other packet unchanged.
+/// Completes a response's [`Timing`] with the departure time and `load`. Other packets are returned
+/// unchanged.
 ///
-/// The I/O layer calls this once for each packet to a client, as late as possible. The code that
-/// builds a response reads no clock, so it cannot know how long execution and batching have delayed
-/// the response.
+/// Call this once per packet, as late as possible. The code that builds responses has no clock, so
+/// it can't account for execution and batching delays.
 #[inline]
 pub fn stamp(now: Instant, load: Mark, packet: Bytes) -> Bytes {
     let Some(at) = response_header(&packet).and_then(timing_offset) else {
         return packet;
     };
+
     let mut packet = BytesMut::from(packet);
     if let Some(micros) = packet[at..].first_chunk_mut() {
         let held = u32::from_be_bytes(*micros)
@@ -185,8 +167,7 @@ pub fn stamp(now: Instant, load: Mark, packet: Bytes) -> Bytes {
     packet.freeze()
 }
 
-/// Returns the header of `packet` if it is a response. This server has written the packet, so it
-/// needs no validation.
+/// Needs no validation, because we wrote the packet ourselves.
 #[inline]
 fn response_header(packet: &[u8]) -> Option<&[u8]> {
     if packet.get(field::TYPE_POLICY)? >> 4 != MessageType::Response as u8 {
@@ -195,7 +176,6 @@ fn response_header(packet: &[u8]) -> Option<&[u8]> {
     packet.get(..packet[field::HEADER_SIZE].into())
 }
 
-/// Returns the lowest 32 bits of a time in µs.
 const fn micros_of(time: Instant) -> u32 {
     (time.as_nanos() / 1000) as u32
 }
@@ -235,6 +215,7 @@ mod tests {
             first_unacked: 2,
         });
         let timing = Some(Timing::of_response(arrived, Mark::NONE));
+
         let mut stamped = Vec::new();
         write_response(
             7,

@@ -1,5 +1,3 @@
-//! Limits, each at its value and one past it.
-
 use super::super::slot::WAITING_COST;
 use super::*;
 
@@ -18,6 +16,7 @@ fn message_length_at_the_limit_and_one_past_it() {
                 packets.reverse();
                 too_many.reverse();
             }
+
             world.complete_all(&plain(1), &numbered(100), &packets);
             let rejects: Vec<_> = too_many
                 .iter()
@@ -48,7 +47,7 @@ fn a_request_for_a_session_at_its_own_limit_and_one_past_it() {
         ..ReassemblyLimits::default()
     };
     for packet_max in [74, 1000] {
-        let is_taken = |(client, len)| {
+        let is_accepted = |(client, len)| {
             let mut world = World::new(limits);
             let mut head = plain(1);
             head.extensions.session = Some(Session {
@@ -61,7 +60,7 @@ fn a_request_for_a_session_at_its_own_limit_and_one_past_it() {
                 .any(|packet| matches!(world.accept(packet), Ok(Some(_))))
         };
         assert_eq!(
-            [(0, 100), (0, 101), (1, 11)].map(is_taken),
+            [(0, 100), (0, 101), (1, 11)].map(is_accepted),
             [true, false, false]
         );
     }
@@ -75,6 +74,7 @@ fn a_message_is_refused_as_soon_as_its_length_is_known() {
     };
     let mut world = World::new(limits);
     let packets = cut(&session(1, 1), &numbered(10_000), 74);
+
     world.accept(&packets[0]).unwrap();
     assert!(
         matches!(world.accept(&packets[1]), Err(Reject::MessageTooLong { len, .. }) if len > 9900)
@@ -84,6 +84,7 @@ fn a_message_is_refused_as_soon_as_its_length_is_known() {
         SLOT_COST,
         "a refused message holds no data"
     );
+
     for packet in &packets {
         assert_eq!(world.accept(packet), Err(Reject::RestOfTooLong));
     }
@@ -99,6 +100,7 @@ fn slots_per_peer_at_the_limit_and_one_past_it() {
     });
     let other = Address::v4(Ipv4Addr::LOCALHOST, 2);
     world.0.accept(NOW, other, &start(0)).unwrap();
+
     for rid in 1..=3 {
         world.accept(&start(rid)).unwrap();
     }
@@ -109,6 +111,7 @@ fn slots_per_peer_at_the_limit_and_one_past_it() {
         ),
         (4, 0)
     );
+
     world.accept(&start(4)).unwrap();
     assert_eq!(
         (
@@ -117,6 +120,7 @@ fn slots_per_peer_at_the_limit_and_one_past_it() {
         ),
         (4, 1)
     );
+
     // The oldest message of the same peer was dropped.
     assert_eq!(world.accept(&finish(1)), Ok(None));
     for rid in [3, 4] {
@@ -132,6 +136,7 @@ fn slots_at_the_limit_and_one_past_it() {
         ..ReassemblyLimits::default()
     });
     let peer = |port| Address::v4(Ipv4Addr::LOCALHOST, port);
+
     for port in 1..=3 {
         world.0.accept(NOW, peer(port), &start(1)).unwrap();
     }
@@ -139,11 +144,13 @@ fn slots_at_the_limit_and_one_past_it() {
         (world.0.held_messages(), world.0.counters().evicted_slots),
         (3, 0)
     );
+
     world.0.accept(NOW, peer(4), &start(1)).unwrap();
     assert_eq!(
         (world.0.held_messages(), world.0.counters().evicted_slots),
         (3, 1)
     );
+
     assert_eq!(
         world.0.accept(NOW, peer(1), &finish(1)),
         Ok(None),
@@ -223,12 +230,14 @@ fn age_at_the_limit_and_just_before_it() {
         ..ReassemblyLimits::default()
     });
     let later = NOW + Duration::from_millis(40);
+
     world.accept(&start(1)).unwrap();
     world.0.accept(later, PEER, &start(2)).unwrap();
     assert_eq!(world.0.next_expiry(), Some(NOW + age_max));
     assert_eq!(world.0.expire(NOW + age_max - Duration::from_nanos(1)), 0);
     assert_eq!(world.0.expire(NOW + age_max), 1);
     assert_eq!(world.0.next_expiry(), Some(later + age_max));
+
     assert_eq!(world.0.expire(later + age_max), 1);
     assert_eq!(world.0.counters().expired, 2);
     world.assert_empty();
@@ -280,13 +289,17 @@ fn few_long_messages_evict_no_short_ones_of_another_key() {
         head.extensions.key = crate::wire::ClientKey::of_reply(key);
         let mut packets = cut(&head, &numbered(len), 300);
         let last = packets.pop().unwrap();
-        packets
-            .iter()
-            .for_each(|packet| assert_eq!(world.accept(packet), Ok(None)));
+        for packet in &packets {
+            assert_eq!(world.accept(packet), Ok(None));
+        }
         last
     };
+
     let short: Vec<_> = (0..10).map(|seq| begin(1, seq, 300)).collect();
-    (0..10).for_each(|seq| _ = begin(2, seq, 19_000));
+    for seq in 0..10 {
+        begin(2, seq, 19_000);
+    }
+
     assert!(world.0.counters().evicted_bytes > 0);
     assert!(
         short

@@ -1,5 +1,3 @@
-//! Reassembly of messages.
-
 mod limits;
 mod properties;
 
@@ -11,7 +9,7 @@ use super::*;
 use crate::Digest;
 use crate::wire::{Extensions, MessageType, ParseError, Policy, Session};
 
-/// With this packet size each packet of a [`plain`] message carries 10 bytes of body.
+/// Leaves 10 bytes of body per packet of a [`plain`] message.
 const PACKET_MAX: usize = 18;
 const NOW: Instant = Instant::ZERO;
 
@@ -23,7 +21,7 @@ fn single_packet_messages_take_no_slot() {
     assert_eq!(message, whole(&plain(1), b"body"));
     assert_eq!((world.0.held_messages(), world.0.held_bytes()), (0, 0));
     assert_eq!(world.0.next_expiry(), None);
-    // A copy is returned as another message, because recognising duplicates is up to the caller.
+    // Deduplicating complete messages is up to the caller.
     assert!(world.accept(&packets[0]).unwrap().is_some());
 }
 
@@ -87,6 +85,7 @@ fn repeated_packets_are_ignored() {
         .into_iter()
         .map(|at: usize| packets[at].clone())
         .collect();
+
     for packet in &packets {
         assert_eq!(world.accept(packet), Ok(None));
     }
@@ -103,8 +102,7 @@ fn a_first_packet_allocates_only_its_own_body() {
     assert_eq!(world.0.held_bytes(), SLOT_COST + 1);
 }
 
-/// The key has source, rid, session, seq and entry index, never the rid alone
-/// (docs/internals/protocol/wire.md#multi-packet-messages).
+/// Messages are keyed by source, rid, session, seq and entry index, never by rid alone.
 #[test]
 fn packets_of_different_messages_do_not_mix() {
     let here = PEER;
@@ -127,6 +125,7 @@ fn packets_of_different_messages_do_not_mix() {
         (here, at_index),
         (here, at_later_index),
     ];
+
     let mut world = World::default();
     let bodies: Vec<_> = (0..all.len()).map(|at| vec![at as u8; 30]).collect();
     let packets: Vec<_> = all
@@ -134,6 +133,7 @@ fn packets_of_different_messages_do_not_mix() {
         .zip(&bodies)
         .map(|((_, head), body)| cut(head, body, head.extensions.header_len() + 8))
         .collect();
+
     let rounds = packets.iter().map(Vec::len).max().unwrap();
     let mut messages = vec![None; all.len()];
     for round in 0..rounds {
@@ -143,6 +143,7 @@ fn packets_of_different_messages_do_not_mix() {
             }
         }
     }
+
     for (at, (_, head)) in all.iter().enumerate() {
         assert!(packets[at].len() > 2);
         assert_eq!(messages[at], Some(whole(head, &bodies[at])));
@@ -159,6 +160,7 @@ fn first_unacked_is_not_part_of_the_key_and_the_highest_counts() {
     let packets = cut(&session(1, 9), &body, 58);
     let copies = cut(&again, &body, 58);
     assert_eq!(packets.len(), 4);
+
     assert_eq!(world.accept(&packets[0]), Ok(None));
     assert_eq!(world.accept(&copies[0]), Ok(None));
     assert_eq!(world.accept(&packets[2]), Ok(None));
@@ -307,11 +309,13 @@ fn contradicting_packets_are_refused_without_effect() {
             Reject::LengthMismatch { len: 4, others: 5 },
         ),
     ];
+
     for (earlier, packet, reject) in cases {
         let mut world = World::default();
         for &at in *earlier {
             assert_eq!(world.accept(&packets[at]), Ok(None));
         }
+
         let bytes = world.0.held_bytes();
         assert_eq!(
             world.accept(packet),
@@ -319,6 +323,7 @@ fn contradicting_packets_are_refused_without_effect() {
             "{packet:x?} after {earlier:?}"
         );
         assert_eq!(world.0.held_bytes(), bytes);
+
         // The message can still be completed.
         let rest: Vec<_> = (0..4)
             .filter(|at| !earlier.contains(at))
@@ -357,6 +362,7 @@ fn a_reused_plain_rid_replaces_the_incomplete_message() {
     other[0] ^= 1;
     let packets = cut(&plain(1), &body, PACKET_MAX);
     let others = cut(&plain(1), &other, PACKET_MAX);
+
     let mut world = World::default();
     world.accept(&packets[0]).unwrap();
     world.accept(&packets[1]).unwrap();
@@ -370,8 +376,7 @@ fn a_reused_plain_rid_replaces_the_incomplete_message() {
     world.assert_empty();
 }
 
-/// Schedule: the first packet is lost, and 65 536 messages later the client reuses the rid. The
-/// first packet of the new message must not complete the old one.
+/// A first packet is lost, and 65,536 messages later the client reuses its rid.
 #[test]
 fn a_plain_first_packet_does_not_complete_an_old_message() {
     let packets = cut(&plain(1), &[1; 30], PACKET_MAX);
@@ -385,12 +390,15 @@ fn a_plain_first_packet_does_not_complete_an_old_message() {
         assert_eq!(message.is_some(), mixed);
         assert_eq!(world.0.counters().restarted, u64::from(!mixed));
     }
+
     // The same for two messages with equal first packets.
     let mut body = numbered(30);
     let mut other = numbered(30);
-    (body[15], other[15]) = (1, 2);
+    body[15] = 1;
+    other[15] = 2;
     let packets = cut(&plain(1), &body, PACKET_MAX);
     let others = cut(&plain(1), &other, PACKET_MAX);
+
     let mut world = World::default();
     world.accept(&packets[0]).unwrap();
     world.accept(&packets[1]).unwrap();
@@ -406,9 +414,11 @@ fn retransmissions_with_a_session_fill_the_gaps() {
     let body = numbered(90);
     let packets = cut(&session(1, 1), &body, 58);
     assert_eq!(packets.len(), 4);
+
     for at in [0, 3] {
         world.accept(&packets[at]).unwrap();
     }
+
     let later = NOW + COPY_AGE_MAX * 3;
     for (at, expected) in [
         (0, None),
@@ -440,7 +450,7 @@ impl World {
         result
     }
 
-    /// Passes in all packets in order, and expects the last one to complete the message.
+    /// Feeds in `packets` and expects the last to complete the message.
     fn complete_all(&mut self, head: &MessageHead, body: &[u8], packets: &[Bytes]) {
         let (last, others) = packets.split_last().unwrap();
         for packet in others {
@@ -449,7 +459,6 @@ impl World {
         assert_eq!(self.accept(last), Ok(Some(whole(head, body))));
     }
 
-    /// Checks that the tables agree with each other and are within their limits.
     fn check(&self) {
         let Reassembler {
             limits,
@@ -488,7 +497,6 @@ impl World {
     }
 }
 
-/// Returns the head of a message that is sent without a handshake.
 fn plain(rid: u16) -> MessageHead {
     MessageHead {
         kind: MessageType::RaftMessage,
@@ -547,7 +555,6 @@ fn finish(rid: u16) -> Bytes {
     cut(&plain(rid), &numbered(20), PACKET_MAX).swap_remove(1)
 }
 
-/// Returns `len` bytes, each different from its neighbours.
 fn numbered(len: usize) -> Vec<u8> {
     (0..len).map(|at| (at % 251) as u8).collect()
 }

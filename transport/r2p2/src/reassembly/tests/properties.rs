@@ -1,5 +1,3 @@
-//! Random messages, packets and schedules.
-
 use proptest::prelude::*;
 
 use super::*;
@@ -12,8 +10,6 @@ proptest! {
         ..ProptestConfig::with_cases(prerequisites::sample_size(256, 32))
     })]
 
-    /// The reassembled message equals the original, whatever the order and retransmission of its
-    /// packets.
     #[test]
     fn shuffled_and_repeated_packets_give_the_same_message(
         (head, body, packet_max, order) in any_message()
@@ -38,12 +34,14 @@ proptest! {
         world.assert_empty();
     }
 
-    /// Several peers send messages, packets are lost and reordered, and the limits are too small.
-    /// Memory stays bounded and every returned message is correct.
+    /// Several peers, lost and reordered packets, and limits that are too tight.
     #[test]
     fn exceeded_limits_never_corrupt_messages(
         messages in prop::collection::vec((0..3u16, 0..4u64, 11..200usize), 1..12),
-        picks in prop::collection::vec((any::<prop::sample::Index>(), any::<prop::sample::Index>(), 0..40_000_000u64), 0..300),
+        picks in prop::collection::vec(
+            (any::<prop::sample::Index>(), any::<prop::sample::Index>(), 0..40_000_000u64),
+            0..300,
+        ),
     ) {
         let limits = ReassemblyLimits {
             opening_max: 0,
@@ -54,6 +52,7 @@ proptest! {
             age_max: Duration::from_millis(500),
         };
         let mut world = World::new(limits);
+
         let messages: Vec<_> = messages
             .into_iter()
             .enumerate()
@@ -71,6 +70,7 @@ proptest! {
                 (from, head, cut(&head, &body, head.extensions.header_len() + 10), body)
             })
             .collect();
+
         let mut now = NOW;
         for (message, packet, wait) in picks {
             let (from, head, packets, body) = message.get(&messages);
@@ -78,11 +78,13 @@ proptest! {
             if now.as_nanos().is_multiple_of(3) {
                 world.0.expire(now);
             }
-            if let Ok(Some(message)) = world.0.accept(now, *from, &packets[packet.index(packets.len())]) {
+            let packet = &packets[packet.index(packets.len())];
+            if let Ok(Some(message)) = world.0.accept(now, *from, packet) {
                 prop_assert_eq!(message, whole(head, body));
             }
             world.check();
         }
+
         world.0.expire(now + limits.age_max);
         world.assert_empty();
     }
@@ -100,6 +102,7 @@ proptest! {
             age_max: Duration::from_millis(100),
         };
         let mut world = World::new(limits);
+
         let mut now = NOW;
         for (port, packet, wait) in packets {
             now += Duration::from_nanos(wait);
