@@ -1,4 +1,4 @@
-//! Configuration of the client endpoint: modes, limits and timeouts.
+//! Client configuration.
 
 use std::time::Duration;
 
@@ -12,186 +12,182 @@ use crate::wire::{BUNDLE_MAX, Extensions, HEADER_LEN, PAYLOAD_MAX, Policy, Sessi
 /// Destination of the first transmission of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Route {
-    /// Always send to all nodes ([`Target::Group`](super::Target::Group)), so the client does not
-    /// need to know the leader. Use this in mode `hovercraft`. It also suits a client without
-    /// sessions, if the caller redirects the packets for the group to a single server or router.
+    /// Always send to all nodes ([`Target::Group`](super::Target::Group)), so the client doesn't
+    /// need to know the leader.
+    ///
+    /// Use this in `hovercraft` mode, or without sessions if the caller redirects group packets to
+    /// a single server or router.
     #[default]
     Group,
-    /// Send to the node that sent the latest reply. Send to the group if there is none yet, and for
-    /// retransmissions after a timeout or a NOT LEADER reply. Use this in modes `raft` and
-    /// `unreplicated`.
+    /// Send to the node that replied last, falling back to the group before the first reply and
+    /// after a timeout or NOT LEADER.
+    ///
+    /// Use this in `raft` and `unreplicated` modes.
     Sticky,
 }
 
-/// On whose behalf a client sends requests: its own program, one external caller, or many unrelated
-/// callers. This matters because the replicated service identifies callers by session. Callers that
-/// share a session visible to the service also share their locks and messages.
+/// On whose behalf a client sends requests.
+///
+/// Services identify callers by session, so callers that share a visible session also share their
+/// locks and events.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 #[non_exhaustive]
 pub enum ActsFor {
-    /// The client acts only for the program in which it runs. When its session has ended, the next
-    /// operation opens another one.
+    /// The application that runs the client. If its session ends, the next operation opens a new
+    /// one.
     #[default]
     Itself,
-    /// The client acts for many unrelated callers, as in a web server. Each write is still executed
-    /// once, but the service sees no client id with it, and never learns of the session.
+    /// Many unrelated callers, as in a web server. Writes are still deduplicated, but the service
+    /// sees neither a client id nor the session.
     Anyone,
-    /// The client is a proxy for a single caller in another program. That caller would not notice
-    /// if its session were replaced by a new one. So the client opens only one session, and sends
-    /// no more operations once that session has ended.
+    /// A single caller in another process. That caller couldn't tell if its session were replaced,
+    /// so the client opens only one and stops sending when it ends.
     OneCaller,
 }
 
 /// How a client probes the network.
 #[derive(Clone, Debug)]
 pub struct Probing {
-    /// Body of the admin request that the client sends to probe its network paths to the nodes.
-    /// Every node must answer it.
+    /// Body of the admin request that serves as a probe. Every node must answer it.
     pub request: Bytes,
-    /// The way in which [`Target::Group`](super::Target::Group) reaches the nodes.
+    /// How [`Target::Group`](super::Target::Group) reaches the nodes.
     pub delivery: Delivery,
 }
 
-/// The way in which a packet for the group reaches all nodes.
+/// How a packet for the group reaches all nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Delivery {
-    /// The network copies the packet to all nodes by IP multicast. The client sends probes to learn
-    /// which nodes the copies reach.
+    /// By IP multicast. The client probes which nodes it reaches.
     Multicast,
-    /// The I/O layer sends a unicast copy of the packet to each node in a list. Unlike with
-    /// multicast, the client sends no extra copies to nodes that seem unreachable, because those
-    /// would take the same network paths.
+    /// The I/O layer unicasts a copy to each node. The client sends no extra copies to unresponsive
+    /// nodes, because they would take the same path.
     List,
     /// A gateway or router forwards the packet to the nodes.
     Forwarder,
 }
 
-/// Configuration of a [`Client`](super::Client). `Client::new` replaces each out-of-range value by
-/// the nearest permitted one. [`Client::config`](super::Client::config) returns the result.
+/// Configuration of a [`Client`](super::Client).
+///
+/// Out-of-range values are clamped, and [`Client::config`](super::Client::config) returns the
+/// result.
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
-    /// Use sessions: operations are pipelined, retransmitted and executed at most once. This
-    /// requires servers with the R2P2 extensions. With `false` the client sends no extensions and
-    /// works with any R2P2 server, but does not retransmit.
+    /// Whether to use sessions, so that operations are pipelined, retransmitted and executed at
+    /// most once.
+    ///
+    /// Requires servers with the R2P2 extensions. Without sessions the client works with any R2P2
+    /// server, but doesn't retransmit.
     pub sessions: bool,
-    /// Only with sessions: hold operations until the caller has set the cluster id
-    /// ([`Client::set_cluster`]), and put that id in all requests. Servers of other clusters then
-    /// ignore the requests.
+    /// Whether to hold operations until [`Client::set_cluster`] is called, and tag requests with
+    /// that id so that other clusters ignore them. Requires sessions.
     ///
     /// [`Client::set_cluster`]: super::Client::set_cluster
     pub needs_cluster: bool,
-    /// Initial unicast addresses of the individual nodes. Empty if only the group's address is
-    /// known. [`Client::set_nodes`] replaces the list.
+    /// Initial unicast addresses of the nodes, if known. See [`Client::set_nodes`].
     ///
     /// [`Client::set_nodes`]: super::Client::set_nodes
     pub nodes: Vec<Address>,
     /// Destination of the first transmission of each request.
     pub fan_out: Route,
-    /// Only with sessions: send a read first to a single node, which answers it without a log entry
-    /// (docs/internals/protocol/normal-case.md#direct-reads). Nodes that answer sooner get more
-    /// reads. After a timeout the read goes to the group, and a node that does not answer at all
-    /// gets no direct reads for 1 s.
-    pub direct_reads: bool,
-    /// Exception to `direct_reads`: a read goes to the group if it is the only operation in flight
-    /// and the servers have signalled no queueing for 1 s. The nodes then choose the shortest path:
-    /// the log in memory, and a direct read at the leader if the log would need a sync.
-    pub single_reads_to_group: bool,
-    /// Only with sessions: limit on the operations that share one request, a bundle (1 to
-    /// [`BUNDLE_MAX`]). More than 1 requires servers that support bundles
-    /// (docs/internals/protocol/bundles.md).
-    pub bundle_max: usize,
-    /// R2P2 routing policy in the headers of requests. With `None`, the operation's
-    /// [`Class`](super::Class) selects `Replicated` or `ReplicatedNoSideEffects`. For a
-    /// load-balancing router, set `Some(Policy::LoadBalanced)`.
+    /// Whether to send reads to a single node, which answers without a log entry
+    /// (docs/internals/protocol/normal-case.md#direct-reads). Requires sessions.
     ///
-    /// With `Fixed`, every read bypasses the replicated log. As a consequence, a read that the
-    /// service refuses gets no reply at all.
+    /// Faster nodes get more reads. A read that times out is resent to the group, and an
+    /// unresponsive node gets no direct reads for 1 s.
+    pub direct_reads: bool,
+    /// Whether a read goes to the group despite `direct_reads` if nothing else is in flight and the
+    /// servers have reported no queueing for 1 s.
+    ///
+    /// The nodes then pick the fastest path: the log if it is in memory, or a direct read at the
+    /// leader if the log would need a sync.
+    pub single_reads_to_group: bool,
+    /// Maximum number of operations per request (1 to [`BUNDLE_MAX`]). More than 1 requires
+    /// sessions and servers that support bundles (docs/internals/protocol/bundles.md).
+    pub bundle_max: usize,
+    /// R2P2 routing policy for requests. With `None`, the operation's [`Class`](super::Class)
+    /// selects `Replicated` or `ReplicatedNoSideEffects`. Use `LoadBalanced` with a router.
+    ///
+    /// With `Fixed`, all reads bypass the log, so a read that the service rejects gets no reply.
     pub policy: Option<Policy>,
-    /// Retransmission timeout before the first measured round trip.
+    /// Retransmission timeout until the RTT has been measured.
     pub retransmit_initial: Duration,
     /// Lower bound on the retransmission timeout (1 µs to 1 h). Also the wait after a NOT LEADER
     /// reply.
     pub retransmit_min: Duration,
     /// Upper bound on the retransmission timeout (at most 1 h). Jitter adds up to a quarter of it.
     pub retransmit_max: Duration,
-    /// Time after the submission at which an operation is given up, whether it was sent or not.
+    /// Time from submission until an operation is abandoned, whether or not it was sent.
     pub timeout: Duration,
-    /// Whether the client delays operations while the servers or the network are congested
-    /// (docs/internals/protocol/flow-control.md). It has an effect only with sessions. Set `false`
-    /// only to test how servers cope with a flood.
+    /// Whether to delay operations while the servers or the network are congested
+    /// (docs/internals/protocol/flow-control.md). Requires sessions. Disable it only to test how
+    /// servers cope with a flood.
     pub congestion_control: bool,
-    /// Number of request ids (rids) through which the client cycles (a power of two, 16 to 65 536).
-    /// Simulations lower it, so that late replies arrive for a rid that has been reused.
+    /// Number of request ids to cycle through (a power of two, 16 to 65,536). Simulations lower it
+    /// so that late replies hit reused rids.
     pub rid_count: usize,
-    /// The numbering of session updates and of SACKs (selective acknowledgements) starts after this
-    /// value. Simulations start just before these numbers wrap.
+    /// Session updates and SACKs are numbered starting after this value. Simulations use it to test
+    /// wraparound.
     pub updates_after: u32,
-    /// Limit on the operations in flight (1 to half of `rid_count`).
+    /// Maximum number of operations in flight (1 to half of `rid_count`).
     pub outstanding_max: usize,
-    /// Limit on the operations that are accepted but not yet sent (1 to 524 288). Operations are
-    /// held while a session opens, while `outstanding_max` are in flight, or while the sequence
-    /// window or a congestion window is full.
+    /// Maximum number of operations waiting to be sent (1 to 524,288). They are held while the
+    /// session opens, `outstanding_max` is reached, or the seq or congestion window is full.
     pub held_max: usize,
-    /// Limit on the admin requests in flight (1 to 1024, and at most a quarter of `rid_count`).
-    /// They do not count as operations.
+    /// Maximum number of admin requests in flight (1 to 1,024, and at most a quarter of
+    /// `rid_count`). They don't count as operations.
     pub admin_max: usize,
-    /// Length of the queue of outgoing packets at which the client skips retransmissions and holds
-    /// operations, until the caller takes packets (at least 1). The packets of one message may
-    /// exceed it.
+    /// Transmit queue length at which the client holds operations and skips retransmissions (at
+    /// least 1). A multi-packet message may overshoot it.
     pub transmits_max: usize,
-    /// Size of the sequence window (at least 1): each operation's sequence number is below the
-    /// first unacknowledged one plus `seq_window`. It must not exceed the window of the servers.
+    /// How many seqs may be in use, counting from the first unacknowledged one (at least 1). Must
+    /// not exceed the servers' window.
     pub seq_window: u64,
-    /// Length limit of a request body in bytes. It is reduced to what 65 534 packets of
-    /// `packet_max` can carry.
+    /// Maximum request body size in bytes, capped at what 65,534 packets can carry.
     pub request_max: usize,
-    /// Length limit of a reply body in bytes. It replaces `reassembly.message_max`. A longer reply
-    /// is refused and counted, and the operation ends as
-    /// [`Outcome::Unknown`](super::Outcome::Unknown).
+    /// Maximum reply body size in bytes, which overrides `reassembly.message_max`. Larger replies
+    /// are dropped and counted, and the outcome is [`Outcome::Unknown`](super::Outcome::Unknown).
     pub reply_max: usize,
-    /// Length limit of a sent UDP payload in bytes (at least 128).
+    /// Maximum UDP payload size to send, in bytes (at least 128).
     pub packet_max: usize,
-    /// Idle time after which a session is replaced before the next operation. It must be well below
-    /// the time after which the servers expire a session. A client with a
-    /// [`session_expiry`](Self::session_expiry) asks the servers about its session instead.
+    /// Idle time after which the next operation opens a new session. Must be well below the
+    /// servers' session expiry. With a [`session_expiry`](Self::session_expiry), the client sends a
+    /// keep-alive instead.
     pub session_idle: Duration,
-    /// Time without any request after which the servers end the session (100 ms to 120 s). Set it
-    /// to get a shorter expiry than the servers' own. The client then keeps its session alive as
-    /// long as the caller drives it, and [`Client::session_until`] says how long the session
-    /// certainly exists.
+    /// Asks the servers to expire the session after this much idle time, if that is sooner than
+    /// their own limit (100 ms to 120 s).
+    ///
+    /// The client then sends keep-alives for as long as it is driven, and [`Client::session_until`]
+    /// reports how long the session is guaranteed to last.
     ///
     /// [`Client::session_until`]: super::Client::session_until
     pub session_expiry: Option<Duration>,
-    /// On whose behalf the client sends operations: its own program, many unrelated callers, or one
-    /// caller in another program.
+    /// On whose behalf the client sends operations.
     pub acts_for: ActsFor,
-    /// Body of each request for a session: what the client tells the servers about itself. The
-    /// servers define its meaning and its length limit; `request_max` does not apply.
+    /// Describes the client to the servers when it opens a session. The servers define the format
+    /// and size limit; `request_max` doesn't apply.
     pub client_hello: Bytes,
     /// Number of timeouts after which retransmissions of an operation also go to single nodes by
     /// unicast, round-robin.
     pub unicast_after: u32,
-    /// Settings for the probes with which the client tests which nodes its multicast reaches.
-    /// Probes are admin requests, so use `None` for servers that do not support those.
+    /// How to probe which nodes multicast reaches. Use `None` if the servers don't support admin
+    /// requests.
     pub probing: Option<Probing>,
-    /// Whether the nodes are on other machines, so that switches or NATs may block multicast. The
-    /// client then tests which nodes its multicast reaches at startup and during normal operation,
-    /// not only after timeouts.
+    /// Whether the nodes are on other machines, where switches or NATs may block multicast. If so,
+    /// the client probes at startup and during normal operation, not just after timeouts.
     pub remote: bool,
-    /// Seed from which a client with encrypted packets derives all its nonces. No earlier client
-    /// with the same authentication key may have used this seed, so draw it at random.
+    /// Seed for all nonces of a client that seals its packets. Generate it randomly, because it
+    /// must never be reused with the same key.
     ///
-    /// With a seed, requests without a session carry a nonce too. The client then ignores every
-    /// packet that does not identify one of its requests (docs/internals/protocol/keys.md). This
-    /// requires servers with the R2P2 extensions.
+    /// With a seed, sessionless requests carry a nonce too, and the client ignores packets that
+    /// don't identify one of its requests (docs/internals/protocol/keys.md). Requires servers with
+    /// the R2P2 extensions.
     pub nonce_seed: Option<u64>,
     /// Limits for multi-packet replies.
     pub reassembly: ReassemblyLimits,
 }
 
 impl Default for ClientConfig {
-    /// Returns the configuration for a client of a group in `hovercraft` mode. The client uses
-    /// sessions, assumes an MTU of 1500 bytes, and knows only the group's address.
+    /// Suits a group in `hovercraft` mode, with sessions, a 1,500-byte MTU and no node addresses.
     fn default() -> Self {
         Self {
             sessions: true,
@@ -225,8 +221,7 @@ impl Default for ClientConfig {
             probing: None,
             remote: false,
             nonce_seed: None,
-            // One incomplete reply for each operation in flight, because a single server may send
-            // them all.
+            // A single server may be sending the replies to all operations in flight.
             reassembly: ReassemblyLimits {
                 slots_per_peer: 1024,
                 ..ReassemblyLimits::default()
@@ -236,53 +231,56 @@ impl Default for ClientConfig {
 }
 
 impl ClientConfig {
-    /// Returns whether the client sends to the servers by multicast, and can use probes to test
-    /// which of them the multicast reaches.
+    /// Whether the client uses multicast and can probe its reach.
     pub(super) fn has_multicast(&self) -> bool {
         self.probing
             .as_ref()
             .is_some_and(|probing| probing.delivery == Delivery::Multicast)
     }
 
-    /// Returns whether packets for the group may pass through a gateway or router, whose failure
-    /// shows only in late replies.
+    /// Whether group packets may pass through a gateway or router, whose failure shows up only as
+    /// late replies.
     pub(super) fn may_have_forwarder(&self) -> bool {
         self.probing
             .as_ref()
             .is_none_or(|probing| probing.delivery == Delivery::Forwarder)
     }
 
-    /// Returns the configuration with every value in its documented range.
+    /// Clamps every value to its documented range.
     pub(super) fn sanitized(mut self) -> Self {
-        self.retransmit_min = self.retransmit_min.max(Duration::from_micros(1));
-        self.retransmit_min = self.retransmit_min.min(WAIT_CEILING);
+        self.retransmit_min = self
+            .retransmit_min
+            .clamp(Duration::from_micros(1), WAIT_CEILING);
         self.retransmit_max = self.retransmit_max.clamp(self.retransmit_min, WAIT_CEILING);
         self.retransmit_initial = self
             .retransmit_initial
             .clamp(self.retransmit_min, self.retransmit_max);
+
         self.rid_count = self.rid_count.clamp(RIDS_FLOOR, RIDS).next_power_of_two();
-        // A free rid always exists, and it was last used long ago.
+        // Ensures that there is always a free rid that hasn't been used recently.
         self.outstanding_max = self.outstanding_max.clamp(1, self.rid_count / 2);
         self.held_max = self.held_max.clamp(1, HELD_CEILING);
         self.admin_max = self
             .admin_max
             .clamp(1, ADMIN_CEILING.min(self.rid_count / 4));
         self.transmits_max = self.transmits_max.max(1);
+
         self.congestion_control &= self.sessions;
         self.bundle_max = self.bundle_max.clamp(1, BUNDLE_MAX.into());
         self.seq_window = self.seq_window.max(1);
-        // The servers may end any session after `EXPIRY_MAX`. With a longer expiry, the client
-        // would count on a session that has ended, and on its locks.
+        // The servers may expire any session after `EXPIRY_MAX`, so a longer expiry would let the
+        // client rely on locks that it has lost.
         self.session_expiry = self
             .session_expiry
             .map(|expiry| expiry.clamp(SessionTerms::EXPIRY_MIN, SessionTerms::EXPIRY_MAX));
+
         self.packet_max = self.packet_max.clamp(PACKET_FLOOR, UDP_PAYLOAD_CEILING);
-        // Every packet carries at least this much, except the first one of a request with a
-        // handshake.
+        // Every packet has at least this much payload, except a first packet with a handshake.
         let message_ceiling =
             usize::from(u16::MAX - 1) * (self.packet_max - Extensions::HEADER_LEN_MAX);
         self.request_max = self.request_max.min(message_ceiling);
         self.client_hello.truncate(message_ceiling);
+
         self.reassembly.message_max = self.reply_max;
         self
     }

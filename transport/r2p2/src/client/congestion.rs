@@ -1,16 +1,14 @@
-//! The client's congestion control (docs/internals/protocol/flow-control.md): when the next
-//! operation may be sent.
+//! Client-side congestion control. See docs/internals/protocol/flow-control.md.
 //!
-//! As in Swift (SIGCOMM 2020) the client has two windows, and an operation needs room in both.
+//! As in Swift (SIGCOMM 2020), there are two windows, and an operation must fit in both.
 //!
-//! | window | counts | shrinks for |
+//! | Window | Counts | Shrinks on |
 //! |---|---|---|
-//! | `nodes` | operations | marked replies, DROPs, operations that were given up, silence |
-//! | `network` | bytes of requests and of their expected replies | a round trip that is longer than its base, without the time in the servers; loss |
+//! | `nodes` | Operations | Marked replies, DROPs, abandoned operations, silence |
+//! | `network` | Bytes of requests and expected replies | Network queueing delay, loss |
 //!
-//! Short and long requests each have the whole `network` window, so a short one never waits for a
-//! long one that exceeds it. The packets of long replies, which the client requests (pulls), also
-//! have the whole window.
+//! Short requests, long requests and pulled reply packets can each use the whole `network` window,
+//! so a short request is never stuck behind a long one that exceeds it.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -22,48 +20,39 @@ use crate::congestion::{InFlight, PAUSE_MAX, PathDelay, TARGET_DELAY, Window, Wi
 use crate::wire::{Pressure, Pull, Timing, UNASKED_PACKETS};
 use crate::{Address, Instant};
 
-/// Units that one operation occupies in the congestion window that limits the load on the nodes.
-/// With this scale, the window can shrink to 1/1024 of an operation.
+/// Cost of one operation in the `nodes` window, which can thus shrink to 1/1024 of an operation.
 const OPERATION: usize = 1024;
-/// Initial size of both of the client's congestion windows. The window that limits the load on the
-/// nodes counts operations, and the window that limits the load on the network counts packets.
+/// Initial window size, in operations for `nodes` and in packets for `network`.
 const INITIAL: usize = 32;
 /// Bytes of a full packet on the wire.
 const PACKET: usize = 1500;
 /// Bytes that headers and encryption add to a request.
 const OVERHEAD: usize = 150;
-/// Longest time over which the packets of one request are paced. Meanwhile the congestion signals
-/// about its first packet become stale, and the servers hold the incomplete request.
+/// Limits how long a request is paced, because meanwhile its congestion signals go stale and the
+/// servers must buffer it.
 const PACING_MAX: Duration = Duration::from_millis(20);
-/// Queueing delay that counts as a sign of overload even if it is measured only once. The client
-/// measures it when it asks a node which packets of a request are missing. A single request of 64
-/// kB causes less delay than this on a 20 Mbit/s link.
+/// Queueing delay at which a single SACK round trip indicates overload. One 64 kB request causes
+/// less than this on a 20 Mbit/s link.
 const LONG_QUEUE: Duration = Duration::from_millis(50);
-/// Minimum number of lost packets, among those sent or requested together, that indicates a full
-/// queue and not random loss.
+/// Minimum losses in one flight that indicate a queue overflow rather than random loss.
 const OVERFLOW_PACKETS: usize = 4;
-/// Time after a congestion signal for which the client assumes that the queue still exists.
+/// How long a queue is assumed to persist after a congestion signal.
 const MEMORY: Duration = Duration::from_secs(1);
-/// If an operation waits at least this long in the client before it is sent, the client reports to
-/// the servers that it holds work back.
+/// Hold time from which the client reports a backlog to the servers.
 const HELD_LONG: Duration = Duration::from_millis(100);
-/// Time for which the client remembers that it saw queueing on a network path whose base (minimum)
-/// delay is confirmed. During this time, extra delay on a new path counts as queueing too.
+/// After queueing on a path with a confirmed base delay, extra delay on a new path also counts as
+/// queueing for this long.
 const CONFIRMED_FOR: Duration = Duration::from_millis(250);
-/// Delay above a path's base round-trip time that a client with a small congestion window treats as
-/// jitter, and not as queueing.
+/// Extra delay that is attributed to jitter rather than queueing while the window is small.
 const JITTER: Duration = Duration::from_millis(8);
-/// Minimum time after a request within which further requests count as the same burst. They may
-/// queue behind the first one on the client's own link, although that link is idle between bursts.
+/// Minimum duration of a burst, whose requests may queue behind each other on the client's link
+/// even though it is idle between bursts.
 const BURST: Duration = TARGET_DELAY;
-/// Longest duration of a burst. Only the first request of a burst can show a queue, so a longer one
-/// would delay that signal.
+/// Caps a burst, because only its first request can reveal a queue.
 const BURST_MAX: Duration = Duration::from_millis(20);
-/// Time to transmit one byte at 20 Mbit/s. On a slower link, transmitting a single packet takes
-/// most of the queueing delay that congestion control aims for.
+/// Time per byte at 20 Mbit/s. On slower links, one packet takes up most of the target delay.
 const BYTE_TIME: Duration = Duration::from_nanos(400);
-/// Maximum number of nodes for which the client tracks the network delay. When another node is
-/// added, the node that has been tracked the longest is forgotten.
+/// Maximum number of paths to track. The oldest is evicted first.
 const PATHS_MAX: usize = 16;
 
 /// Whether a request has one packet or several.
@@ -74,7 +63,7 @@ pub(crate) enum Length {
 }
 
 impl Length {
-    /// Returns the number of packets for a body of `len` bytes, roughly.
+    /// Estimates the packet count for a body of `len` bytes.
     pub(crate) const fn packets(len: usize, config: &ClientConfig) -> usize {
         (len + OVERHEAD).div_ceil(config.packet_max)
     }
@@ -87,23 +76,20 @@ impl Length {
         }
     }
 
-    /// Returns the maximum body length in bytes of a short request, which is one that fits in a
-    /// single packet.
+    /// Largest body that fits in a single packet, in bytes.
     pub(crate) const fn short_max(config: &ClientConfig) -> usize {
         config.packet_max.saturating_sub(OVERHEAD)
     }
 }
 
-/// The share of the congestion windows that an operation in flight occupies, or that all operations
-/// of one request occupy.
+/// The window space reserved by an operation, or by all operations of a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Claim {
     length: Length,
     bytes: usize,
-    /// Time over which the packets of the request's first transmission were paced, from the first
-    /// packet to the last.
+    /// Time from the first to the last packet of the initial transmission.
     paced: Duration,
-    /// Whether the request continues a burst: it was sent shortly after the burst's first request.
+    /// Whether the request continued a burst rather than starting one.
     follows: bool,
 }
 
@@ -112,120 +98,100 @@ impl Claim {
         self.length
     }
 
-    /// Adds the bytes of `other` to this request's share of the congestion window. `other` is the
-    /// share of a further operation that is sent in the same request.
     pub(crate) const fn add(&mut self, other: Self) {
         self.bytes += other.bytes;
     }
 
-    /// Splits this reservation of congestion window space, which covers `all` operations. Removes
-    /// and returns the fraction `operations / all` of its bytes.
-    pub(crate) const fn take_share(&mut self, operations: usize, all: usize) -> Self {
+    /// Splits off the share of `operations` from a claim that covers `all` operations.
+    pub(crate) const fn split_off(&mut self, operations: usize, all: usize) -> Self {
         let bytes = self.bytes * operations / all;
         self.bytes -= bytes;
         Self { bytes, ..*self }
     }
 }
 
-/// The measurements that congestion control takes from one reply.
+/// Congestion measurements from one reply.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sample {
     pub(crate) from: Address,
-    /// Time at which the first packet of the request's first transmission was sent.
+    /// When the first packet of the request was first sent.
     pub(crate) sent: Instant,
-    /// Time at which the first packet of the reply has arrived.
+    /// When the first packet of the reply arrived.
     pub(crate) arrived: Instant,
     pub(crate) timing: Option<Timing>,
-    /// Number of operations that the response completes. The next field, `len`, is the mean length
-    /// of their replies in bytes.
+    /// Number of operations that the response completes.
     pub(crate) operations: usize,
+    /// Mean size of their replies, in bytes.
     pub(crate) len: usize,
-    /// Whether the request was sent more than once. If its first transmission was lost, the
-    /// measured round-trip time is too long. The client may still slow down because of such a
-    /// sample, but does not take it as evidence that overload causes missing replies.
+    /// If so, the RTT may be overestimated. Such a sample can slow the client down, but isn't
+    /// evidence that missing replies are due to overload.
     pub(crate) was_retransmitted: bool,
-    /// Number of extra unicast copies sent of each request packet, for nodes that multicast does
-    /// not reach.
+    /// Extra unicast copies of each packet, for nodes that multicast doesn't reach.
     pub(crate) copies: usize,
 }
 
-/// A group of packets whose round trip has ended by their arrival or loss, as a sample for
-/// congestion control.
+/// Packets that were sent or pulled together, and have since arrived or been lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Flight {
     pub(crate) sent: Instant,
     pub(crate) packets: usize,
 }
 
-/// The client's own earlier packets behind which a request may have queued.
+/// The client's own packets that a request may have queued behind.
 #[derive(Clone, Copy, Debug, Default)]
 struct Ahead {
-    /// Whether the client sent other requests just before this one, within the same [`BURST`]. This
-    /// request may have queued behind them on the client's own link.
+    /// Whether earlier requests were sent in the same [`BURST`].
     has_requests: bool,
-    /// Upper estimate of the time to transmit the unicast copies of the request's first packet,
-    /// which go to the nodes that multicast does not reach.
+    /// Upper estimate of the time to send the unicast copies of the first packet.
     copies: Duration,
 }
 
-/// The network path to one node. Each path has its own base delay (the delay without a queue),
-/// because the nodes that reply may be at several sites.
+/// The path to one node. Each has its own base delay, because nodes may be at different sites.
 #[derive(Debug)]
 struct Path {
     node: Address,
     delay: PathDelay,
-    /// Whether a round trip has confirmed the base delay of this path. Until then, the path uses
-    /// the base delay of the nearest other node.
+    /// Whether a round trip has confirmed the base delay. Until then, the path borrows that of the
+    /// nearest node.
     is_measured: bool,
 }
 
-/// A client's two congestion windows, for the nodes and for the network, and the congestion signals
-/// that it has received.
+/// The congestion windows and the signals that drive them.
 #[derive(Debug)]
 pub(crate) struct Congestion {
-    /// Whether congestion control is on. Without it every request is admitted, and none counts
-    /// against the windows.
+    /// If `false`, every request is admitted and nothing is counted.
     is_enabled: bool,
     nodes: Window,
     network: Window,
     paths: Vec<Path>,
-    /// Difference between the longest and the shortest base delay of the paths to the nodes.
+    /// Difference between the largest and smallest base delay.
     spread: Duration,
-    /// Time of the latest round trip, if it showed queueing delay; otherwise `None`. Round trips
-    /// count only on network paths whose minimum delay is confirmed. Only the first request of a
-    /// burst can set this field, but any request can clear it.
+    /// Time of the latest round trip on a confirmed path, if it saw queueing. Only the first
+    /// request of a burst sets this, but any request can clear it.
     waited: Option<Instant>,
-    /// The time during which requests count as part of the latest [burst](BURST).
+    /// The latest [burst](BURST).
     burst: Range<Instant>,
     operations: usize,
-    /// Bytes in flight, counted separately for single-packet and multi-packet requests, and indexed
-    /// by [`Length`].
+    /// Bytes in flight, indexed by [`Length`].
     bytes: [usize; 2],
-    /// Time until which the client pauses sending because its requests have exceeded a congestion
-    /// window. There is one time for single-packet requests and one for longer ones, indexed by
-    /// [`Length`].
+    /// End of the pause that follows exceeding a window, indexed by [`Length`].
     resume: [Instant; 2],
-    /// Moving average of the reply length in bytes. For a long reply, only the first packets count,
-    /// which the server sends without waiting for the client to request them.
+    /// Moving average of the reply size in bytes, not counting pulled packets.
     reply_len: usize,
-    /// Latest round-trip time of a request that was not retransmitted, measured from its last
-    /// packet.
+    /// Latest RTT of a request that wasn't retransmitted, measured from its last packet.
     measured: Duration,
-    /// The round-trip time that the client uses to pace its sending. Normally it equals `measured`.
-    /// If the client has given up on an operation since the last reply, it is the time that this
-    /// operation spent in flight.
+    /// RTT used for pacing: `measured`, or the flight time of an operation that was abandoned since
+    /// the last reply.
     round_trip: Duration,
-    /// Time of the latest retransmission timeout or detected packet loss.
+    /// Last retransmission timeout or detected loss.
     lost: Option<Instant>,
-    /// Latest time at which a queue in the network was seen.
+    /// Last sign of a queue in the network.
     link_queue: Option<Instant>,
-    /// Whether the most recently sent operation had been queued in this client for a long time
-    /// before it was sent.
+    /// Whether the most recently sent operation was held for at least [`HELD_LONG`].
     has_held_long: bool,
-    /// Time of the latest sign of overload. The signs are a reply flagged as congested, a refusal
-    /// (DROP), and queueing delay in the network for a request that was not retransmitted.
+    /// Last marked reply, DROP, or network queueing on a request that wasn't retransmitted.
     overloaded: Option<Instant>,
-    /// Latest time at which an operation in flight was given up.
+    /// When an operation in flight was last abandoned.
     gave_up: Option<Instant>,
 }
 
@@ -261,20 +227,17 @@ impl Congestion {
         }
     }
 
-    /// Returns whether the client uses congestion control.
     pub(crate) const fn is_enabled(&self) -> bool {
         self.is_enabled
     }
 
-    /// Returns the size, in operations, of the congestion window that protects the server nodes
-    /// from overload. A separate window protects the network.
+    /// Size of the `nodes` window, in operations.
     pub(crate) fn window(&self) -> f64 {
         self.nodes.size() as f64 / OPERATION as f64
     }
 
-    /// Returns the difference in base delay (delay without queueing) between the most distant and
-    /// the nearest node that has replied. The smoothed round-trip time does not show it, because it
-    /// forgets a distant node while near ones reply.
+    /// Difference in base delay between the farthest and nearest node. The smoothed RTT hides it,
+    /// because it forgets a distant node while nearby ones are replying.
     pub(crate) const fn spread(&self) -> Duration {
         self.spread
     }
@@ -282,34 +245,34 @@ impl Congestion {
     /// Returns whether a request with a body of `len` bytes may be sent now.
     #[inline]
     pub(crate) fn admits(&mut self, now: Instant, length: Length, len: usize) -> bool {
-        !self.is_enabled
-            || now >= self.resume[length as usize]
-                && self
-                    .nodes
-                    .admits(now, self.operations * OPERATION, OPERATION)
-                && self
-                    .network
-                    .admits(now, self.bytes[length as usize], self.cost(len))
+        if !self.is_enabled {
+            return true;
+        }
+        if now < self.resume[length as usize] {
+            return false;
+        }
+
+        let bytes = self.bytes[length as usize];
+        self.nodes
+            .admits(now, self.operations * OPERATION, OPERATION)
+            && self.network.admits(now, bytes, self.cost(len))
     }
 
-    /// Returns whether more is in flight than the congestion windows now permit. Bytes in flight
-    /// are counted separately for single-packet and multi-packet requests, and `claim` selects
-    /// which of the two counts is checked.
+    /// Returns whether more is in flight than the windows now allow for requests like `claim`.
     pub(crate) const fn is_overfull(&self, claim: Claim) -> bool {
         self.operations * OPERATION > self.nodes.size()
             || self.bytes[claim.length as usize] > self.network.size()
     }
 
-    /// Returns the time until which congestion control pauses the sending of requests of this
-    /// `length`.
+    /// Returns when requests of this `length` may be sent again.
     pub(crate) const fn resume(&self, length: Length) -> Instant {
         self.resume[length as usize]
     }
 
-    /// Reserves room in the congestion windows for a request of `len` bytes that is sent now. If
-    /// `length` says that it has several packets, also computes their pacing, given that the client
-    /// gives up at `deadline`. Each packet may also be sent as `copies` unicast copies. Returns
-    /// `None` if congestion control is off.
+    /// Reserves window space for a request of `len` bytes, and computes its pacing.
+    ///
+    /// `copies` is the number of extra unicast copies per packet. Returns `None` if congestion
+    /// control is disabled.
     #[inline]
     pub(crate) fn claim(
         &mut self,
@@ -322,10 +285,12 @@ impl Congestion {
         if !self.is_enabled {
             return None;
         }
+
         let follows = now < self.burst.end;
         if !follows {
             self.burst = now..now + BURST;
         }
+
         let mut claim = Claim {
             length,
             bytes: self.cost(len),
@@ -333,23 +298,22 @@ impl Congestion {
             follows,
         };
         if length == Length::Long {
-            // Each long request occupies a narrow link for longer. Replies of near and distant
-            // nodes arrive in groups, so the next requests wait behind each other, which is no
-            // congestion.
+            // Long requests extend the burst, because they occupy a slow link for longer. Replies
+            // from near and far nodes arrive in clumps, so the next requests queue behind each
+            // other even without congestion.
             let starts = if follows { self.burst.end } else { now };
             let ends = starts + BYTE_TIME.saturating_mul((len * (1 + copies)) as u32);
             self.burst.end = ends.clamp(self.burst.end, self.burst.start + BURST_MAX);
             claim.paced = self.pacing(claim, deadline.since(now));
         }
+
         self.operations += 1;
         self.bytes[length as usize] += claim.bytes;
         Some(claim)
     }
 
-    /// Returns the time over which to spread the packets of one transmission of a request; zero for
-    /// a short request. This time is part of the pause that congestion control would impose anyway
-    /// for `claim`, the request's share of the congestion windows. It is at most a quarter of
-    /// `left`, the time until the request's deadline.
+    /// Returns the time over which to spread a request's packets, given the time `left` until its
+    /// deadline. It comes out of the pause that would follow the request anyway.
     #[inline]
     pub(crate) fn pacing(&self, claim: Claim, left: Duration) -> Duration {
         match claim.length {
@@ -362,9 +326,8 @@ impl Congestion {
         }
     }
 
-    /// Updates the congestion windows from the delays and congestion signals of a reply (`sample`).
-    /// `claim` is the space that each operation of the request occupied in the windows; a request
-    /// that opens a session has none.
+    /// Updates the windows from a reply. `claim` is per operation, and `None` when opening a
+    /// session.
     #[inline]
     pub(crate) fn answered(
         &mut self,
@@ -383,125 +346,115 @@ impl Congestion {
             was_retransmitted,
             copies,
         } = sample;
-        let of_all = |one: InFlight| InFlight {
+        let for_all_operations = |one: InFlight| InFlight {
             cost: one.cost * operations,
             ..one
         };
-        let in_nodes = timing.and_then(|timing| timing.mark.excess());
+        let node_queue = timing.and_then(|timing| timing.mark.excess());
         let bytes = claim.map_or(0, |claim| claim.bytes);
         let ahead = Ahead {
             has_requests: claim.is_some_and(|claim| claim.follows),
             copies: BYTE_TIME * (copies * bytes.min(PACKET)) as u32,
         };
         let delay = timing.map(|timing| arrived.since(sent).saturating_sub(timing.held()));
-        let in_network = delay.and_then(|delay| self.observe(now, from, delay, bytes, ahead));
-        if in_network.is_some() {
+        let network_queue = delay.and_then(|delay| self.observe(now, from, delay, bytes, ahead));
+
+        if network_queue.is_some() {
             self.link_queue = Some(now);
         }
-        if in_nodes.is_some() || in_network.is_some() && !was_retransmitted {
+        if node_queue.is_some() || (network_queue.is_some() && !was_retransmitted) {
             self.overloaded = Some(now);
         }
-        if claim.is_some() || in_nodes.is_some() {
-            self.nodes
-                .acknowledged(now, of_all(self.in_nodes(sent)), in_nodes);
+        if claim.is_some() || node_queue.is_some() {
+            let message = for_all_operations(self.in_nodes(sent));
+            self.nodes.acknowledged(now, message, node_queue);
         }
+
         let Some(claim) = claim else { return };
         if !was_retransmitted {
             self.measured = arrived.since(sent + claim.paced);
         }
         self.round_trip = self.measured;
-        self.reply_len = (7 * self.reply_len + len.min(usize::from(UNASKED_PACKETS) * PACKET)) / 8;
-        self.network
-            .acknowledged(now, of_all(self.in_network(claim, sent)), in_network);
+        let unpulled_len = len.min(usize::from(UNASKED_PACKETS) * PACKET);
+        self.reply_len = (7 * self.reply_len + unpulled_len) / 8;
+
+        let message = for_all_operations(self.in_network(claim, sent));
+        self.network.acknowledged(now, message, network_queue);
         self.pause(now, claim, operations, rng);
     }
 
-    /// Returns how many packets of long replies the client may request with its next pull, while
-    /// `pulled` packets are in flight. That is a quarter of the network window, but no more than
-    /// one pull can name. Returns 0 until that much is free, so that the client needs few pulls.
-    pub(crate) fn room_to_pull(&mut self, now: Instant, pulled: usize) -> usize {
+    /// Returns how many reply packets to pull next, with `pulled` already in flight.
+    ///
+    /// To keep pulls infrequent, this is 0 until a whole batch fits in the window.
+    pub(crate) fn pull_allowance(&mut self, now: Instant, pulled: usize) -> usize {
         let window = (self.network.size() / PACKET).max(1);
-        let least = window.div_ceil(4).min(Pull::PACKETS_MAX);
-        if self.network.admits(now, pulled * PACKET, least * PACKET) {
-            least
+        let batch = window.div_ceil(4).min(Pull::PACKETS_MAX);
+        if self.network.admits(now, pulled * PACKET, batch * PACKET) {
+            batch
         } else {
             0
         }
     }
 
-    /// Updates the network's congestion window after the round trip `flight` with the server
-    /// `from`. In such a round trip, the client asks for more packets of a long reply, or asks
-    /// which packets of its request are missing.
+    /// Updates the network window after a pull or SACK round trip with `from`.
     ///
-    /// `arrived` is the arrival time of the answer, or `None` if the round trip says nothing about
-    /// the network. `pulled` is the number of other reply packets that the client has requested and
-    /// that are still in flight.
+    /// `arrived` is `None` if the round trip says nothing about the network. `pulled` counts the
+    /// other pulled packets still in flight.
     pub(crate) fn flight_ended(
         &mut self,
         now: Instant,
         from: Address,
-        (flight, arrived): (Flight, Option<Instant>),
+        flight: Flight,
+        arrived: Option<Instant>,
         pulled: usize,
     ) {
         let message = self.of_flight(flight, pulled);
         let queue = arrived.and_then(|arrived| {
-            self.observe(
-                now,
-                from,
-                arrived.since(flight.sent),
-                PACKET,
-                Ahead::default(),
-            )
+            let delay = arrived.since(flight.sent);
+            self.observe(now, from, delay, PACKET, Ahead::default())
         });
+
         if queue.is_some() {
-            (self.link_queue, self.overloaded) = (Some(now), Some(now));
+            self.link_queue = Some(now);
+            self.overloaded = Some(now);
         }
         self.network.acknowledged(now, message, queue);
     }
 
-    /// Records that `lost` of the packets in `flight` are missing, and adjusts the network's
-    /// congestion window. The packets belong to one request or to its reply. `claim` is that
-    /// request's share of the congestion windows.
+    /// Shrinks the network window after `lost` packets of a request or its reply went missing.
     ///
-    /// A few lost packets count as random loss, which must not pause sending. Many lost packets
-    /// indicate a full queue. Such a queue may let so few messages through that round-trip times do
-    /// not reveal it.
+    /// A few losses are treated as random and must not pause sending. Many indicate a full queue,
+    /// which may let too few messages through to show up in the RTT.
     pub(crate) fn packets_lost(&mut self, now: Instant, claim: Claim, flight: Flight, lost: usize) {
         self.lost = Some(now);
         let message = self.of_flight(flight, 0);
-        if lost >= OVERFLOW_PACKETS && 4 * lost >= flight.packets {
+
+        let is_overflow = lost >= OVERFLOW_PACKETS && 4 * lost >= flight.packets;
+        if is_overflow {
             self.network.refused(now, message);
         } else if let Some(spare) = self.network.size().checked_sub(claim.bytes) {
-            self.network.lost(
-                now,
-                InFlight {
-                    cost: spare.min(lost * PACKET),
-                    ..message
-                },
-            );
+            let cost = spare.min(lost * PACKET);
+            self.network.lost(now, InFlight { cost, ..message });
         }
     }
 
-    /// Returns how many lost packets of a request the client may retransmit at once.
-    pub(crate) fn room_for_round(&mut self, now: Instant) -> usize {
+    /// Returns how many lost packets of a request may be retransmitted in one round.
+    pub(crate) fn round_allowance(&mut self, now: Instant) -> usize {
         let size = self.network.size();
         self.network.admits(now, size, PACKET);
         (size / PACKET).max(1)
     }
 
-    /// Returns the time to wait between an ACK and the next round of retransmitted packets, if the
-    /// network window is smaller than a packet.
+    /// Returns the delay between an ACK and the next round if the window is less than a packet.
     pub(crate) fn pause_between_rounds(&self, round_trip: Duration) -> Duration {
         self.network.pause(PACKET, round_trip)
     }
 
-    /// Returns how much longer to wait for the reply to a multi-packet request. At `sent`, the
-    /// client asked `node` which packets of the request were missing. The node has now answered
-    /// that it holds none of its packets.
+    /// Returns how much longer to wait for a reply after `node` answered the SACK `sent` earlier by
+    /// saying that it holds no packets of the request.
     ///
-    /// The wait grows with the round-trip time and the queueing delay of that query. The request's
-    /// log entry, its acknowledgements and the reply all pass through the same network queue, and a
-    /// full queue drops them repeatedly.
+    /// The wait grows with that round trip's queueing delay, because the log entry, its
+    /// acknowledgements and the reply all cross the same queue, and may be dropped repeatedly.
     pub(crate) fn await_reply(
         &mut self,
         now: Instant,
@@ -511,32 +464,27 @@ impl Congestion {
     ) -> Duration {
         let path = self.paths.iter().find(|path| path.node == node);
         let round_trip = now.since(sent);
-        let queue = round_trip.saturating_sub(
-            path.and_then(|path| path.delay.base())
-                .unwrap_or(round_trip),
-        );
+        let base = path.and_then(|path| path.delay.base());
+        let queue = round_trip.saturating_sub(base.unwrap_or(round_trip));
+
         if queue > LONG_QUEUE {
             self.overloaded = Some(now);
-            self.network.refused(
-                now,
-                InFlight {
-                    sent,
-                    ..self.in_network(claim, sent)
-                },
-            );
+            let message = InFlight {
+                sent,
+                ..self.in_network(claim, sent)
+            };
+            self.network.refused(now, message);
         }
         (round_trip * 2 + queue * 16).min(PAUSE_MAX)
     }
 
-    /// Records that a server has refused, with a DROP, an operation that was sent at `sent`.
+    /// Records a DROP for an operation that was sent at `sent`.
     pub(crate) fn dropped(&mut self, now: Instant, sent: Instant) {
         self.overloaded = Some(now);
         self.nodes.refused(now, self.in_nodes(sent));
     }
 
-    /// Treats it as congestion that an operation has reached its deadline without a reply. Servers
-    /// that are far behind give no other signal. The operation was sent at `sent`, and `claim` is
-    /// the room that it took in the congestion windows.
+    /// Treats a missed deadline as congestion, because badly lagging servers give no other signal.
     pub(crate) fn gave_up(
         &mut self,
         now: Instant,
@@ -544,24 +492,19 @@ impl Congestion {
         sent: Instant,
         rng: &mut impl Rng,
     ) {
-        // The pause is a multiple of the round trip. Failure that this prevents: no reply arrives
-        // any more, and the pause stays as short as the round trip before the overload.
-        (self.gave_up, self.round_trip) = (Some(now), now.since(sent));
-        // The first such operation causes no pause, because the next one has to fence it.
+        self.gave_up = Some(now);
+        // Pauses scale with the RTT, which would keep its pre-overload value if replies stopped.
+        self.round_trip = now.since(sent);
+
+        // The first abandoned operation causes no pause, because the next one has to fence it.
         let message = self.in_nodes(sent);
-        self.nodes.refused(
-            now,
-            InFlight {
-                total: message.total.max(2 * OPERATION),
-                ..message
-            },
-        );
+        let total = message.total.max(2 * OPERATION);
+        self.nodes.refused(now, InFlight { total, ..message });
         self.pause(now, claim, 1, rng);
     }
 
-    /// Records the first retransmission timeout of an operation that was sent at `sent`.
-    /// `is_silent` means that no operation was answered since then, so more than one datagram may
-    /// be missing.
+    /// Records an operation's first retransmission timeout. `is_silent` means that nothing was
+    /// answered since it was `sent`, so more than one datagram may be missing.
     pub(crate) fn timed_out(&mut self, now: Instant, claim: Claim, sent: Instant, is_silent: bool) {
         self.lost = Some(now);
         self.network.lost(now, self.in_network(claim, sent));
@@ -570,16 +513,14 @@ impl Congestion {
         }
     }
 
-    /// Frees the space in the congestion windows that ended operations have occupied. `operations`
-    /// is their number, and `claim` their combined share.
+    /// Frees the combined `claim` of that many finished `operations`.
     #[inline]
     pub(crate) const fn release(&mut self, claim: Claim, operations: usize) {
         self.operations -= operations;
         self.bytes[claim.length as usize] -= claim.bytes;
     }
 
-    /// Pauses sending if a request was larger than a whole congestion window. The request had
-    /// `operations` operations, and `claim` is the room that each of them took in the windows.
+    /// Pauses sending if a request exceeded a whole window. `claim` is per operation.
     #[inline]
     fn pause(&mut self, now: Instant, claim: Claim, operations: usize, rng: &mut impl Rng) {
         let for_nodes = self.nodes.pause(operations * OPERATION, self.round_trip);
@@ -591,7 +532,8 @@ impl Congestion {
         if for_nodes.is_zero() && for_network.is_zero() {
             return;
         }
-        // Clients that were marked together must not return together.
+
+        // Jitter keeps clients that were marked together from resuming together.
         let jitter = rng.random_range(512..1536);
         for (resume, length) in self.resume.iter_mut().zip([Length::Short, Length::Long]) {
             let pause = if length == claim.length {
@@ -603,16 +545,14 @@ impl Congestion {
         }
     }
 
-    /// Records whether an operation that is sent now has waited long in this client. `submitted` is
-    /// the time of its submission, and `timeout` its time limit.
     #[inline]
-    pub(crate) fn note_wait(&mut self, now: Instant, submitted: Instant, timeout: Duration) {
-        self.has_held_long = submitted < now && now.since(submitted) >= HELD_LONG.min(timeout / 4);
+    pub(crate) fn record_wait(&mut self, now: Instant, submitted: Instant, timeout: Duration) {
+        let threshold = HELD_LONG.min(timeout / 4);
+        self.has_held_long = submitted < now && now.since(submitted) >= threshold;
     }
 
-    /// Returns the signs of overload that this client reports to the servers: a queue in the
-    /// network, and a long wait before sending. If congestion control works well, no queue forms
-    /// outside the client, so only that wait reveals the overload.
+    /// Returns the overload signals to report to the servers. When congestion control works, the
+    /// only queue is in the client, so nothing else would reveal the overload.
     #[inline]
     pub(crate) fn pressure(&self, now: Instant) -> Pressure {
         Pressure {
@@ -621,26 +561,21 @@ impl Congestion {
         }
     }
 
-    /// Returns whether the servers or the network have lately shown a queue. A missing reply is
-    /// then no evidence of a broken path.
+    /// Returns whether a queue was seen recently, so that a missing reply doesn't imply a broken
+    /// path.
     pub(crate) fn sees_overload(&self, now: Instant) -> bool {
         self.saw_overload(now - MEMORY)
     }
 
-    /// Returns whether the client has seen a sign of overload in the servers or the network at or
-    /// after the time `since`.
     pub(crate) fn saw_overload(&self, since: Instant) -> bool {
         self.overloaded >= Some(since)
     }
 
-    /// Returns whether an operation in flight was given up since `since`.
     pub(crate) fn has_given_up(&self, since: Instant) -> bool {
         self.gave_up >= Some(since)
     }
 
-    /// Checks that the congestion windows' counts of bytes and operations in flight equal the
-    /// totals of `claims`. Each item describes one request in flight: the window space that it
-    /// occupies, and its number of operations.
+    /// Checks the in-flight totals against each request's claim and operation count.
     pub(crate) fn check(&self, claims: impl Iterator<Item = (Claim, usize)>) -> Result<(), String> {
         let mut operations = 0;
         let mut bytes = [0; 2];
@@ -648,10 +583,11 @@ impl Congestion {
             operations += count;
             bytes[claim.length as usize] += claim.bytes;
         }
-        let stated = (self.operations, self.bytes);
+
+        let tracked = (self.operations, self.bytes);
         invariant!(
-            stated == (operations, bytes),
-            "the windows count {stated:?}, not {:?}",
+            tracked == (operations, bytes),
+            "the windows count {tracked:?}, not {:?}",
             (operations, bytes)
         );
         Ok(())
@@ -686,8 +622,8 @@ impl Congestion {
         }
     }
 
-    /// Records `delay`, the network's share of a round trip to `node`. Returns the excess queueing
-    /// delay if the client should slow down, and otherwise `None`.
+    /// Records the network `delay` of a round trip, and returns the excess if the client should
+    /// slow down. `bytes` is the size of the request.
     ///
     /// `ahead` describes the client's own earlier packets, which may explain part of the delay.
     /// `bytes` is the request's size: if the congestion window is small compared with it, and
@@ -700,51 +636,58 @@ impl Congestion {
         bytes: usize,
         ahead: Ahead,
     ) -> Option<Duration> {
-        let at = self
+        let index = self
             .paths
             .iter()
             .position(|path| path.node == node)
             .unwrap_or_else(|| self.add_path(node));
-        let before = self.paths[at].delay.base();
-        // The copies take no time on a fast link, so they must not lower the base. Failure that
-        // this prevents: a lone client without multicast uses a quarter of a narrow link.
-        let delay = delay
-            - before.map_or(Duration::ZERO, |base| {
-                delay.saturating_sub(base).min(ahead.copies)
-            });
-        let excess = self.paths[at].delay.observe(now, delay);
-        if self.paths[at].delay.base() != before {
+
+        // Discount our own unicast copies, or a single client without multicast would use only a
+        // quarter of a slow link. They take no time on a fast link, so never go below the base.
+        let old_base = self.paths[index].delay.base();
+        let behind_copies = old_base.map_or(Duration::ZERO, |base| {
+            delay.saturating_sub(base).min(ahead.copies)
+        });
+        let excess = self.paths[index].delay.observe(now, delay - behind_copies);
+        if self.paths[index].delay.base() != old_base {
             let bases = || self.paths.iter().filter_map(|path| path.delay.base());
-            self.spread = bases()
-                .max()
-                .zip(bases().min())
-                .map_or(Duration::ZERO, |(most, least)| most - least);
+            self.spread = match (bases().max(), bases().min()) {
+                (Some(max), Some(min)) => max - min,
+                _ => Duration::ZERO,
+            };
         }
-        let path = &mut self.paths[at];
-        path.is_measured |= !path.delay.has_waited();
-        // Failure that this prevents: a node answers direct reads in bursts, and their client uses
-        // a third of a narrow link.
-        if path.is_measured && !(ahead.has_requests && path.delay.has_waited()) {
-            self.waited = path.delay.has_waited().then_some(now);
+
+        let path = &mut self.paths[index];
+        if !path.delay.has_waited() {
+            path.is_measured = true;
+            self.waited = None;
+        } else if path.is_measured && !ahead.has_requests {
+            // Queueing within a burst doesn't count. Nodes answer direct reads in bursts, which
+            // would limit the client to a third of a slow link.
+            self.waited = Some(now);
         }
+
         let excess = excess?;
         let base = path.delay.base()?;
+        // Extra delay on a single path may only mean that the replier is at another site.
+        if now.since(self.waited?) >= CONFIRMED_FOR {
+            return None;
+        }
+
+        // Jitter looks like other clients' queueing, so without loss only a long queue slows a slow
+        // client further. Otherwise a single client on a radio link gets 2 % of its capacity.
         let has_lost = self.lost.is_some_and(|at| now.since(at) < MEMORY);
-        // A replier at another site shows a delay that the others do not.
-        self.waited.filter(|at| now.since(*at) < CONFIRMED_FOR)?;
-        // Jitter looks like the queue of other clients. Without loss, only a long queue makes a
-        // slow client slower still. Failure that this prevents: a lone client on a radio link sends
-        // a fiftieth of what it could.
         let is_slow = self.network.size() <= PACKET.max(bytes / 4) && !has_lost;
-        excess.checked_sub(base / 2 + if is_slow { JITTER } else { Duration::ZERO })
+        let jitter = if is_slow { JITTER } else { Duration::ZERO };
+        excess.checked_sub(base / 2 + jitter)
     }
 
-    /// Adds the path to a node, and returns its index in `paths`.
     #[cold]
     fn add_path(&mut self, node: Address) -> usize {
         if self.paths.len() == PATHS_MAX {
             self.paths.remove(0);
         }
+
         let base = self.paths.iter().filter_map(|path| path.delay.base()).min();
         self.paths.push(Path {
             node,

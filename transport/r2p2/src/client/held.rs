@@ -1,5 +1,4 @@
-//! The operations that the client has accepted and not sent: which one is sent next, and when one
-//! has waited too long.
+//! Operations waiting to be sent: scheduling and load shedding.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,29 +12,30 @@ use super::sender::Sender;
 use crate::Instant;
 use crate::congestion::{PAUSE_MAX, Turns};
 
-/// Minimum time for which the client assumes that an overload continues after the last sign of it.
-/// During this time, the client blames delays of unsent operations on overload rather than on an
-/// outage. The value is twice the longest pause that congestion control imposes.
+/// For at least this long after the last sign of overload, delays are attributed to overload rather
+/// than an outage.
 const OVERLOAD_LASTS: Duration = PAUSE_MAX.saturating_mul(2);
 
-/// The operations that the client has accepted and not sent yet. They have neither a sequence
-/// number nor a request id.
+#[derive(Debug)]
+struct Entry {
+    class: Class,
+    operation: Operation,
+    /// When the operation's timer fires.
+    wake: Instant,
+}
+
+/// Operations that were accepted but not yet sent, and so have no seq or rid.
 ///
-/// Operations nearly always arrive and leave in the order of their timers, so sorted queues serve
-/// in place of trees.
+/// They nearly always arrive and leave in timer order, so sorted queues replace trees.
 #[derive(Debug, Default)]
 pub(crate) struct Held {
-    /// Two queues of unsent operations, for single-packet and multi-packet requests ([`Length`]),
-    /// each in the order of submission. Each operation has its class and the time at which its
-    /// timer fires.
-    queues: [VecDeque<(Class, Operation, Instant)>; 2],
-    /// For each operation that the client has not sent yet, the time at which its timer fires, and
-    /// its ticket. The earliest is first.
+    /// Indexed by [`Length`], each in submission order.
+    queues: [VecDeque<Entry>; 2],
+    /// One per operation, earliest first.
     timers: VecDeque<(Instant, Ticket)>,
-    /// Decides whether a single-packet or a multi-packet operation is sent next, when both kinds
-    /// wait.
+    /// Arbitrates between short and long operations.
     turns: Turns,
-    /// Whether congestion control stopped the last attempt to send the waiting operations.
+    /// Whether congestion control blocked the last attempt to send.
     is_held_back: bool,
 }
 
@@ -44,32 +44,30 @@ impl Held {
         self.timers.len()
     }
 
-    /// Queues a newly submitted operation that cannot be sent yet. `length` selects the queue for
-    /// single-packet or for multi-packet requests. Sets a timer for the operation, halfway between
-    /// its submission and its deadline.
     pub(crate) fn push(&mut self, length: Length, class: Class, operation: Operation) {
         let wake = operation.half_time();
         self.arm((wake, operation.ticket));
-        self.queues[length as usize].push_back((class, operation, wake));
+        self.queues[length as usize].push_back(Entry {
+            class,
+            operation,
+            wake,
+        });
     }
 
-    /// Returns the ticket of the unsent operation that was submitted first.
     pub(crate) fn oldest(&self) -> Option<Ticket> {
         self.queues
             .iter()
-            .filter_map(|queue| Some(queue.front()?.1.ticket))
+            .filter_map(|queue| Some(queue.front()?.operation.ticket))
             .min()
     }
 
-    /// Returns the oldest unsent operation of this length class: single-packet or multi-packet.
     fn oldest_of(&self, length: Length) -> Option<(Class, &Operation)> {
         self.queues[length as usize]
             .front()
-            .map(|(class, operation, _)| (*class, operation))
+            .map(|entry| (entry.class, &entry.operation))
     }
 
-    /// Returns the next unsent operation for which the congestion windows have room. That is the
-    /// oldest one, unless a single-packet operation may overtake a multi-packet one.
+    /// Picks the oldest operation that the windows admit, except that short ones may overtake.
     #[inline]
     pub(crate) fn choose_next(
         &mut self,
@@ -80,16 +78,18 @@ impl Held {
         let [short, long] = [Length::Short, Length::Long].map(|length| {
             let (class, operation) = self.oldest_of(length)?;
             let len = operation.body.len();
-            sender
-                .admits(now, class, length, len, config)
-                .then_some((operation.ticket, len))
+            if !sender.admits(now, class, length, len, config) {
+                return None;
+            }
+            Some((operation.ticket, len))
         });
         let Some((long, len)) = long else {
             return short.map(|(short, _)| short);
         };
+
         match short {
-            // Older short ones count too. Failure that this prevents: a long one is the oldest only
-            // just before it is shed, and still has to wait for its turn.
+            // Older short operations use up turns too. Otherwise a long one would become the oldest
+            // just before being shed, and still have to wait for its turn.
             Some((short, _))
                 if short < long || self.turns.is_short_next(Length::packets(len, config)) =>
             {
@@ -103,7 +103,6 @@ impl Held {
         }
     }
 
-    /// Returns whether operations wait because congestion control has stopped them.
     pub(crate) fn is_held_back(&self) -> bool {
         self.is_held_back && self.len() > 0
     }
@@ -112,16 +111,20 @@ impl Held {
         self.is_held_back = is_held_back;
     }
 
-    /// Returns the earliest time after `now` at which congestion control ends a pause for which an
-    /// operation waits.
+    /// Returns when the earliest pause that is blocking an operation ends.
     #[inline]
     pub(crate) fn pause_end(&self, now: Instant, congestion: &Congestion) -> Option<Instant> {
         if !self.is_held_back {
             return None;
         }
+
         let end = |length| {
-            Some(congestion.resume(length))
-                .filter(|at| now < *at && self.oldest_of(length).is_some())
+            let at = congestion.resume(length);
+            if now < at && self.oldest_of(length).is_some() {
+                Some(at)
+            } else {
+                None
+            }
         };
         match (end(Length::Short), end(Length::Long)) {
             (Some(short), Some(long)) => Some(short.min(long)),
@@ -129,12 +132,11 @@ impl Held {
         }
     }
 
-    /// Returns an operation that has waited too long, with the reason. The caller must remove it.
-    /// `answered` is the time of the latest reply to an operation.
+    /// Returns an operation that has waited too long, for the caller to remove. `answered` is the
+    /// time of the latest reply.
     ///
-    /// Under overload, an operation fails after half of its timeout, which sheds load. During an
-    /// outage it waits until its deadline. The exception is when the client has recently given up
-    /// on an operation in flight: then it also fails after half of its timeout.
+    /// Operations are shed after half of their timeout under overload, or if one in flight was
+    /// recently abandoned. During an outage they wait until their deadline.
     pub(crate) fn next_to_shed(
         &mut self,
         now: Instant,
@@ -144,110 +146,98 @@ impl Held {
     ) -> Option<(Ticket, NotExecuted)> {
         loop {
             let (_, operation) = self.next_timer().filter(|(at, _)| *at <= now)?;
+            if now >= operation.deadline {
+                return Some((operation.ticket, NotExecuted::NeverSent));
+            }
+
             let since = operation.submitted - cx.config.timeout;
-            let is_early = now < operation.deadline;
-            let reason = match congestion.is_enabled() {
-                _ if !is_early => NotExecuted::NeverSent,
-                true if is_overloaded(now, since, congestion, answered, &cx.config) => {
-                    NotExecuted::Overloaded
-                }
-                true if congestion.has_given_up(since) => NotExecuted::NeverSent,
-                _ => {
-                    self.postpone_next();
-                    continue;
-                }
+            let may_shed = congestion.is_enabled();
+            let reason = if may_shed && is_overloaded(now, since, congestion, answered, &cx.config)
+            {
+                NotExecuted::Overloaded
+            } else if may_shed && congestion.has_given_up(since) {
+                NotExecuted::NeverSent
+            } else {
+                self.postpone_next();
+                continue;
             };
-            cx.counters.shed += u64::from(is_early);
+            cx.counters.shed += 1;
             return Some((operation.ticket, reason));
         }
     }
 
-    /// Returns the earliest timer among the operations that the client has not sent yet, with its
-    /// operation.
     #[inline]
     pub(crate) fn next_timer(&self) -> Option<(Instant, &Operation)> {
         let &(wake, ticket) = self.timers.front()?;
-        self.locate(ticket)
-            .map(|(length, at)| (wake, &self.queues[length][at].1))
+        let (queue, position) = self.locate(ticket)?;
+        Some((wake, &self.queues[queue][position].operation))
     }
 
-    /// Postpones the earliest timer of an unsent operation until that operation's deadline, so that
-    /// the operation keeps waiting.
+    /// Moves the earliest timer to its operation's deadline.
     fn postpone_next(&mut self) {
-        let Some((length, at)) = self
-            .timers
-            .pop_front()
-            .and_then(|(_, ticket)| self.locate(ticket))
-        else {
+        let Some((_, ticket)) = self.timers.pop_front() else {
             return;
         };
-        let (
-            _,
-            Operation {
-                ticket, deadline, ..
-            },
-            ref mut wake,
-        ) = self.queues[length][at];
-        *wake = deadline;
+        let Some((queue, position)) = self.locate(ticket) else {
+            return;
+        };
+
+        let entry = &mut self.queues[queue][position];
+        let deadline = entry.operation.deadline;
+        entry.wake = deadline;
         self.arm((deadline, ticket));
     }
 
-    /// Removes and returns the unsent operation with this ticket, and cancels its timer.
     pub(crate) fn remove(&mut self, ticket: Ticket) -> Option<(Class, Operation)> {
-        let (length, at) = self.locate(ticket)?;
-        let (class, operation, wake) = self.queues[length].remove(at)?;
-        self.timers
-            .remove(search(&self.timers, |timer| *timer, (wake, ticket))?);
-        Some((class, operation))
+        let (queue, position) = self.locate(ticket)?;
+        let entry = self.queues[queue].remove(position)?;
+        let timer = search(&self.timers, |timer| *timer, (entry.wake, ticket))?;
+        self.timers.remove(timer);
+        Some((entry.class, entry.operation))
     }
 
-    /// Checks that `timers` is sorted, and has exactly one entry for each unsent operation. Also
-    /// checks that no timer is later than its operation's deadline.
     pub(crate) fn check(&self) -> Result<(), String> {
         let all = || self.queues.iter().flatten();
         let mut timers: Vec<_> = all()
-            .map(|(_, operation, wake)| (*wake, operation.ticket))
+            .map(|entry| (entry.wake, entry.operation.ticket))
             .collect();
         timers.sort_unstable();
+
         invariant!(
             self.timers == timers,
-            "the held operations have other timers than {:?}",
+            "timers {:?} do not match the held operations",
             self.timers
         );
         invariant!(
-            all().all(|(_, of, wake)| *wake <= of.deadline),
-            "a held operation has no timer by its deadline"
+            all().all(|entry| entry.wake <= entry.operation.deadline),
+            "a held operation's timer is after its deadline"
         );
         Ok(())
     }
 
     fn arm(&mut self, timer: (Instant, Ticket)) {
         match self.timers.back() {
-            Some(last) if *last > timer => self
-                .timers
-                .insert(self.timers.partition_point(|of| *of < timer), timer),
+            Some(last) if *last > timer => {
+                let position = self.timers.partition_point(|other| *other < timer);
+                self.timers.insert(position, timer);
+            }
             _ => self.timers.push_back(timer),
         }
     }
 
-    /// Returns the index of the queue that holds the operation `ticket`, and the operation's
-    /// position in it.
+    /// Returns the queue index and position of `ticket`.
     fn locate(&self, ticket: Ticket) -> Option<(usize, usize)> {
-        (0..2).find_map(|length| {
-            Some((
-                length,
-                search(&self.queues[length], |held| held.1.ticket, ticket)?,
-            ))
+        (0..2).find_map(|queue| {
+            let position = search(&self.queues[queue], |entry| entry.operation.ticket, ticket)?;
+            Some((queue, position))
         })
     }
 }
 
-/// Returns whether unsent operations wait because of overload, and not because of an outage. That
-/// is so if the client has seen signs of queueing since `since` or within the last
-/// `OVERLOAD_LASTS`, or has recently got replies: the latest one at `answered`.
+/// Returns whether operations are being held because of overload rather than an outage.
 ///
-/// Replies count too, because no queue forms while the congestion window grows. Old operations
-/// would otherwise be sent and then time out, which keeps the window small.
+/// A recent reply (`answered`) counts as well as queueing, because no queue forms while the window
+/// is growing. Otherwise old operations would be sent, time out and keep the window small.
 pub(crate) fn is_overloaded(
     now: Instant,
     since: Instant,
@@ -259,7 +249,7 @@ pub(crate) fn is_overloaded(
         || answered.is_some_and(|at| now.since(at) < config.timeout / 4)
 }
 
-/// Returns the position of `wanted` in a queue that is sorted by `key`. It usually is the first.
+/// Binary search with a fast path for the front element.
 fn search<T, K: Ord>(queue: &VecDeque<T>, key: impl Fn(&T) -> K, wanted: K) -> Option<usize> {
     if key(queue.front()?) == wanted {
         Some(0)

@@ -1,19 +1,20 @@
-//! The client endpoint: sessions, retransmission, and matching of replies to operations. It reads
-//! no clock, opens no socket, and draws random numbers only from its seed.
+//! The sans-IO client: sessions, retransmission, and matching replies to operations.
 //!
-//! [`Client`] is the public API, and decides when operations and session requests are sent. Its
-//! parts do the rest. Each uses only those below it in this table:
+//! The client never reads a clock or opens a socket, and derives all randomness from its seed.
 //!
-//! | Module | Subject |
+//! [`Client`] is the public API and decides when to send operations and session requests. It
+//! delegates the rest to these modules, each of which depends only on those below it:
+//!
+//! | Module | Responsibility |
 //! |---|---|
 //! | `receiver` | Matches responses to operations, and turns replies into outcomes |
-//! | `held` | The operations that wait for a session or for room in a window |
-//! | `sender` | The requests in flight: bundling, transmission, retransmission, and their end |
-//! | `session` | The open session and its seqs, keep-alives, and the service's messages |
-//! | `routing` | The nodes to which a request goes, and those that multicast reaches |
-//! | `context` | What all parts share: configuration, counters, random numbers, and the output |
-//! | `request` | One request, with its operations and packets |
-//! | `congestion` | The windows that decide when an operation is sent |
+//! | `held` | Queues operations until there is a session and window space |
+//! | `sender` | Bundles, transmits, retransmits and completes requests |
+//! | `session` | Tracks the open session, its seqs, keep-alives and events |
+//! | `routing` | Chooses destinations, and tracks which nodes multicast reaches |
+//! | `context` | Shared state: configuration, counters, RNG and output queues |
+//! | `request` | A single request, with its operations and packets |
+//! | `congestion` | Congestion windows and pacing |
 
 mod config;
 mod congestion;
@@ -56,59 +57,57 @@ use request::{Operation, Request, Role};
 use sender::Sender;
 use session::{Current, Fate, Sessions};
 
-/// Client endpoint without I/O.
+/// A sans-IO R2P2 client endpoint.
 ///
 /// # Contract
 ///
-/// *Mutate, then drain.* After calls of `submit`, `submit_admin`, `cancel`, `set_nodes`,
-/// `handle_datagram` or `handle_timeout`, call [`poll_output`](Self::poll_output) until it returns
-/// `Timeout`, and carry out each output. Call `handle_timeout` at the time of the `Timeout`. Time
-/// must not run backwards. After a pause, pass in the waiting datagrams before calling
-/// `handle_timeout`. Otherwise the client gives up operations whose replies have arrived.
+/// After calling `submit`, `submit_admin`, `cancel`, `set_nodes`, `handle_datagram` or
+/// `handle_timeout`, drain [`poll_output`](Self::poll_output) until it returns `Timeout`, acting on
+/// each output. Call `handle_timeout` when that timeout expires. Time must not run backwards. After
+/// a stall, pass in any queued datagrams before calling `handle_timeout`, or the client will time
+/// out operations whose replies have already arrived.
 ///
 /// Every ticket gets exactly one [`Completion`], at most `timeout` after its submission.
 ///
 /// # With sessions
 ///
-/// The first submission requests a session from the servers, and operations wait until it is open.
-/// Each operation gets the next seq when it is first sent, and keeps seq and rid for all
-/// retransmissions. Therefore the servers execute it at most once
-/// (docs/internals/protocol/sessions.md, docs/internals/protocol/invariants.md#at-most-once).
+/// The first submission opens a session, and operations are held until that completes. Each
+/// operation is assigned a seq when it is first sent and keeps its seq and rid across
+/// retransmissions, so the servers execute it at most once (docs/internals/protocol/sessions.md,
+/// docs/internals/protocol/invariants.md#at-most-once).
 ///
-/// Operations in flight are concurrent, not FIFO. To execute one after another, submit it after the
-/// completion of the other. When the client gives up an operation, first-unacknowledged advances,
-/// and the next packet tells the servers to ignore late copies. An operation never moves to another
-/// session after it has been sent. A DROP means *not accepted now*
-/// (docs/internals/protocol/flow-control.md): the client waits and retransmits the operation.
+/// Operations in flight may execute in any order. To order two of them, wait for the first to
+/// complete before submitting the second. Abandoning an operation advances the first unacknowledged
+/// seq, so the next packet tells the servers to ignore late copies. Once sent, an operation never
+/// moves to another session. A DROP is a temporary rejection: the client backs off and retransmits.
 ///
 /// # Bundles
 ///
-/// Short operations that are submitted before one call of `poll_output`, or that get room in the
-/// windows together, share a request of at most [`bundle_max`](ClientConfig::bundle_max) operations
-/// (docs/internals/protocol/bundles.md). None waits for that, and each keeps its own seq, deadline
-/// and outcome.
+/// Small operations that are submitted before the same `poll_output` call, or admitted by
+/// congestion control together, share a request of up to [`bundle_max`](ClientConfig::bundle_max)
+/// operations (docs/internals/protocol/bundles.md). Bundling never delays an operation, and each
+/// keeps its own seq, deadline and outcome.
 ///
 /// # Overload
 ///
-/// The client holds operations while the servers or the network have a standing queue
-/// (docs/internals/protocol/flow-control.md). Short ones then pass long ones. An operation that was
-/// held for half of `timeout` ends as [`NotExecuted::Overloaded`]. Session updates and admin
-/// requests are never held. Of a long reply the client pulls as many packets as the network has
-/// room for (docs/internals/protocol/wire.md#multi-packet-messages).
+/// While the servers or the network have a standing queue, the client holds operations back and
+/// lets small ones overtake large ones (docs/internals/protocol/flow-control.md). An operation that
+/// is held for half of `timeout` fails with [`NotExecuted::Overloaded`]. Session updates and admin
+/// requests are never held. Large replies are pulled only as fast as the network allows.
 ///
-/// # Messages of the service
+/// # Events
 ///
-/// A service can send messages to its clients, which [`poll_event`](Self::poll_event) returns once
-/// and in order. With [`session_expiry`](ClientConfig::session_expiry) the client keeps its session
-/// alive while it only waits for them, and reports [`Event::ContactLost`] if that fails.
+/// A service can push events to its clients, and [`poll_event`](Self::poll_event) returns each of
+/// them once, in order. If [`session_expiry`](ClientConfig::session_expiry) is set, the client
+/// keeps its session alive while idle, and reports [`Event::ContactLost`] if it can't.
 ///
 /// # Without sessions
 ///
-/// In this mode the client works with any R2P2 server and sends no extensions, unless it has a
-/// [`nonce_seed`](ClientConfig::nonce_seed). Servers cannot recognise duplicates, so the client
-/// never retransmits. Of a multi-packet request it sends the first packet, and the others to the
-/// server that acknowledges it (docs/internals/protocol/wire.md#multi-packet-messages). After a
-/// DROP, the operation ends as not executed.
+/// In this mode the client works with any R2P2 server, because it sends no extensions unless it has
+/// a [`nonce_seed`](ClientConfig::nonce_seed). Servers can't detect duplicates, so the client never
+/// retransmits, and a DROP fails the operation as not executed. For a multi-packet request, it
+/// sends the first packet and then sends the rest to whichever server acknowledges it
+/// (docs/internals/protocol/wire.md#multi-packet-messages).
 ///
 /// # Example
 ///
@@ -119,8 +118,11 @@ use session::{Current, Fate, Sessions};
 /// let mut client = Client::new(ClientConfig { sessions: false, ..ClientConfig::default() }, 42);
 /// let now = Instant::ZERO;
 /// client.submit(now, Class::Write, "increment".into()).unwrap();
-/// let ClientOutput::Transmit { target: Target::Group, packet } = client.poll_output(now) else { panic!() };
+///
+/// let output = client.poll_output(now);
+/// let ClientOutput::Transmit { target: Target::Group, packet } = output else { panic!() };
 /// assert!(packet.ends_with(b"increment"));
+///
 /// let ClientOutput::Timeout(at, "give up operation") = client.poll_output(now) else { panic!() };
 /// client.handle_timeout(at);
 /// assert!(matches!(client.poll_output(at), ClientOutput::Done(_)));
@@ -132,15 +134,15 @@ pub struct Client {
     receiver: Receiver,
     sessions: Sessions,
     cx: Context,
-    /// Whether new operations are held back, because the client is about to switch to another
-    /// cryptographic key.
+    /// Holds back new operations until the key has been replaced.
     is_changing_key: bool,
 }
 
 impl Client {
-    /// Creates a client without operations. `seed` determines its first request id, the session
-    /// nonces and the jitter. Two clients that use the same address one after the other should have
-    /// different seeds.
+    /// Creates a client.
+    ///
+    /// `seed` determines the first request id, the session nonces and the jitter. Clients that
+    /// reuse an address should have different seeds.
     pub fn new(config: ClientConfig, seed: u64) -> Self {
         let mut cx = Context::new(config.sanitized(), seed);
         Self {
@@ -153,16 +155,15 @@ impl Client {
         }
     }
 
-    // Calls of the application.
-
-    /// Accepts an operation. The client sends it at once, or holds it until the session is open and
-    /// all limits permit.
+    /// Submits an operation.
+    ///
+    /// It is sent immediately if the session is open and all limits allow, and held otherwise.
     ///
     /// # Errors
     ///
-    /// [`SubmitError::TooLarge`] if the body is longer than `request_max`. [`SubmitError::Full`] if
-    /// `held_max` operations are held, or if the caller has not taken `outstanding_max + held_max`
-    /// completions.
+    /// [`SubmitError::TooLarge`] if the body exceeds `request_max`. [`SubmitError::Full`] if
+    /// `held_max` operations are held, or `outstanding_max + held_max` completions are waiting to
+    /// be polled.
     pub fn submit(
         &mut self,
         now: Instant,
@@ -172,9 +173,10 @@ impl Client {
         self.submit_since(now, now, class, body)
     }
 
-    /// Like [`submit`](Self::submit), for an operation that the caller has been waiting to submit
-    /// since `since`. The timeout counts from that time. If half of it has passed, the operation
-    /// fails as not executed, rather than being sent shortly before its deadline.
+    /// Like [`submit`](Self::submit), but counts the timeout from `since`.
+    ///
+    /// Use this if the operation has already waited in the caller's queue. If half of the timeout
+    /// has passed, it fails as not executed rather than being sent close to its deadline.
     ///
     /// # Errors
     ///
@@ -188,7 +190,7 @@ impl Client {
     ) -> Result<Ticket, SubmitError> {
         self.check_size(&body)?;
         if self.held.len() >= self.cx.config.held_max
-            || self.cx.output.is_neglected(&self.cx.config)
+            || self.cx.output.is_completion_queue_full(&self.cx.config)
         {
             self.cx.counters.refused_full += 1;
             return Err(SubmitError::Full {
@@ -197,20 +199,18 @@ impl Client {
         }
 
         let length = Length::of(body.len(), &self.cx.config);
-        let is_old = since < now && now.since(since) >= self.cx.config.timeout / 2;
-        let is_next = !is_old && self.held.len() == 0 && self.prepare_to_send(now);
-        let is_admitted = is_next
-            && self
+        let is_stale = since < now && now.since(since) >= self.cx.config.timeout / 2;
+        let mut is_admitted = false;
+        if !is_stale && self.held.len() == 0 && self.prepare_to_send(now) {
+            is_admitted = self
                 .sender
                 .admits(now, class, length, body.len(), &self.cx.config);
-        if is_next {
             self.held.set_held_back(!is_admitted);
         }
 
         self.cx.counters.submitted += 1;
-        let operation = self
-            .cx
-            .new_operation(body, since, since + self.cx.config.timeout);
+        let deadline = since + self.cx.config.timeout;
+        let operation = self.cx.new_operation(body, since, deadline);
         let ticket = operation.ticket;
         if is_admitted {
             self.sender
@@ -219,7 +219,7 @@ impl Client {
             self.held.push(length, class, operation);
         }
 
-        if is_old {
+        if is_stale {
             let is_overloaded = held::is_overloaded(
                 now,
                 since,
@@ -238,14 +238,15 @@ impl Client {
         Ok(ticket)
     }
 
-    /// Sends a request for the node at `node` itself, such as a status request. It belongs to no
-    /// session, goes only to that node, is retransmitted, and never enters the log. The node must
-    /// support the R2P2 extensions. It need not be one of [`set_nodes`](Self::set_nodes).
+    /// Sends an admin request, such as a status query, to `node` alone.
+    ///
+    /// Admin requests are retransmitted, but don't use a session or enter the log. The node must
+    /// support the R2P2 extensions, and need not be listed in [`set_nodes`](Self::set_nodes).
     ///
     /// # Errors
     ///
-    /// [`SubmitError::TooLarge`] if the body is longer than `request_max`. [`SubmitError::Full`] if
-    /// `admin_max` admin requests are in flight or too many packets wait for the caller. Admin
+    /// [`SubmitError::TooLarge`] if the body exceeds `request_max`. [`SubmitError::Full`] if
+    /// `admin_max` admin requests are in flight or the transmit queue is full, because admin
     /// requests are never held.
     pub fn submit_admin(
         &mut self,
@@ -255,7 +256,7 @@ impl Client {
     ) -> Result<Ticket, SubmitError> {
         self.check_size(&body)?;
         if self.sender.requests().admin_in_flight() >= self.cx.config.admin_max
-            || self.cx.output.is_congested(&self.cx.config)
+            || self.cx.output.is_transmit_queue_full(&self.cx.config)
         {
             self.cx.counters.refused_full += 1;
             return Err(SubmitError::Full {
@@ -266,26 +267,24 @@ impl Client {
         self.cx.counters.submitted += 1;
         let role = Role::Admin {
             node,
-            nonce: self.cx.nonces.take(),
+            nonce: self.cx.nonces.next_nonce(),
         };
-        let operation = self
-            .cx
-            .new_operation(body, now, now + self.cx.config.timeout);
-        Ok(self
-            .sender
-            .send_alone(
-                now,
-                role,
-                Class::Read,
-                operation,
-                &self.sessions,
-                &mut self.cx,
-            )
-            .ticket())
+        let deadline = now + self.cx.config.timeout;
+        let operation = self.cx.new_operation(body, now, deadline);
+        let id = self.sender.send_alone(
+            now,
+            role,
+            Class::Read,
+            operation,
+            &self.sessions,
+            &mut self.cx,
+        );
+        Ok(id.ticket())
     }
 
-    /// Cancels an operation. Its outcome is `Unknown`, or `NotExecuted(NeverSent)` if it had not
-    /// been sent yet. Returns whether the operation was outstanding.
+    /// Cancels an operation, and returns whether it was outstanding.
+    ///
+    /// Its outcome is `NotExecuted(NeverSent)` if it was still held, and `Unknown` otherwise.
     pub fn cancel(&mut self, now: Instant, ticket: Ticket) -> bool {
         if self.end_held(ticket, NotExecuted::NeverSent) {
             return true;
@@ -293,21 +292,23 @@ impl Client {
 
         let requests = self.sender.requests();
         let has_completion = |request: &Request| request.role().has_completion();
-        let found = requests
-            .find_ticket(ticket)
-            .filter(|(id, _)| requests.find(*id).is_some_and(has_completion));
-        let Some((id, at)) = found else { return false };
+        let Some((id, position)) = requests.find_ticket(ticket) else {
+            return false;
+        };
+        if !requests.find(id).is_some_and(has_completion) {
+            return false;
+        }
+
         self.sender
-            .give_up(now, id, at, &mut self.sessions, &mut self.cx);
+            .give_up(now, id, position, &mut self.sessions, &mut self.cx);
         true
     }
 
-    /// Replaces the addresses of the nodes. The caller must also send packets for [`Target::Group`]
-    /// to the new nodes.
+    /// Replaces the node addresses, or does nothing if they are unchanged.
     ///
-    /// With sessions, the client immediately resends all operations in flight with the same rid and
-    /// seq, because the nodes that received them may be gone. Operations that a server has refused
-    /// keep their retry time. The call has no effect if the nodes are the same as before.
+    /// The caller must send packets for [`Target::Group`] to the new nodes as well. With sessions,
+    /// all operations in flight are retransmitted immediately, because the nodes that received them
+    /// may be gone. Operations that a server has rejected keep their retry time.
     pub fn set_nodes(&mut self, now: Instant, nodes: &[Address]) {
         if self.cx.config.nodes == nodes {
             return;
@@ -324,11 +325,10 @@ impl Client {
         self.sender.redirect(now, &self.sessions, &mut self.cx);
     }
 
-    /// Sets the cluster id, and sends the operations that were waiting for the id to become known.
+    /// Sets the cluster id, and sends any operations that were waiting for it.
     ///
-    /// If a different id was set before, the old cluster has been replaced. All operations in
-    /// flight then end as [`Outcome::ClusterReplaced`], because the new cluster does not know their
-    /// sessions.
+    /// A change of id means that the cluster was replaced. The new cluster doesn't know the old
+    /// sessions, so all operations in flight complete with [`Outcome::ClusterReplaced`].
     pub fn set_cluster(&mut self, now: Instant, cluster: u64) {
         let before = std::mem::replace(&mut self.cx.cluster, cluster);
         if before == cluster {
@@ -342,7 +342,7 @@ impl Client {
                 before,
                 cluster,
                 in_flight = self.sender.requests().in_flight(),
-                "another cluster"
+                "cluster replaced"
             );
             self.sender.end_all(
                 Role::has_session,
@@ -354,16 +354,17 @@ impl Client {
             self.sender.routing_mut().forget_leader();
             self.receiver.forget_epoch();
         }
+
         self.sender.set_heard(now);
         self.send_held(now);
     }
 
-    /// Ends all operations and the session, because the servers have rejected the client's
-    /// authentication key.
+    /// Fails all operations and drops the session, after the servers have rejected the client's
+    /// key.
     ///
-    /// Operations that have not been sent yet end as [`NotExecuted::Key`]. Operations in flight end
-    /// as [`Outcome::Unknown`], because the key may have been valid when they arrived. The client
-    /// still tries to send operations that are submitted later.
+    /// Held operations complete with [`NotExecuted::Key`]. Those in flight complete with
+    /// [`Outcome::Unknown`], because the key may still have been valid when they arrived.
+    /// Operations submitted later are sent as usual.
     pub fn refuse_key(&mut self, refusal: KeyRefusal) {
         self.receiver.set_refusal(Some(refusal));
         self.sessions.updates.set_renewal(None);
@@ -373,17 +374,19 @@ impl Client {
         self.abandon_session();
     }
 
-    /// Prepares for replacing the client's authentication key. New operations are held back until
-    /// [`end_key_change`](Self::end_key_change), because a session belongs to one key. Returns true
-    /// once no operation is in flight.
+    /// Prepares to replace the client's key, and returns `true` once nothing is in flight.
+    ///
+    /// A session is tied to one key, so new operations are held until
+    /// [`end_key_change`](Self::end_key_change).
     pub const fn begin_key_change(&mut self) -> bool {
         self.is_changing_key = true;
         self.sender.requests().in_flight() == 0
     }
 
-    /// Resumes sending after the client's key has been replaced. `owns_session` is whether the new
-    /// key owns the current session. If not, the session ends, and operations that are still in
-    /// flight end as [`Outcome::Unknown`].
+    /// Resumes sending after the client's key has been replaced.
+    ///
+    /// Unless the new key `owns_session`, the session is dropped and any operations in flight
+    /// complete with [`Outcome::Unknown`].
     pub fn end_key_change(&mut self, owns_session: bool) {
         self.is_changing_key = false;
         self.receiver.set_refusal(None);
@@ -393,47 +396,53 @@ impl Client {
         }
     }
 
-    /// Takes the next event of the service. A message counts as acknowledged when it is taken, and
-    /// the servers keep only a bounded number of unacknowledged messages. So take events only when
-    /// the application wants them, and then call [`poll_output`](Self::poll_output).
+    /// Returns the next event, if any.
+    ///
+    /// This acknowledges the event. The servers buffer only a limited number of unacknowledged
+    /// events, so poll only when the application is ready for one, and then call
+    /// [`poll_output`](Self::poll_output).
     pub fn poll_event(&mut self) -> Option<Event> {
         self.sessions.updates.take_event()
     }
 
-    /// Ends the session, if there is one. [`Event::SessionEnded`] follows when the servers know it,
-    /// or after `timeout`. Operations in flight may end as [`Outcome::Expired`]. The next operation
-    /// opens another session, except with `ActsFor::OneCaller`.
+    /// Closes the session, if there is one.
+    ///
+    /// [`Event::SessionEnded`] follows once the servers confirm, or after `timeout`. Operations in
+    /// flight may complete with [`Outcome::Expired`]. The next operation opens a new session,
+    /// except with `ActsFor::OneCaller`.
     pub fn close(&mut self, now: Instant) {
         self.end_session(now, Fate::Closed);
     }
 
-    /// Ends the session like [`close`](Self::close), but the service is told that the session has
-    /// expired, not that it was closed. Use it when the application behind this client has become
-    /// unreachable. That application may still rely on its leases, and a service may end the leases
-    /// of a closed session at once.
+    /// Like [`close`](Self::close), but the service sees the session as expired rather than closed.
+    ///
+    /// Use this when the application behind the client has become unreachable. It may still be
+    /// relying on its leases, which a service can release immediately if the session is closed.
     pub fn abandon(&mut self, now: Instant) {
         self.end_session(now, Fate::Abandoned);
     }
 
-    /// Keeps the session alive now, and opens one if there is none. The client keeps trying until
-    /// [`session_used`](Self::session_used) has reached `now`, or until it is closed.
+    /// Sends a keep-alive, opening a session if there is none.
+    ///
+    /// The client retries until [`session_used`](Self::session_used) reaches `now` or it is closed.
     pub fn renew(&mut self, now: Instant) {
-        self.sessions
-            .updates
-            .set_renewal(self.cx.config.sessions.then_some(now));
+        let renewal = if self.cx.config.sessions {
+            Some(now)
+        } else {
+            None
+        };
+        self.sessions.updates.set_renewal(renewal);
     }
 
-    // Calls of the driver.
-
-    /// Processes a UDP payload from `from`. No input causes a panic.
+    /// Processes a UDP payload received from `from`. Never panics, whatever the input.
     #[inline]
     pub fn handle_datagram(&mut self, now: Instant, from: Address, packet: &[u8]) {
         self.handle_waiting_datagram(now, now, from, packet);
     }
 
-    /// Like [`handle_datagram`](Self::handle_datagram), for a datagram that has waited in its
-    /// socket since it `arrived`. The client would otherwise mistake that wait for a queue in the
-    /// network.
+    /// Like [`handle_datagram`](Self::handle_datagram), for a datagram that `arrived` earlier.
+    ///
+    /// This keeps time spent in the socket buffer from being mistaken for network queueing.
     pub fn handle_waiting_datagram(
         &mut self,
         now: Instant,
@@ -444,12 +453,18 @@ impl Client {
         self.cx.counters.packets_received += 1;
         let packet = match Packet::new_checked(packet) {
             Ok(packet) => packet,
-            Err(error) => return self.cx.counters.rejected.count(&error.into()),
+            Err(error) => {
+                self.cx.counters.rejected.count(&error.into());
+                return;
+            }
         };
         let parsed = Header::parse(&packet);
-        let (header, payload) = match parsed {
-            Ok(ref header) => (header, packet.payload()),
-            Err(error) => return self.cx.counters.rejected.count(&error.into()),
+        let header = match parsed {
+            Ok(ref header) => header,
+            Err(error) => {
+                self.cx.counters.rejected.count(&error.into());
+                return;
+            }
         };
 
         let datagram = Datagram {
@@ -457,7 +472,7 @@ impl Client {
             arrived,
             from,
             header,
-            payload,
+            payload: packet.payload(),
         };
         let Self {
             held,
@@ -472,10 +487,13 @@ impl Client {
                 receiver.handle_response(&datagram, held, sender, sessions, cx)
             }
             MessageType::Drop => sender.handle_drop(now, header, sessions, cx),
-            MessageType::Ack => match sender.handle_ack(&datagram, sessions, cx) {
-                true => cx.counters.acks += 1,
-                false => cx.counters.acks_ignored += 1,
-            },
+            MessageType::Ack => {
+                if sender.handle_ack(&datagram, sessions, cx) {
+                    cx.counters.acks += 1;
+                } else {
+                    cx.counters.acks_ignored += 1;
+                }
+            }
             MessageType::Event => sessions.handle_event(&datagram, cx),
             MessageType::Request
             | MessageType::Feedback
@@ -485,8 +503,9 @@ impl Client {
         }
     }
 
-    /// Processes everything that is due at `now`: retransmits and gives up operations, and drops
-    /// incomplete replies. The call has no effect if nothing is due.
+    /// Processes expired timers: retransmits, times out operations and drops incomplete replies.
+    ///
+    /// Calling it early is harmless.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.cx.reassembler.expire(now);
         self.sender
@@ -496,11 +515,11 @@ impl Client {
         self.send_due_update(now);
         self.sender
             .send_due_sack(now, &mut self.sessions, &mut self.cx);
-        let is_lost = self
-            .sessions
-            .updates
-            .report_lost_contact(now, &self.sessions.table);
-        self.cx.counters.contacts_lost += u64::from(is_lost);
+
+        let Sessions { table, updates } = &mut self.sessions;
+        if updates.report_lost_contact(now, table) {
+            self.cx.counters.contacts_lost += 1;
+        }
     }
 
     /// Returns the next action for the caller; see the [contract](Self#contract).
@@ -511,49 +530,44 @@ impl Client {
         }
         self.sender.send_due(now, &self.sessions, &mut self.cx);
         if self.sessions.updates.renewal().is_some() {
-            self.pursue_renewal(now);
+            self.drive_renewal(now);
         }
         if self.sessions.updates.owes_acknowledgement() {
             self.send_due_update(now);
         }
 
-        self.sender.set_left(now);
+        self.sender.mark_polled(now);
         if let Some(output) = self.cx.output.take(&mut self.cx.counters) {
             return output;
         }
+
         let (at, why) = self.next_timeout(now);
         ClientOutput::Timeout(at, why)
     }
 
-    /// Returns the result of the next completed operation. Returns `None` if there is none, or
-    /// while an outgoing packet waits to be sent. This skips all other work of
-    /// [`poll_output`](Self::poll_output), so the caller must still call that method until it
-    /// returns `Timeout`.
+    /// Returns the next completion, or `None` if there is none or a packet must be sent first.
+    ///
+    /// This fast path skips the other work of [`poll_output`](Self::poll_output), which must still
+    /// be drained afterwards.
     #[inline]
     pub fn poll_completion(&mut self) -> Option<Completion> {
         self.cx.output.take_completion()
     }
 
-    // Queries.
-
-    /// Returns the ticket of the operation in flight that `packet` refers to by its request id and,
-    /// in a session, its sequence number.
+    /// Returns the ticket of the in-flight operation that matches the rid and seq of `packet`.
     pub fn ticket_of(&self, packet: &Header) -> Option<Ticket> {
-        let (id, at) =
-            self.sender
-                .requests()
-                .find_rid(packet.rid, |request| match request.role() {
-                    Role::Session { .. } => request.position_named(&packet.extensions),
-                    _ => Some(0),
-                })?;
-        Some(self.sender.requests().find(id)?.operations()[at].ticket)
+        let requests = self.sender.requests();
+        let (id, position) = requests.find_rid(packet.rid, |request| match request.role() {
+            Role::Session { .. } => request.position_matching(&packet.extensions),
+            _ => Some(0),
+        })?;
+        Some(requests.find(id)?.operations()[position].ticket)
     }
 
     /// Returns the number of operations and admin requests that have not completed.
     pub fn outstanding(&self) -> usize {
-        self.held.len()
-            + self.sender.requests().in_flight()
-            + self.sender.requests().admin_in_flight()
+        let requests = self.sender.requests();
+        self.held.len() + requests.in_flight() + requests.admin_in_flight()
     }
 
     /// Returns how many of the outstanding operations have not been sent.
@@ -561,40 +575,44 @@ impl Client {
         self.held.len()
     }
 
-    /// Returns whether congestion control holds operations, as of the last
-    /// [`poll_output`](Self::poll_output). Further submissions would only wait behind them.
+    /// Returns whether congestion control was holding operations back at the last
+    /// [`poll_output`](Self::poll_output), so that new ones would only queue behind them.
     pub fn is_held_back(&self) -> bool {
         self.held.is_held_back()
     }
 
-    /// Returns the congestion window: the number of operations that may be in flight, given the
-    /// queues in the servers. Below 1 the client pauses between operations.
+    /// Returns the congestion window for the servers, in operations.
+    ///
+    /// Below 1, the client pauses between operations.
     pub fn window(&self) -> f64 {
         self.sender.congestion().window()
     }
 
-    /// Returns the time until which the client holds back some or all new operations, because it is
-    /// backing off from an overload. That time is at most 1.5 s after its last operation has ended.
+    /// Returns when the client will stop backing off from an overload.
+    ///
+    /// Until then it holds some or all new operations. This is at most 1.5 s after the last
+    /// operation completed.
     pub fn paused_until(&self) -> Instant {
-        self.sender
-            .congestion()
+        let congestion = self.sender.congestion();
+        congestion
             .resume(Length::Short)
-            .max(self.sender.congestion().resume(Length::Long))
+            .max(congestion.resume(Length::Long))
     }
 
-    /// Returns the id of the open session, or `None` without one.
+    /// Returns the id of the open session, if any.
     pub const fn session(&self) -> Option<u64> {
         self.sessions.table.id()
     }
 
-    /// Returns the latest time at which the servers certainly counted the open session as used.
+    /// Returns the latest time at which the servers are known to have seen the session in use.
     pub fn session_used(&self) -> Option<Instant> {
         self.sessions.table.used()
     }
 
-    /// Returns the time until which the session is guaranteed to exist, even if the client can no
-    /// longer reach any server. The result allows for a clock drift of 0.2 %. Returns `None` if
-    /// there is no session, or if the client did not choose the session's expiry time.
+    /// Returns how long the session is guaranteed to last, even if no server is reachable.
+    ///
+    /// This allows for 0.2 % clock drift. Returns `None` without a session, or if the client didn't
+    /// choose its expiry.
     pub fn session_until(&self) -> Option<Instant> {
         self.sessions.updates.alive_until(&self.sessions.table)
     }
@@ -604,28 +622,27 @@ impl Client {
         self.sessions.updates.has_event()
     }
 
-    /// Returns whether the client still tries to complete a [`renew`](Self::renew).
+    /// Returns whether a [`renew`](Self::renew) is still pending.
     pub const fn is_renewing(&self) -> bool {
         self.sessions.updates.renewal().is_some()
     }
 
-    /// Returns whether a keep-alive, an acknowledgement or the end of a session is in flight.
+    /// Returns whether a keep-alive, event acknowledgement or close is in flight.
     pub const fn is_updating(&self) -> bool {
         self.sessions.updates.in_flight().is_some()
     }
 
-    /// Returns why the servers refuse the client's key, unless they have answered since.
+    /// Returns why the servers rejected the client's key, unless they have replied since.
     pub const fn key_refusal(&self) -> Option<KeyRefusal> {
         self.receiver.refusal()
     }
 
-    /// Returns the id of the cluster, or 0 while it is not known.
+    /// Returns the cluster id, or 0 if it isn't known yet.
     pub const fn cluster(&self) -> u64 {
         self.cx.cluster
     }
 
-    /// Returns whether the client holds back operations or a renewal of its session, because it has
-    /// not learnt the cluster's id yet.
+    /// Returns whether operations or a renewal are blocked on an unknown cluster id.
     pub fn waits_for_cluster(&self) -> bool {
         let is_waiting = self.held.len() > 0 || self.is_renewing();
         self.cx.config.sessions
@@ -634,41 +651,38 @@ impl Client {
             && is_waiting
     }
 
-    /// Returns the highest version number (epoch) of the cluster's membership that any reply has
-    /// reported. See [`Extensions::epoch`](crate::wire::Extensions::epoch).
+    /// Returns the highest membership [epoch](crate::wire::Extensions::epoch) seen in a reply.
     pub const fn newest_epoch(&self) -> Option<NewestEpoch> {
         self.receiver.newest_epoch()
     }
 
-    /// Returns the highest log index that a reply to an operation in a session has named. After the
-    /// cluster was replaced, this is an entry of the former one until the new one has replied.
+    /// Returns the highest log index seen in a reply within a session.
+    ///
+    /// If the cluster is replaced, this refers to the old cluster until the new one replies.
     pub const fn newest_entry(&self) -> NewestEntry {
         self.receiver.newest_entry()
     }
 
-    /// Returns since when the client has been waiting for any reply, or `None` if it waits for
-    /// none. Admin requests do not count.
+    /// Returns when the client started waiting for a reply, if it is. Ignores admin requests.
     #[inline]
     pub fn silent_since(&self) -> Option<Instant> {
         self.sender.silent_since(&self.sessions)
     }
 
-    /// Returns the time of the latest reply or DROP. Admin requests do not count.
+    /// Returns the time of the latest reply or DROP. Ignores admin requests.
     pub const fn last_heard(&self) -> Instant {
         self.sender.heard()
     }
 
-    /// Returns the nodes that get a unicast copy of each request, because they have not answered a
-    /// multicast probe.
+    /// Returns the nodes that missed a multicast probe, and so get a unicast copy of each request.
     pub fn unreached(&self) -> &[Address] {
         self.sender.paths().unreached()
     }
 
-    /// Sets the minimum retransmission timeout of the admin requests that are sent from now on.
-    /// `wait` is capped at `retransmit_max`.
+    /// Sets the minimum retransmission timeout for new admin requests, up to `retransmit_max`.
     ///
-    /// The client does not measure the round trips of admin requests, because they go to different
-    /// nodes. A caller that sends many of them to one node can measure the round trip itself.
+    /// The client doesn't measure their RTT, because they go to different nodes. A caller that
+    /// sends many to one node can measure it and pass the result here.
     pub fn set_admin_wait(&mut self, wait: Duration) {
         self.sender
             .set_admin_wait(wait.min(self.cx.config.retransmit_max));
@@ -679,7 +693,7 @@ impl Client {
         self.sender.rtt().timeout()
     }
 
-    /// Returns the configuration after out-of-range values were replaced.
+    /// Returns the configuration, with all values clamped to their ranges.
     pub const fn config(&self) -> &ClientConfig {
         &self.cx.config
     }
@@ -689,17 +703,19 @@ impl Client {
         &self.cx.counters
     }
 
-    /// Returns the counters of incomplete multi-packet replies.
+    /// Returns the counters for the reassembly of multi-packet replies.
     pub const fn reassembly_counters(&self) -> &ReassemblyCounters {
         self.cx.reassembler.counters()
     }
 
-    /// Checks the invariants of the client, for tests and simulations. They hold between any two
-    /// calls. The time grows with the highest number of operations that were ever outstanding.
+    /// Checks the client's invariants, for tests and simulations.
+    ///
+    /// They hold between any two calls. The cost grows with the peak number of outstanding
+    /// operations.
     ///
     /// # Errors
     ///
-    /// A description of the first invariant that does not hold, which is a bug in the client.
+    /// Describes the first violated invariant, which indicates a bug in the client.
     pub fn check(&self) -> Result<(), String> {
         self.held.check()?;
         self.sender.check(&self.sessions, &self.cx.config)?;
@@ -711,8 +727,6 @@ impl Client {
         );
         Ok(())
     }
-
-    // Operations that have not been sent.
 
     fn check_size(&mut self, body: &Bytes) -> Result<(), SubmitError> {
         let limit = self.cx.config.request_max;
@@ -726,25 +740,26 @@ impl Client {
         Ok(())
     }
 
-    /// Returns whether another operation may be sent now. Requests a session if none is open, or if
-    /// the open one has been idle for too long.
+    /// Returns whether another operation may be sent now, requesting a session if needed.
     #[inline(always)]
     fn prepare_to_send(&mut self, now: Instant) -> bool {
         let is_full = self.sender.requests().in_flight() >= self.cx.config.outstanding_max
-            || self.cx.output.is_congested(&self.cx.config);
+            || self.cx.output.is_transmit_queue_full(&self.cx.config);
         if is_full || self.is_changing_key {
             return false;
         }
+
         if !self.cx.config.sessions {
             return true;
         }
         if self.cx.config.needs_cluster && self.cx.cluster == 0 {
             return false;
         }
-        match self
+
+        let session = self
             .session()
-            .and_then(|client| self.sessions.table.get(client))
-        {
+            .and_then(|client| self.sessions.table.get(client));
+        match session {
             Some(session) if !session.is_idle(now, &self.cx.config) => {
                 session.has_room(self.cx.config.seq_window)
             }
@@ -755,8 +770,7 @@ impl Client {
         }
     }
 
-    /// Sends the operations that are queued in the client, for as long as the session and
-    /// congestion control permit.
+    /// Sends as many held operations as the session and congestion control allow.
     fn send_held(&mut self, now: Instant) {
         self.held.set_held_back(false);
         while self.held.len() > 0 && self.prepare_to_send(now) {
@@ -772,7 +786,7 @@ impl Client {
         }
     }
 
-    /// Fails the unsent operations that have waited too long.
+    /// Fails held operations that have waited too long.
     fn shed(&mut self, now: Instant) {
         let answered = self.receiver.answered();
         while let Some((ticket, reason)) =
@@ -783,26 +797,22 @@ impl Client {
         }
     }
 
-    /// Ends the operation `ticket` as not executed, if it has not been sent yet. Returns whether it
-    /// did.
+    /// Fails `ticket` as not executed if it is held, and returns whether it was.
     fn end_held(&mut self, ticket: Ticket, reason: NotExecuted) -> bool {
         let Some((_, Operation { submitted, .. })) = self.held.remove(ticket) else {
             return false;
         };
-        if let Some(opening) = self
-            .sessions
-            .table
-            .opening()
-            .filter(|_| self.held.len() == 0)
+
+        if let Some(opening) = self.sessions.table.opening()
+            && self.held.len() == 0
         {
             self.sender
                 .end_request(opening, &Outcome::Unknown, &mut self.sessions, &mut self.cx);
         }
 
-        let outcome = Outcome::NotExecuted(reason);
         let completion = Completion {
             ticket,
-            outcome,
+            outcome: Outcome::NotExecuted(reason),
             entry_index: None,
             from: None,
             attempts: 0,
@@ -812,16 +822,14 @@ impl Client {
         true
     }
 
-    // The life of a session.
-
-    /// Requests a session, because none is open, or because the open one has been idle for too
-    /// long. If `session_expiry` is set, an idle session gets a keep-alive instead of being
-    /// replaced.
+    /// Opens a session if there is none or the current one has been idle for too long.
+    ///
+    /// With `session_expiry`, an idle session gets a keep-alive instead of being replaced.
     #[cold]
     fn obtain_session(&mut self, now: Instant) {
         match self.sessions.table.current() {
             Current::Opening(_) => return,
-            // The end of the last session empties the inbox, which must not hit the next session.
+            // Closing clears the inbox, which would discard the next session's events.
             Current::Closed
                 if guard!(
                     "client-opening-while-closing",
@@ -832,10 +840,11 @@ impl Client {
             }
             Current::Closed => {}
             // Leases may depend on the session, and only the servers know whether it has ended.
-            // [Keep-alives take effect and their replies are lost, and the client drops its locks.]
+            // Replacing it would drop the client's locks when only the keep-alive replies were
+            // lost.
             Current::Open(client) if self.cx.config.session_expiry.is_some() => {
                 if !self.is_updating() {
-                    self.send_update(now, client, Fate::Lives);
+                    self.send_update(now, client, Fate::KeepAlive);
                 }
                 return;
             }
@@ -844,20 +853,18 @@ impl Client {
                 self.sessions.lose(client);
             }
         }
-        if self.cx.config.acts_for == ActsFor::OneCaller && self.cx.counters.sessions_opened > 0 {
+
+        if self.cx.config.acts_for == ActsFor::OneCaller && self.receiver.has_opened_session() {
             return;
         }
 
-        // A caller may give two clients the same seed, to repeat a run.
+        // Mix in `nonce_seed`, because callers may reuse `seed` to reproduce a run.
         let role = Role::Open {
             nonce: self.cx.rng.random::<u64>() ^ self.cx.config.nonce_seed.unwrap_or(0),
         };
-        // The request ends when no held operation needs the session any longer; see `end_held`.
-        let operation = self.cx.new_operation(
-            self.cx.config.client_hello.clone(),
-            now,
-            Instant::FAR_FUTURE,
-        );
+        // No deadline: `end_held` cancels the request once no operation is waiting for it.
+        let hello = self.cx.config.client_hello.clone();
+        let operation = self.cx.new_operation(hello, now, Instant::FAR_FUTURE);
         let id = self.sender.send_alone(
             now,
             role,
@@ -869,24 +876,23 @@ impl Client {
         self.sessions.table.requested(id);
     }
 
-    /// Sends a keep-alive or an acknowledgement if the open session needs one. Congestion control
-    /// never delays it, or the lease of a lock holder would expire.
+    /// Sends a keep-alive or event acknowledgement if one is due. This bypasses congestion control,
+    /// which could otherwise let a lock holder's lease expire.
     fn send_due_update(&mut self, now: Instant) {
         if let Some(client) = self.session()
             && self.sessions.updates.is_due(now, &self.sessions.table)
         {
-            self.send_update(now, client, Fate::Lives);
+            self.send_update(now, client, Fate::KeepAlive);
         }
     }
 
-    /// Advances the session keep-alive that [`renew`](Self::renew) has asked for: sends a
-    /// keep-alive, opens a session if there is none, or notes that the renewal is complete.
-    fn pursue_renewal(&mut self, now: Instant) {
+    /// Makes progress on a pending [`renew`](Self::renew).
+    fn drive_renewal(&mut self, now: Instant) {
         if self.sessions.table.used() >= self.sessions.updates.renewal() {
             self.sessions.updates.set_renewal(None);
         } else if let Some(client) = self.session() {
             if !self.is_updating() {
-                self.send_update(now, client, Fate::Lives);
+                self.send_update(now, client, Fate::KeepAlive);
             }
         } else {
             self.prepare_to_send(now);
@@ -894,13 +900,11 @@ impl Client {
     }
 
     fn send_update(&mut self, now: Instant, client: u64, fate: Fate) {
-        let (role, body) =
-            self.sessions
-                .updates
-                .compose(client, self.cx.nonces.take_update(), fate);
-        let operation = self
-            .cx
-            .new_operation(body, now, now + self.cx.config.timeout);
+        let nonce = self.cx.nonces.next_update();
+        let (role, body) = self.sessions.updates.compose(client, nonce, fate);
+        let deadline = now + self.cx.config.timeout;
+        let operation = self.cx.new_operation(body, now, deadline);
+
         self.cx.counters.session_updates += 1;
         let id = self.sender.send_alone(
             now,
@@ -917,18 +921,19 @@ impl Client {
     fn end_session(&mut self, now: Instant, fate: Fate) {
         self.sessions.updates.set_renewal(None);
         let Some(client) = self.session() else { return };
-        // The end of the session must not overtake operations that were submitted before it.
+
+        // The close must not overtake operations that were submitted before it.
         self.sender.send_unsent(now, &self.sessions, &mut self.cx);
         if let Some(id) = self.sessions.updates.in_flight() {
             self.sender
                 .end_request(id, &Outcome::Unknown, &mut self.sessions, &mut self.cx);
         }
+
         self.sessions.table.leave(client);
         self.send_update(now, client, fate);
     }
 
-    /// Gives up the client's session, and ends every operation in flight with an unknown outcome.
-    /// Administrative requests, which need no session, continue.
+    /// Drops the session and completes everything in flight, except admin requests, as unknown.
     fn abandon_session(&mut self) {
         self.sender.end_all(
             |role| !role.is_admin(),
@@ -941,9 +946,7 @@ impl Client {
         }
     }
 
-    // Timers.
-
-    /// Returns the earliest timer of all parts, and what the client does then.
+    /// Returns the earliest timer and a label for it.
     fn next_timeout(&self, now: Instant) -> (Instant, &'static str) {
         let partial = self
             .cx
@@ -952,13 +955,14 @@ impl Client {
             .map(|at| (at, "forget partial reply"));
         let mut next = match (self.sender.requests().next_timer(), partial) {
             (Some(request), Some(partial)) => request.min(partial),
-            (one, other) => one
-                .or(other)
-                .unwrap_or((Instant::FAR_FUTURE, "nothing outstanding")),
+            (Some(timer), None) | (None, Some(timer)) => timer,
+            (None, None) => (Instant::FAR_FUTURE, "nothing outstanding"),
         };
 
         let mut consider = |at: Option<Instant>, why| {
-            if let Some(at) = at.filter(|at| *at < next.0) {
+            if let Some(at) = at
+                && at < next.0
+            {
                 next = (at, why);
             }
         };
@@ -967,7 +971,7 @@ impl Client {
             self.held.next_timer().map(|(at, _)| at),
             "give up held operation",
         );
-        // Only a shortcut: neither timer exists without an expiry.
+        // Fast path: neither timer exists without an expiry.
         if self.cx.config.session_expiry.is_some() {
             consider(updates.contact_lost_at(table), "report lost contact");
             consider(updates.keep_alive_at(table), "keep the session alive");

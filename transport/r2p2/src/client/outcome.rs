@@ -1,4 +1,4 @@
-//! Input and output types of the client endpoint.
+//! The client's input and output types.
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -6,15 +6,16 @@ use thiserror::Error;
 use crate::wire::{Policy, ReplyStatus};
 use crate::{Address, Instant};
 
-/// Identifies one submitted operation until its completion. Tickets increase but may skip numbers,
-/// because the client also uses them for its internal requests.
+/// Identifies a submitted operation until it completes.
+///
+/// Tickets increase, but skip the numbers used by internal requests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Ticket(pub u64);
 
 /// Whether a request can change the state of the service.
 ///
-/// The service decides this from the request alone. A client uses the class only to route and
-/// bundle the request, so a wrong class in a client costs time but is never unsafe.
+/// The service classifies each request itself. Clients use the class only for routing and bundling,
+/// so getting it wrong costs time but is never unsafe.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Class {
     /// The request changes nothing. One node executes it, with `query`.
@@ -32,64 +33,55 @@ impl Class {
     }
 }
 
-/// Destination of an outgoing packet. For a packet to all nodes, the code that does the I/O
-/// supplies the actual addresses.
+/// Destination of an outgoing packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Target {
-    /// All nodes: through IP multicast, one copy for each node, or a gateway or router in front of
-    /// them.
+    /// All nodes. The I/O layer uses multicast, a copy per node, or a gateway or router.
     Group,
-    /// A single node: one of `ClientConfig::nodes` or
-    /// [`Client::set_nodes`](super::Client::set_nodes), the node of an admin request, or the source
-    /// of a received packet.
+    /// A known node, the target of an admin request, or the source of a received packet.
     Address(Address),
 }
 
 /// Result of an operation.
 ///
-/// | outcome | executed? |
+/// | Outcome | Executed? |
 /// |---|---|
-/// | `Ok`, `ServiceError` | yes, with a session exactly once |
-/// | `ReplyGone` | yes, exactly once, but the reply is lost |
-/// | `NotExecuted`, `TooLarge` | no |
-/// | `Unknown`, `Expired`, `ClusterReplaced` | unknown; a new submission may execute it again |
+/// | `Ok`, `ServiceError` | Yes; exactly once with a session |
+/// | `ReplyGone` | Yes, exactly once, but the reply is lost |
+/// | `NotExecuted`, `TooLarge` | No |
+/// | `Unknown`, `Expired`, `ClusterReplaced` | Maybe; resubmitting could execute it twice |
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
     /// The operation was executed. Contains the reply.
     Ok(Bytes),
     /// The operation was not executed and never will be.
     NotExecuted(NotExecuted),
-    /// The operation was given up: by timeout, by `cancel`, or because the client's key was refused
-    /// or replaced. The servers may have executed it. Without sessions they may still execute it
-    /// later. With a session, the client's next request in that session makes them ignore late
-    /// copies.
+    /// The operation timed out, was cancelled, or lost its key, and may have been executed.
+    ///
+    /// Without sessions it may still execute later. With a session, the client's next request makes
+    /// the servers ignore late copies.
     Unknown,
-    /// The session has expired or is unknown to the servers, so they rejected the operation. They
-    /// may still have executed an earlier transmission of it before the session expired. Later
-    /// operations use a new session.
+    /// The servers rejected the operation because its session is expired or unknown, but may have
+    /// executed an earlier transmission. Later operations use a new session.
     Expired,
-    /// The cluster to which the operation was sent has been replaced, for example by a restore from
-    /// a backup. The former cluster may have executed the operation, and the new one may or may not
-    /// contain its effect. Later operations use a new session.
+    /// The cluster was replaced, for example by a restore. The old cluster may have executed the
+    /// operation, and the new one may or may not reflect it. Later operations use a new session.
     ClusterReplaced,
-    /// The servers refused the request because it is too long.
+    /// The servers rejected the request as too large.
     TooLarge {
-        /// Length limit of a request body in bytes, as stated by the server, or else this client's
-        /// own `request_max`.
+        /// The server's limit in bytes, or the client's `request_max` if it didn't report one.
         limit: usize,
     },
     /// The operation was executed, but the servers no longer have the reply.
     ReplyGone,
-    /// The service returned an error, which is the same on all replicas. Contains the error
-    /// message.
+    /// The service returned this error message, which is the same on all replicas.
     ServiceError(Bytes),
 }
 
 impl Outcome {
-    /// Converts a reply's `status` and `body` into the outcome of the operation. Returns `None` for
-    /// the status NOT LEADER, because the operation is then still pending.
+    /// Returns `None` for NOT LEADER, which leaves the operation pending.
     #[inline]
-    pub(super) fn of_reply(
+    pub(super) fn from_reply(
         status: Option<ReplyStatus>,
         body: Bytes,
         request_max: usize,
@@ -110,57 +102,57 @@ impl Outcome {
     }
 }
 
-/// Parses the limit in the body of a TOO LARGE reply: eight bytes in network order.
+/// Parses the limit in a TOO LARGE reply.
 fn stated_limit(body: &[u8]) -> Option<usize> {
     let limit = u64::from_be_bytes(body.try_into().ok()?);
     Some(usize::try_from(limit).unwrap_or(usize::MAX))
 }
 
-/// Reason why an operation was certainly not executed.
+/// Why an operation was definitely not executed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NotExecuted {
-    /// The request was sent only once, and a server or gateway refused it with a DROP packet. This
-    /// happens only without a session, because a client with a session retries after a DROP.
+    /// A server or gateway rejected the only transmission with a DROP. Clients with a session retry
+    /// instead.
     Dropped,
-    /// The operation was given up or cancelled before it was sent.
+    /// The operation timed out or was cancelled before it was sent.
     NeverSent,
-    /// The operation was not sent, because the servers or the network are overloaded. It has waited
-    /// in the client for half of its timeout.
+    /// The operation was shed after being held for half of its timeout, because the servers or the
+    /// network are overloaded.
     Overloaded,
-    /// The operation was not sent, because the servers refuse the client's key.
+    /// The operation was not sent because the servers rejected the client's key.
     Key(KeyRefusal),
-    /// The servers have refused the operation, for example because their service does not know the
-    /// request. Contains their reason. The same request is refused again until its cause is gone.
+    /// The servers rejected the operation for the given reason, such as an unknown request type.
+    /// Retrying won't help until the cause is fixed.
     Refused(String),
 }
 
-/// Reason why the servers refuse the key of a client. The message says what to do.
+/// Why the servers reject a client's key.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Error)]
 #[non_exhaustive]
 pub enum KeyRefusal {
-    /// The key with which this client authenticates itself has expired.
+    /// The key has expired.
     #[error("the key of this client has expired; ask an operator for a new one")]
     Expired,
-    /// An operator has revoked the key with which this client authenticates itself.
+    /// An operator revoked the key.
     #[error("the key of this client is revoked; ask an operator for a new one")]
     Revoked,
 }
 
-/// End of an operation. Every ticket gets exactly one.
+/// A finished operation. Every ticket gets exactly one completion.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Completion {
     /// Ticket that `submit` returned.
     pub ticket: Ticket,
     /// Result of the operation.
     pub outcome: Outcome,
-    /// Index of the log entry in which the operation was executed, if the server stated it. With
-    /// [`Outcome::ReplyGone`] it may be that of a later entry.
+    /// Log index at which the operation executed, if reported. With [`Outcome::ReplyGone`] it may
+    /// be a later index.
     pub entry_index: Option<u64>,
     /// Node that answered, or `None` without a reply.
     pub from: Option<Address>,
-    /// How often the request was sent. Copies sent to several targets at the same time count once.
+    /// Number of transmissions. Simultaneous copies count as one.
     pub attempts: u32,
-    /// Time at which the application submitted the operation.
+    /// When the operation was submitted.
     pub submitted: Instant,
 }
 
@@ -174,14 +166,14 @@ pub enum ClientOutput {
         /// The complete UDP payload.
         packet: Bytes,
     },
-    /// An operation ended.
+    /// An operation completed.
     Done(Completion),
-    /// Nothing else to do now. Call `handle_timeout` at this time; the text is the reason. The time
-    /// is [`Instant::FAR_FUTURE`] if there is nothing to wait for.
+    /// Nothing is left to do until this time, when `handle_timeout` must be called. It is
+    /// [`Instant::FAR_FUTURE`] if no timer is set. The string labels the timer.
     Timeout(Instant, &'static str),
 }
 
-/// Reason why `submit` refused an operation. The client has neither stored nor sent it.
+/// Why a submission was rejected. The operation was neither stored nor sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum SubmitError {
     /// Too many operations are waiting.
@@ -190,16 +182,15 @@ pub enum SubmitError {
          more"
     )]
     Full {
-        /// The limit that applies: `held_max` for operations that wait in the client, or
-        /// `admin_max` for administrative requests in flight.
+        /// `held_max` for operations, or `admin_max` for admin requests.
         limit: usize,
     },
-    /// The body is longer than `request_max`.
+    /// The body exceeds `request_max`.
     #[error("the request is {len} bytes long, the limit is {limit}")]
     TooLarge {
-        /// Length of the body in bytes.
+        /// Body size in bytes.
         len: usize,
-        /// Length limit in bytes.
+        /// Size limit in bytes.
         limit: usize,
     },
 }

@@ -14,43 +14,42 @@ use crate::reassembly::Progress;
 use crate::wire::{self, Item, Items, ReplyStatus};
 use crate::{Address, Instant};
 
-/// The highest membership epoch that any reply has named.
+/// The highest membership epoch seen in a reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NewestEpoch {
-    /// The highest membership epoch seen in a reply. The epoch rises with each change of the
-    /// cluster's membership.
+    /// The epoch, which increases with each membership change.
     pub epoch: u64,
-    /// The node whose reply most recently stated this membership epoch.
+    /// The node that reported it last.
     pub node: Address,
-    /// Time of the latest reply that stated this membership epoch.
+    /// When it was last reported.
     pub at: Instant,
 }
 
-/// The highest log index that a reply to an operation has named.
+/// The highest log index seen in a reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct NewestEntry {
-    /// Id of the cluster that has sent the reply, or 0 before the first reply.
+    /// The cluster that replied, or 0 before the first reply.
     pub cluster: u64,
-    /// Index in the log of that cluster.
+    /// Index in that cluster's log.
     pub index: u64,
 }
 
-/// Processes responses, and remembers what they have said about the cluster.
+/// Processes responses and tracks what they reveal about the cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Receiver {
     newest: Option<NewestEpoch>,
     newest_entry: NewestEntry,
-    /// Why the servers refuse the client's key, until they answer an operation again.
+    /// Cleared when the servers reply again.
     refusal: Option<KeyRefusal>,
-    /// Body of the reply that opened the last session. It is usually empty; otherwise it says in
-    /// detail why the servers will refuse the session's operations.
+    /// Body of the reply that opened the last session. If not empty, it explains why the servers
+    /// will reject the session's operations.
     rejection: Bytes,
-    /// Time of the latest reply to an operation that was sent in a session.
+    /// Time of the latest reply to an operation in a session.
     answered: Option<Instant>,
+    has_opened_session: bool,
 }
 
 impl Receiver {
-    /// Processes a packet of a response.
     #[inline]
     pub(crate) fn handle_response(
         &mut self,
@@ -68,27 +67,30 @@ impl Receiver {
             payload,
         } = datagram;
         let extensions = &header.extensions;
-        let is_of_cluster = extensions.session.is_none() || cx.is_of_cluster(extensions);
+        let is_own_cluster = extensions.session.is_none() || cx.is_own_cluster(extensions);
+
         if extensions.bundle.is_some() {
-            match Items::of_packet(header, payload).filter(|_| is_of_cluster) {
-                Some(items) => self.handle_shared_reply(datagram, items, sender, sessions, cx),
-                None => cx.counters.responses_mismatched += 1,
+            match Items::of_packet(header, payload) {
+                Some(items) if is_own_cluster => {
+                    self.handle_shared_reply(datagram, items, sender, sessions, cx)
+                }
+                _ => cx.counters.responses_mismatched += 1,
             }
             return;
         }
 
-        let position = |request: &Request| request.position_named(extensions);
-        let found = if is_of_cluster {
+        let position = |request: &Request| request.position_matching(extensions);
+        let found = if is_own_cluster {
             sender.requests().find_rid(header.rid, position)
         } else {
             None
         };
-        let Some((id, at)) = found else {
-            handle_unmatched(datagram, is_of_cluster, sender, sessions, cx);
+        let Some((id, index)) = found else {
+            handle_unmatched(datagram, is_own_cluster, sender, sessions, cx);
             return;
         };
 
-        let (id, began) = sender.note_reply(id, at, arrived);
+        let (id, began) = sender.record_reply(id, index, arrived);
         let response = |extensions, len| Response {
             now,
             arrived: began,
@@ -97,38 +99,25 @@ impl Receiver {
             operations: 1,
             len,
         };
+
         if header.first && header.last {
             match cx.reassembler.pass_through(header, payload) {
-                Ok(body) => self.handle_reply(
-                    id,
-                    &response(extensions, body.len()),
-                    body,
-                    held,
-                    sender,
-                    sessions,
-                    cx,
-                ),
+                Ok(body) => {
+                    let response = response(extensions, body.len());
+                    self.handle_reply(id, &response, body, held, sender, sessions, cx);
+                }
                 Err(reject) => cx.counters.rejected.count(&reject),
             }
             return;
         }
 
         match cx.reassembler.assemble(now, from, header, payload) {
-            Ok(Progress::Complete(
-                Message {
+            Ok(Progress::Complete(message, _)) => {
+                let Message {
                     extensions, body, ..
-                },
-                _,
-            )) => {
-                self.handle_reply(
-                    id,
-                    &response(&extensions, body.len()),
-                    body,
-                    held,
-                    sender,
-                    sessions,
-                    cx,
-                );
+                } = message;
+                let response = response(&extensions, body.len());
+                self.handle_reply(id, &response, body, held, sender, sessions, cx);
             }
             Ok(Progress::Copy) if sender.downloads().began(id).is_some() => {}
             Ok(_) => sender.handle_part(id, datagram),
@@ -160,8 +149,11 @@ impl Receiver {
         self.answered
     }
 
-    /// Processes a packet with the replies to several operations of a bundle (a request for several
-    /// operations). The packet's congestion and routing signals count only once.
+    pub(crate) const fn has_opened_session(&self) -> bool {
+        self.has_opened_session
+    }
+
+    /// Handles a packet with several replies, whose congestion and routing signals count once.
     fn handle_shared_reply(
         &mut self,
         datagram: &Datagram<'_>,
@@ -179,18 +171,20 @@ impl Receiver {
         } = datagram;
         let extensions = &header.extensions;
         sender.bundles_mut().shared(header.rid);
-        let (Some(session), Some(count)) = (extensions.session, extensions.bundle.map(usize::from))
-        else {
+        let Some(session) = extensions.session else {
+            return;
+        };
+        let Some(count) = extensions.bundle.map(usize::from) else {
             return;
         };
 
         let body = Bytes::copy_from_slice(payload);
         let reply_max = cx.config.reply_max;
         let position = |request: &Request, item: &Item| {
-            let is_usable = item.rid == request.rid() && item.body.len() <= reply_max;
-            request
-                .position_of(session.client, session.seq + u64::from(item.offset))
-                .filter(|_| is_usable)
+            if item.rid != request.rid() || item.body.len() > reply_max {
+                return None;
+            }
+            request.position_of(session.client, session.seq + u64::from(item.offset))
         };
 
         let mut next = items.next();
@@ -216,20 +210,21 @@ impl Receiver {
                 operations: count,
                 len: item.body.len(),
             };
-            sender.note_answered(id, left);
-            if std::mem::take(&mut is_first) {
-                self.take_signals(id, &response, sender, sessions, cx);
+            sender.record_answered(id, left);
+            if is_first {
+                is_first = false;
+                self.apply_signals(id, &response, sender, sessions, cx);
             }
-            self.conclude(id, &response, sender, sessions, cx, |request| {
-                let at = position(request, next.as_ref()?)?;
+            self.complete_operations(id, &response, sender, sessions, cx, |request| {
+                let index = position(request, next.as_ref()?)?;
                 left -= 1;
-                std::mem::replace(&mut next, items.next())
-                    .map(|item| (at, item.status, body.slice(item.body)))
+                let item = std::mem::replace(&mut next, items.next())?;
+                Some((index, item.status, body.slice(item.body)))
             });
         }
     }
 
-    /// Processes a complete reply to the only operation of the request `id`.
+    /// Handles a complete reply to the only operation of request `id`.
     #[expect(
         clippy::too_many_arguments,
         reason = "the parts of the client are borrowed separately"
@@ -245,24 +240,23 @@ impl Receiver {
         cx: &mut Context,
     ) {
         if response.extensions.status == Some(ReplyStatus::NotLeader) {
-            self.note_epoch(response);
+            self.update_epoch(response);
             sender.handle_not_leader(response.now, id, sessions, cx);
             return;
         }
         if held.len() > 0 {
-            sender.note_answered_alone(id, response, &cx.config);
+            sender.record_answered_alone(id, response, &cx.config);
         }
 
-        let role = self.take_signals(id, response, sender, sessions, cx);
+        let role = self.apply_signals(id, response, sender, sessions, cx);
         if matches!(role, Some(Role::Open { .. })) {
             self.handle_session_opened(id, response, body, sender, sessions, cx);
         } else {
             let mut reply = Some((0, response.extensions.status, body));
-            self.conclude(id, response, sender, sessions, cx, |_| reply.take());
+            self.complete_operations(id, response, sender, sessions, cx, |_| reply.take());
         }
     }
 
-    /// Processes the reply to the request `id`, which asked for a session.
     fn handle_session_opened(
         &mut self,
         id: RequestId,
@@ -286,14 +280,14 @@ impl Receiver {
 
         tracing::debug!(client, attempts = request.attempts(), "session opened");
         cx.counters.sessions_opened += 1;
+        self.has_opened_session = true;
         self.rejection = body;
         sender.end_request(id, &Outcome::Unknown, sessions, cx);
     }
 
-    /// Learns what the response to the request `id` says about the servers and the network. Returns
-    /// the role of that request.
+    /// Applies the response's membership, routing and congestion signals.
     #[inline]
-    fn take_signals(
+    fn apply_signals(
         &mut self,
         id: RequestId,
         response: &Response<'_>,
@@ -301,8 +295,8 @@ impl Receiver {
         sessions: &mut Sessions,
         cx: &mut Context,
     ) -> Option<Role> {
-        self.note_epoch(response);
-        let role = sender.take_signals(id, response, cx)?;
+        self.update_epoch(response);
+        let role = sender.apply_signals(id, response, cx)?;
         if !role.is_admin() {
             self.refusal = None;
             sessions.updates.heard();
@@ -311,7 +305,7 @@ impl Receiver {
     }
 
     #[inline]
-    fn note_epoch(&mut self, response: &Response<'_>) {
+    fn update_epoch(&mut self, response: &Response<'_>) {
         if let Some(epoch) = response.extensions.epoch
             && self.newest.is_none_or(|newest| epoch >= newest.epoch)
         {
@@ -323,18 +317,18 @@ impl Receiver {
         }
     }
 
-    /// Raises the newest entry. A cluster that has replaced another one may be at a lower index.
+    /// A replacement cluster may be at a lower index.
     #[inline]
-    fn note_entry(&mut self, cluster: u64, index: u64) {
+    fn update_entry(&mut self, cluster: u64, index: u64) {
         if index > self.newest_entry.index || cluster != self.newest_entry.cluster {
             self.newest_entry = NewestEntry { cluster, index };
         }
     }
 
-    /// Completes the operations of request `id` that a response has answered. Each call of `next`
-    /// returns one operation's position in the request, with the status and the body of its reply.
+    /// Completes the answered operations of request `id`. `next` yields each one's position, reply
+    /// status and body.
     #[inline]
-    fn conclude(
+    fn complete_operations(
         &mut self,
         id: RequestId,
         response: &Response<'_>,
@@ -355,18 +349,23 @@ impl Receiver {
         let role = request.role();
         let sent = request.first_sent();
         let was_direct = request.was_direct();
-        let entry_index = extensions.entry_index.filter(|_| role.nonce().is_none());
+        // Without a session, this field echoes the nonce instead.
+        let entry_index = match role.nonce() {
+            Some(_) => None,
+            None => extensions.entry_index,
+        };
         let request_max = cx.config.request_max;
 
         let mut ordered = None;
         let mut has_expired = false;
         sender.end(id, entry_index, Some(from), sessions, cx, |request| {
-            let (at, status, body) = next(request)?;
+            let (position, status, body) = next(request)?;
             has_expired |= status == Some(ReplyStatus::Expired);
             if !matches!(status, Some(ReplyStatus::TooLarge | ReplyStatus::NotLeader)) {
-                ordered = Some(request.operations()[at].seq);
+                ordered = Some(request.operations()[position].seq);
             }
-            // The servers keep no details for each session, so only the first reply has them.
+
+            // The servers don't store details per session, so only the opening reply has them.
             let has_details =
                 status == Some(ReplyStatus::Refused) && self.rejection.starts_with(&body);
             let body = if has_details {
@@ -374,7 +373,7 @@ impl Receiver {
             } else {
                 body
             };
-            Some((at, Outcome::of_reply(status, body, request_max)?))
+            Some((position, Outcome::from_reply(status, body, request_max)?))
         });
 
         match role {
@@ -397,11 +396,12 @@ impl Receiver {
             Role::Session { client, .. } => {
                 self.answered = Some(now);
                 if let Some(index) = entry_index {
-                    self.note_entry(cx.cluster, index);
+                    self.update_entry(cx.cluster, index);
                 }
-                // The reply to a direct read may arrive after its retransmission to all nodes.
-                if let Some(seq) =
-                    ordered.filter(|_| !guard!("client-direct-read-not-ordered", was_direct))
+                // Check for any direct transmission: its reply may arrive after a resend to the
+                // group.
+                if let Some(seq) = ordered
+                    && !guard!("client-direct-read-not-ordered", was_direct)
                 {
                     sessions.table.ordered(client, seq, sent);
                 }
@@ -421,11 +421,10 @@ impl Receiver {
     }
 }
 
-/// Processes a response that matches no operation in flight. It either answers a probe, or is only
-/// counted.
+/// Handles a response that matches no operation in flight, such as a probe reply.
 fn handle_unmatched(
     datagram: &Datagram<'_>,
-    is_of_cluster: bool,
+    is_own_cluster: bool,
     sender: &mut Sender,
     sessions: &Sessions,
     cx: &mut Context,
@@ -440,13 +439,14 @@ fn handle_unmatched(
         sessions
             .table
             .get(named.client)
-            .is_some_and(|s| s.has_taken(named.seq))
+            .is_some_and(|session| session.was_allocated(named.seq))
     };
     let same_rid = sender.requests().find_rid(header.rid, |_| Some(0));
     guard!(
         "client-reply-to-other-operation",
-        is_of_cluster && same_rid.is_some()
+        is_own_cluster && same_rid.is_some()
     );
+
     match same_rid {
         None if sender.requests().was_issued(header.rid) => cx.counters.responses_late += 1,
         None => cx.counters.responses_unknown += 1,

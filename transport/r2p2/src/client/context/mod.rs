@@ -1,4 +1,4 @@
-//! What all parts of the client share, and get as their `cx` argument.
+//! State shared by all parts of the client, passed as `cx`.
 
 mod nonces;
 mod output;
@@ -22,25 +22,23 @@ use output::Output;
 #[derive(Clone, Copy)]
 pub(crate) struct Datagram<'a> {
     pub(crate) now: Instant,
-    /// Time since which the datagram has waited in its socket.
+    /// When the datagram reached the socket.
     pub(crate) arrived: Instant,
     pub(crate) from: Address,
     pub(crate) header: &'a Header,
     pub(crate) payload: &'a [u8],
 }
 
-/// The settings of a client, its sources of numbers, and its buffers for input and output.
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) config: ClientConfig,
-    /// Id of the cluster; 0 while it is not known.
+    /// Cluster id, or 0 if unknown.
     pub(crate) cluster: u64,
-    /// Number of tickets (ids of operations) issued so far. The client's own requests to open or
-    /// update a session take one too.
+    /// Tickets issued so far, including those of internal session requests.
     tickets: u64,
     pub(crate) nonces: Nonces,
     pub(crate) rng: SmallRng,
-    /// The packets of incomplete replies and events.
+    /// Incomplete replies and events.
     pub(crate) reassembler: Reassembler,
     pub(crate) output: Output,
     pub(crate) counters: ClientCounters,
@@ -60,8 +58,6 @@ impl Context {
         }
     }
 
-    /// Creates an operation, and gives it the next ticket: the serial number by which the caller
-    /// recognises its completion.
     pub(crate) const fn new_operation(
         &mut self,
         body: Bytes,
@@ -72,7 +68,6 @@ impl Context {
         Operation::new(Ticket(self.tickets), body, submitted, deadline)
     }
 
-    /// Returns the id of the cluster, if it is known.
     pub(crate) const fn known_cluster(&self) -> Option<u64> {
         if self.cluster == 0 {
             None
@@ -81,16 +76,14 @@ impl Context {
         }
     }
 
-    /// Returns whether a message about a session comes from this client's cluster. The session id
-    /// alone cannot show that: another cluster, or one that has replaced this cluster, may use the
-    /// same id.
+    /// Returns whether a session message comes from our cluster. Session ids alone aren't unique
+    /// across clusters.
     #[inline]
-    pub(crate) fn is_of_cluster(&self, message: &Extensions) -> bool {
-        let is_other = message
-            .cluster
-            .map_or(self.config.nonce_seed.is_some(), |cluster| {
-                cluster != self.cluster
-            });
+    pub(crate) fn is_own_cluster(&self, message: &Extensions) -> bool {
+        let is_other = match message.cluster {
+            Some(cluster) => cluster != self.cluster,
+            None => self.config.nonce_seed.is_some(),
+        };
         self.cluster == 0 || !guard!("client-packet-of-other-cluster", is_other)
     }
 }

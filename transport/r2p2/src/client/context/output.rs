@@ -1,4 +1,4 @@
-//! Packets and completions that wait for the caller.
+//! Packets and completions waiting for the caller.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -13,57 +13,64 @@ use crate::client::ids::RequestId;
 use crate::client::outcome::{ClientOutput, Completion, Outcome, Target};
 use crate::client::request::Destinations;
 
-/// The queues from which the caller takes packets and completions.
+#[derive(Debug)]
+struct Transmit {
+    target: Target,
+    packet: Bytes,
+}
+
+/// Orders paced packets by due time.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct PacedKey {
+    due: Instant,
+    request: RequestId,
+    /// Position among the packets of the transmission.
+    position: usize,
+}
+
+/// Queues that the caller drains with `poll_output`.
 #[derive(Debug, Default)]
 pub(crate) struct Output {
-    transmits: VecDeque<(Target, Bytes)>,
-    /// Paced packets of multi-packet requests that are not due yet. The key is (due time, request,
-    /// position among the packets of the transmission).
-    paced: BTreeMap<(Instant, RequestId, usize), (Target, Bytes)>,
+    transmits: VecDeque<Transmit>,
+    paced: BTreeMap<PacedKey, Transmit>,
     completions: VecDeque<Completion>,
 }
 
 impl Output {
-    /// Returns the number of outgoing packets that are ready for the caller to take and send.
-    /// Packets that pacing still holds back do not count.
+    /// Returns the number of packets ready to send, excluding paced ones.
     pub(crate) fn packets(&self) -> usize {
         self.transmits.len()
     }
 
-    /// Returns whether so many outgoing packets are queued that the client must delay new
-    /// operations and skip retransmissions.
-    pub(crate) fn is_congested(&self, config: &ClientConfig) -> bool {
+    pub(crate) fn is_transmit_queue_full(&self, config: &ClientConfig) -> bool {
         self.transmits.len() + self.paced.len() >= config.transmits_max
     }
 
-    /// Returns whether the caller has left so many results of completed operations uncollected that
-    /// the client must refuse new operations.
-    pub(crate) fn is_neglected(&self, config: &ClientConfig) -> bool {
+    pub(crate) fn is_completion_queue_full(&self, config: &ClientConfig) -> bool {
         self.completions.len() >= config.outstanding_max + config.held_max
     }
 
-    /// Queues a packet for one destination.
     pub(crate) fn send(&mut self, target: Target, packet: Bytes) {
-        self.transmits.push_back((target, packet));
+        self.transmits.push_back(Transmit { target, packet });
     }
 
-    /// Queues a packet for all its destinations.
     #[inline]
     pub(crate) fn send_to_all(&mut self, to: &Destinations<'_>, packet: Bytes) {
         if to.copies.is_empty() && to.in_turn.is_none() {
-            return self.send(to.target, packet);
+            self.send(to.target, packet);
+            return;
         }
+
         self.send(to.target, packet.clone());
-        // Each copy has its own memory, so it is sealed on its own. Otherwise a node would ignore
-        // it as a copy of the packet to all nodes.
+        // Give each copy its own allocation so that it's sealed separately. Otherwise nodes would
+        // discard it as a duplicate of the group packet.
         for node in to.copies.iter().chain(&to.in_turn) {
             self.send(Target::Address(*node), Bytes::copy_from_slice(&packet));
         }
     }
 
-    /// Paces the queued packets after the first `skipped` evenly over the time from `now` to
-    /// `now + over`. They are one transmission of the request `id`, with each packet queued once
-    /// for every destination in `to`.
+    /// Spreads the queued packets after the first `skipped` evenly `over` a period. They must be
+    /// one transmission of request `id`, queued once per destination in `to`.
     pub(crate) fn pace(
         &mut self,
         now: Instant,
@@ -72,14 +79,18 @@ impl Output {
         skipped: usize,
         over: Duration,
     ) {
-        let packets = self.transmits.drain(skipped..);
-        let each = 1 + to.copies.len() + usize::from(to.in_turn.is_some());
-        let gaps = (packets.len() / each).saturating_sub(1).max(1) as u32;
-        self.paced.extend(
-            packets
-                .enumerate()
-                .map(|(at, packet)| ((now + over * (at / each) as u32 / gaps, id, at), packet)),
-        );
+        let transmits = self.transmits.drain(skipped..);
+        let destinations = 1 + to.copies.len() + usize::from(to.in_turn.is_some());
+        let gaps = (transmits.len() / destinations).saturating_sub(1).max(1) as u32;
+
+        for (position, transmit) in transmits.enumerate() {
+            let key = PacedKey {
+                due: now + over * (position / destinations) as u32 / gaps,
+                request: id,
+                position,
+            };
+            self.paced.insert(key, transmit);
+        }
     }
 
     /// Moves the queued packets at `positions` to the end of the queue.
@@ -89,34 +100,31 @@ impl Output {
         }
     }
 
-    /// Returns whether any paced packet waits for its time.
     #[inline]
     pub(crate) fn is_pacing(&self) -> bool {
         !self.paced.is_empty()
     }
 
-    /// Returns the time at which the next paced packet is due.
     pub(crate) fn next_paced(&self) -> Option<Instant> {
-        self.paced.first_key_value().map(|((at, ..), _)| *at)
+        self.paced.first_key_value().map(|(key, _)| key.due)
     }
 
-    /// Queues the paced packets that are due, unless their request has ended.
+    /// Queues the paced packets that are due, discarding those of finished requests.
     #[inline(never)]
     pub(crate) fn release(&mut self, now: Instant, is_outstanding: impl Fn(RequestId) -> bool) {
-        while let Some(first) = self
-            .paced
-            .first_entry()
-            .filter(|first| first.key().0 <= now)
+        while let Some(first) = self.paced.first_entry()
+            && first.key().due <= now
         {
-            let ((_, id, _), packet) = first.remove_entry();
-            self.transmits.extend(is_outstanding(id).then_some(packet));
+            let (key, transmit) = first.remove_entry();
+            if is_outstanding(key.request) {
+                self.transmits.push_back(transmit);
+            }
         }
     }
 
-    /// Queues a completion, and counts its outcome.
     #[inline]
     pub(crate) fn complete(&mut self, completion: Completion, counters: &mut ClientCounters) {
-        *match &completion.outcome {
+        let counter = match &completion.outcome {
             Outcome::Ok(_) => &mut counters.completed_ok,
             Outcome::NotExecuted(_) => &mut counters.completed_not_executed,
             Outcome::Unknown => &mut counters.completed_unknown,
@@ -125,22 +133,21 @@ impl Output {
             Outcome::TooLarge { .. } => &mut counters.completed_too_large,
             Outcome::ReplyGone => &mut counters.completed_reply_gone,
             Outcome::ServiceError(_) => &mut counters.completed_service_error,
-        } += 1;
+        };
+        *counter += 1;
         self.completions.push_back(completion);
     }
 
-    /// Takes the next packet, or the next completion if no packet waits.
+    /// Pops the next output. Packets go before completions.
     #[inline]
     pub(crate) fn take(&mut self, counters: &mut ClientCounters) -> Option<ClientOutput> {
-        if let Some((target, packet)) = self.transmits.pop_front() {
+        if let Some(Transmit { target, packet }) = self.transmits.pop_front() {
             counters.packets_sent += 1;
             return Some(ClientOutput::Transmit { target, packet });
         }
         self.take_completion().map(ClientOutput::Done)
     }
 
-    /// Takes the result of the next completed operation. Returns `None` while an outgoing packet
-    /// waits for the caller to send it.
     #[inline]
     pub(crate) fn take_completion(&mut self) -> Option<Completion> {
         if self.transmits.is_empty() {
@@ -171,7 +178,11 @@ mod tests {
         };
         let mut output = Output::default();
         output.send_to_all(&to, "packet".into());
-        let (targets, packets): (Vec<_>, Vec<_>) = output.transmits.into_iter().unzip();
+        let (targets, packets): (Vec<_>, Vec<_>) = output
+            .transmits
+            .into_iter()
+            .map(|transmit| (transmit.target, transmit.packet))
+            .unzip();
         assert_eq!(
             targets,
             [Target::Group, Target::Address(a), Target::Address(b)]

@@ -1,4 +1,4 @@
-//! One request in flight: its operations, its packets, and the state of its retransmission.
+//! A request in flight: its operations, packets and retransmission state.
 
 mod destinations;
 mod upload;
@@ -23,21 +23,18 @@ use crate::{Address, Instant};
 pub(crate) use destinations::{Destinations, Path};
 pub(crate) use upload::{Next, Part, Report, Upload};
 
-/// One read or write that the application has submitted, or the content of a request that manages
-/// the session, such as a keep-alive.
+/// A read or write from the application, or the payload of a session request.
 #[derive(Debug)]
 pub(crate) struct Operation {
     pub(crate) ticket: Ticket,
-    /// Sequence number of the operation in its session; 0 without a session.
+    /// 0 without a session.
     pub(crate) seq: u64,
     pub(crate) submitted: Instant,
-    /// Time at which the client gives the operation up.
     pub(crate) deadline: Instant,
     pub(crate) body: Bytes,
 }
 
 impl Operation {
-    /// Creates an operation that has no sequence number in a session yet.
     pub(crate) const fn new(
         ticket: Ticket,
         body: Bytes,
@@ -53,10 +50,8 @@ impl Operation {
         }
     }
 
-    /// Returns the time halfway between the operation's submission and its deadline. During an
-    /// overload, the client does not send an operation that is still queued after this time.
-    /// Without this rule, each operation would be sent just before its deadline, and none would be
-    /// answered in time.
+    /// Under overload, an operation still held at this time is shed. Otherwise every operation
+    /// would be sent just before its deadline and none would be answered in time.
     pub(crate) const fn half_time(&self) -> Instant {
         Instant::from_nanos(self.submitted.as_nanos().midpoint(self.deadline.as_nanos()))
     }
@@ -65,31 +60,25 @@ impl Operation {
 /// The purpose of a request, with the values that identify it in replies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Role {
-    /// A request to open a session. The application gets no completion for it.
+    /// Opens a session.
     Open { nonce: u64 },
-    /// A session update: a keep-alive, an acknowledgement of messages, or the end of the session.
-    /// The application gets no completion for it. `number` distinguishes it from other updates.
+    /// A keep-alive, event acknowledgement or close, identified by `number`.
     Update {
         client: u64,
         number: u32,
         acknowledged: u64,
         closes: bool,
     },
-    /// The request carries operations of the session with the id `client`. `seq` is the sequence
-    /// number of its first operation that is still pending.
+    /// Operations in a session. `seq` is that of the first pending one.
     Session { client: u64, seq: u64 },
-    /// An operation without a session. `handshake` is true while only the first of its packets has
-    /// been sent, and the others wait for an ACK.
+    /// A sessionless operation. `handshake` is set while its later packets wait for an ACK.
     Plain { nonce: Option<u64>, handshake: bool },
-    /// Admin request to a single node. The node echoes `nonce` in the reply, in the header field
-    /// that otherwise holds a log index.
+    /// The node echoes `nonce` in the reply's `entry_index` field.
     Admin { node: Address, nonce: u64 },
 }
 
 impl Role {
-    /// Returns the `Role` (purpose and identifiers) for sending `operation` in a request of its
-    /// own. `self` is the role of the request that currently carries it. For `Session`, the
-    /// sequence number becomes that of `operation`. Other variants are returned unchanged.
+    /// Returns this role for a request that starts with `operation`.
     pub(crate) const fn of(self, operation: &Operation) -> Self {
         if let Self::Session { client, .. } = self {
             Self::Session {
@@ -101,29 +90,23 @@ impl Role {
         }
     }
 
-    /// Returns whether the request has operations for the service.
     pub(crate) const fn is_operation(self) -> bool {
         matches!(self, Self::Session { .. } | Self::Plain { .. })
     }
 
-    /// Returns whether the request comes from the application, which is then told the outcome. It
-    /// is false for the client's internal requests.
+    /// Returns whether the application submitted the request, and so expects a completion.
     pub(crate) const fn has_completion(self) -> bool {
         self.is_operation() || self.is_admin()
     }
 
-    /// Returns whether this is an admin request.
     pub(crate) const fn is_admin(self) -> bool {
         matches!(self, Self::Admin { .. })
     }
 
-    /// Returns whether the request is a session update: a keep-alive, an acknowledgement of
-    /// messages, or the end of the session.
     pub(crate) const fn is_update(self) -> bool {
         matches!(self, Self::Update { .. })
     }
 
-    /// Returns whether the request opens, updates or uses a session.
     pub(crate) const fn has_session(self) -> bool {
         matches!(
             self,
@@ -131,7 +114,6 @@ impl Role {
         )
     }
 
-    /// Returns the nonce of a request that has no session.
     pub(crate) const fn nonce(self) -> Option<u64> {
         match self {
             Self::Plain { nonce, .. } => nonce,
@@ -141,60 +123,56 @@ impl Role {
     }
 }
 
-/// The parameters that can differ between the transmissions of one request.
+/// Parameters that vary between transmissions of a request.
 #[derive(Clone, Copy)]
 pub(crate) struct Transmission {
     pub(crate) part: Part,
     pub(crate) path: Path,
     pub(crate) session: Option<wire::Session>,
     pub(crate) timing: Option<Timing>,
-    /// Id of the cluster, or 0 while it is not known.
+    /// 0 if unknown.
     pub(crate) cluster: u64,
 }
 
-/// Memory that the transmissions of all requests reuse.
+/// Scratch buffers shared by all requests.
 #[derive(Debug, Default)]
 pub(crate) struct Buffers {
-    /// The body of the bundle that is being written.
+    /// Body of the bundle being written.
     items: BundleWriter,
-    /// The unused rest of the allocation that the latest packets share.
+    /// Spare capacity of the allocation that recent packets share.
     chunk: BytesMut,
 }
 
-/// A request that waits for its replies. It has one operation, or several if it is a bundle.
+/// One operation, or a bundle of them, awaiting replies.
 ///
-/// Each transmission is encoded from the operations that have not ended. So no transmission has an
-/// operation that was given up, and transmissions have the same bytes until an operation ends.
+/// Each transmission is encoded from the pending operations, so it never includes an abandoned one,
+/// and the body stays the same until one completes.
 #[derive(Debug)]
 pub(crate) struct Request {
     role: Role,
     class: Class,
     rid: u16,
-    /// The operations that have not ended, by rising ticket and seq.
+    /// Pending operations, ordered by ticket and seq.
     operations: VecDeque<Operation>,
-    /// Whether any operation of the request was answered.
     was_answered: bool,
-    /// Digest of the body, computed when the request is first sent in several packets.
+    /// Computed on the first multi-packet transmission.
     digest: Option<Digest>,
+    /// Only for multi-packet requests in a session.
     upload: Option<Box<Upload>>,
-    /// Time at which the first packet of a reply has arrived.
+    /// When the first reply packet arrived.
     answer_began: Option<Instant>,
-    /// The share of the congestion windows that all operations of the request occupy. `None` if
-    /// they do not count against the windows.
+    /// Total for all operations, or `None` if exempt from congestion control.
     claim: Option<Claim>,
-    copies: Copies,
+    transmissions: Transmissions,
 }
 
-/// When and where a request was transmitted, and the state of its retransmission timer.
+/// Transmission history and retransmission timer.
 #[derive(Clone, Copy, Debug)]
-struct Copies {
+struct Transmissions {
     first_sent: Instant,
-    /// Time at which the I/O code took the request's first packet from the client to send it. This
-    /// may be long after `first_sent`.
-    left: Instant,
-    /// Time of the latest transmission of the request.
+    /// When the I/O layer took the first packet, which may be long after `first_sent`.
+    polled_at: Instant,
     last_sent: Instant,
-    /// Time at which the next retransmission is due.
     retry_at: Instant,
     attempts: u32,
     timeouts: u32,
@@ -210,8 +188,7 @@ struct Copies {
 }
 
 impl Request {
-    /// Creates a request whose first retransmission timeout is `wait`. `operations` must be empty;
-    /// only its allocation is reused.
+    /// `wait` is the initial retransmission timeout. `operations` is an empty buffer to reuse.
     pub(crate) const fn new(
         now: Instant,
         role: Role,
@@ -230,9 +207,9 @@ impl Request {
             upload: None,
             answer_began: None,
             claim: None,
-            copies: Copies {
+            transmissions: Transmissions {
                 first_sent: now,
-                left: now,
+                polled_at: now,
                 last_sent: now,
                 retry_at: Instant::FAR_FUTURE,
                 attempts: 0,
@@ -260,7 +237,6 @@ impl Request {
         self.rid
     }
 
-    /// Returns the operations that have not ended.
     pub(crate) const fn operations(&self) -> &VecDeque<Operation> {
         &self.operations
     }
@@ -269,17 +245,23 @@ impl Request {
         self.operations
     }
 
-    /// Returns whether a later operation can be added to this request, given the session and
-    /// sequence number in its `role`. The session must be the same. The sequence number may exceed
-    /// that of the request's first operation by at most `u16::MAX`.
+    /// Returns whether an operation with `role` can join this bundle, which requires the same
+    /// session and a seq offset that fits in 16 bits.
     #[inline]
-    pub(crate) fn can_name(&self, role: Role) -> bool {
-        matches!((self.role, role), (Role::Session { client: own, seq: first }, Role::Session { client, seq })
-            if client == own && seq - first <= u16::MAX.into())
+    pub(crate) fn can_append(&self, role: Role) -> bool {
+        let Role::Session {
+            client: own_client,
+            seq: first_seq,
+        } = self.role
+        else {
+            return false;
+        };
+        let Role::Session { client, seq } = role else {
+            return false;
+        };
+        client == own_client && seq - first_seq <= u16::MAX.into()
     }
 
-    /// Adds an operation to the request. `claim` is the room that the operation occupies in the
-    /// congestion windows, and is added to the request's total.
     #[inline]
     pub(crate) fn append(&mut self, operation: Operation, claim: Option<Claim>) {
         self.operations.push_back(operation);
@@ -289,34 +271,30 @@ impl Request {
         }
     }
 
-    /// Removes the operation at position `at`. The caller must then call `settle` to update the
-    /// request's accounting.
+    /// Removes an operation. Must be followed by [`Self::finish_removal`].
     #[inline]
-    pub(crate) fn take(&mut self, at: usize) -> Option<Operation> {
-        if at == 0 {
+    pub(crate) fn take(&mut self, position: usize) -> Option<Operation> {
+        if position == 0 {
             self.operations.pop_front()
         } else {
-            self.operations.remove(at)
+            self.operations.remove(position)
         }
     }
 
-    /// Updates this request, which may carry several operations, after `taken` of them were
-    /// removed. Returns the space that the removed operations occupied in the congestion windows.
+    /// Updates the role after `removed` operations are gone, and splits off their claim.
     #[inline]
-    pub(crate) fn settle(&mut self, taken: usize) -> Option<Claim> {
-        self.role = self
-            .operations
-            .front()
-            .map_or(self.role, |first| self.role.of(first));
-        self.claim
-            .as_mut()
-            .map(|whole| whole.take_share(taken, taken + self.operations.len()))
+    pub(crate) fn finish_removal(&mut self, removed: usize) -> Option<Claim> {
+        if let Some(first) = self.operations.front() {
+            self.role = self.role.of(first);
+        }
+        let total = removed + self.operations.len();
+        Some(self.claim.as_mut()?.split_off(removed, total))
     }
 
-    /// Moves the operation at position `at` into a request of its own, which inherits this
-    /// request's retransmission state. `operations` must be empty; only its allocation is reused.
-    pub(crate) fn detach(&mut self, at: usize, operations: VecDeque<Operation>) -> Self {
-        let role = self.role.of(&self.operations[at]);
+    /// Moves an operation into its own request, which inherits the retransmission state.
+    /// `operations` is an empty buffer to reuse.
+    pub(crate) fn detach(&mut self, position: usize, operations: VecDeque<Operation>) -> Self {
+        let role = self.role.of(&self.operations[position]);
         let mut own = Self::new(
             Instant::ZERO,
             role,
@@ -325,51 +303,46 @@ impl Request {
             Duration::ZERO,
             operations,
         );
-        own.copies = self.copies;
-        own.operations.extend(self.take(at));
-        own.claim = self.settle(1);
+        own.transmissions = self.transmissions;
+        own.operations.extend(self.take(position));
+        own.claim = self.finish_removal(1);
         own
     }
 
-    /// Returns the position of the operation `seq` of the session `client`.
     #[inline]
     pub(crate) fn position_of(&self, client: u64, seq: u64) -> Option<usize> {
         let is_own = matches!(self.role, Role::Session { client: own, .. } if own == client);
-        let is_first = self.operations.front().filter(|_| is_own)?.seq == seq;
-        if is_first {
-            Some(0)
-        } else {
-            self.operations
-                .iter()
-                .position(|operation| operation.seq == seq)
+        if !is_own {
+            return None;
         }
+        if self.operations.front()?.seq == seq {
+            return Some(0);
+        }
+        self.operations
+            .iter()
+            .position(|operation| operation.seq == seq)
     }
 
-    /// Returns the position of the operation that the header extensions `packet` identify. A
-    /// matching request id is not enough: ids recur, so an attacker may have recorded a reply for
-    /// each id.
+    /// Returns the position of the operation that `packet` identifies. The rid isn't enough,
+    /// because rids are reused and an attacker could replay a recorded reply for each.
     #[inline]
-    pub(crate) fn position_named(&self, packet: &Extensions) -> Option<usize> {
-        let is_named = match (self.role, packet.session) {
+    pub(crate) fn position_matching(&self, packet: &Extensions) -> Option<usize> {
+        let is_match = match (self.role, packet.session) {
             (Role::Plain { nonce: None, .. }, None) => true,
             (role, None) => role
                 .nonce()
                 .is_some_and(|nonce| packet.entry_index == Some(nonce)),
             (Role::Open { nonce }, Some(session)) => session.seq == nonce,
             (Role::Update { client, number, .. }, Some(session)) => {
-                session
-                    == wire::Session {
-                        client,
-                        seq: 0,
-                        first_unacked: number.into(),
-                    }
+                session.client == client
+                    && session.seq == 0
+                    && session.first_unacked == u64::from(number)
             }
             (_, Some(session)) => return self.position_of(session.client, session.seq),
         };
-        is_named.then_some(0)
+        if is_match { Some(0) } else { None }
     }
 
-    /// Returns the earliest deadline of the operations.
     pub(crate) fn deadline(&self) -> Instant {
         if self.operations.len() == 1 {
             return self.operations[0].deadline;
@@ -381,38 +354,30 @@ impl Request {
             })
     }
 
-    /// Returns the time of the request's first transmission.
     pub(crate) const fn first_sent(&self) -> Instant {
-        self.copies.first_sent
+        self.transmissions.first_sent
     }
 
-    /// Returns the room that this request takes up in the client's congestion windows, divided by
-    /// its number of operations.
+    /// Returns the average claim per operation.
     pub(crate) fn claim(&self) -> Option<Claim> {
         self.claim
-            .map(|mut whole| whole.take_share(1, self.operations.len()))
+            .map(|mut whole| whole.split_off(1, self.operations.len()))
     }
 
-    /// Returns how much room this request, with all its operations, takes in the client's
-    /// congestion windows.
     pub(crate) const fn whole_claim(&self) -> Option<Claim> {
         self.claim
     }
 
-    /// Returns whether congestion control counts the request as short, which means that it fits
-    /// into one packet. `false` if the request does not count against the client's congestion
-    /// windows.
+    /// Always `false` if the request is exempt from congestion control.
     pub(crate) fn is_short(&self) -> bool {
         self.claim
             .is_some_and(|claim| claim.length() == Length::Short)
     }
 
-    /// Returns whether a part of a long reply has arrived.
     pub(crate) const fn is_downloading(&self) -> bool {
         self.answer_began.is_some()
     }
 
-    /// Returns whether any operation of the request was answered.
     pub(crate) const fn was_answered(&self) -> bool {
         self.was_answered
     }
@@ -421,34 +386,27 @@ impl Request {
         self.was_answered = true;
     }
 
-    /// Returns the time at which the request left the client, that is, when the caller took its
-    /// first packet for sending.
-    pub(crate) const fn left(&self) -> Instant {
-        self.copies.left
+    pub(crate) const fn polled_at(&self) -> Instant {
+        self.transmissions.polled_at
     }
 
-    pub(crate) const fn set_left(&mut self, now: Instant) {
-        self.copies.left = now;
+    pub(crate) const fn mark_polled(&mut self, now: Instant) {
+        self.transmissions.polled_at = now;
     }
 
-    /// Returns the time of the request's latest transmission.
     pub(crate) const fn last_sent(&self) -> Instant {
-        self.copies.last_sent
+        self.transmissions.last_sent
     }
 
-    /// Records that a packet of a reply has `arrived`, and returns the arrival time of the reply's
-    /// first packet.
-    pub(crate) fn note_reply(&mut self, arrived: Instant) -> Instant {
+    /// Returns when the reply's first packet arrived, recording this one if it is the first.
+    pub(crate) fn record_reply(&mut self, arrived: Instant) -> Instant {
         *self.answer_began.get_or_insert(arrived)
     }
 
-    /// Returns the number of times that the request was transmitted.
     pub(crate) const fn attempts(&self) -> u32 {
-        self.copies.attempts
+        self.transmissions.attempts
     }
 
-    /// Returns the state for retransmitting single packets of the request. `None` unless it was
-    /// sent with a session and in several packets.
     pub(crate) fn upload(&self) -> Option<&Upload> {
         self.upload.as_deref()
     }
@@ -457,99 +415,93 @@ impl Request {
         self.upload.as_deref_mut()
     }
 
-    /// Returns the number of timeouts without a reply.
     pub(crate) const fn timeouts(&self) -> u32 {
-        self.copies.timeouts
+        self.transmissions.timeouts
     }
 
-    /// Returns the current retransmission timeout, without jitter.
     pub(crate) const fn wait(&self) -> Duration {
-        self.copies.wait
+        self.transmissions.wait
     }
 
-    /// Returns the destination of the request's latest transmission.
     pub(crate) const fn path(&self) -> Path {
-        self.copies.path
+        self.transmissions.path
     }
 
-    /// Returns whether the first transmission went to each node by unicast, in addition to the
-    /// group's address.
+    /// Returns whether the first transmission was also unicast to every node.
     pub(crate) const fn went_to_each(&self) -> bool {
-        self.copies.to_each
+        self.transmissions.to_each
     }
 
-    /// Returns whether further transmissions must go to the whole group, because the request has
-    /// timed out or got a NOT LEADER reply.
+    /// Returns whether a timeout or NOT LEADER forces retransmissions to go to the group.
     pub(crate) const fn needs_group(&self) -> bool {
-        self.copies.to_group
+        self.transmissions.to_group
     }
 
-    /// Returns whether the request was ever sent as a direct read, which one node answers without a
-    /// log entry.
+    /// Returns whether any transmission was a direct read.
     pub(crate) const fn was_direct(&self) -> bool {
-        self.copies.was_direct
+        self.transmissions.was_direct
     }
 
-    /// Returns whether a DROP or NOT LEADER reply arrived after the latest transmission. The
-    /// request's timer then means a retry, not a missing reply.
+    /// Returns whether the timer is a backoff after a DROP or NOT LEADER, rather than a timeout.
     pub(crate) const fn is_backing_off(&self) -> bool {
-        self.copies.is_backing_off
+        self.transmissions.is_backing_off
     }
 
-    /// Returns whether the request's timer is set only to send a retransmission that the client
-    /// postponed at the last timeout. When such a timer fires, it does not count as another
-    /// timeout.
+    /// Returns whether the timer is for a deferred retransmission, and so isn't another timeout.
     pub(crate) const fn is_released(&self) -> bool {
-        self.copies.is_released
+        self.transmissions.is_released
     }
 
-    /// Makes this request's deferred retransmission due at `now`. If `is_timeout` is true, the
-    /// retransmission counts as another timeout of the request. Does nothing if the request is
-    /// backing off after a DROP or NOT LEADER reply.
+    /// Makes a deferred retransmission due `now`, unless the request is backing off.
     pub(crate) const fn release(&mut self, now: Instant, is_timeout: bool) {
-        if !self.copies.is_backing_off {
-            (self.copies.is_released, self.copies.retry_at) = (!is_timeout, now);
+        if !self.transmissions.is_backing_off {
+            self.transmissions.is_released = !is_timeout;
+            self.transmissions.retry_at = now;
         }
     }
 
-    /// Returns the round-trip sample for a reply that arrives at `now`. Returns `None` if it is
-    /// unclear which transmission the reply answers (Karn's algorithm). Admin requests and session
-    /// updates, such as keep-alives, also give `None`.
+    /// Returns the RTT sample for a reply at `now`, unless it is ambiguous (Karn's algorithm).
     ///
-    /// Resending packets that a server's ACK has listed as missing does not invalidate the sample.
-    /// Otherwise, if every long request lost a packet, there would be no samples and the timeout
-    /// would keep doubling.
+    /// Selective retransmissions don't invalidate the sample. Otherwise, if every long request lost
+    /// a packet, there would be no samples and the timeout would keep doubling.
     pub(crate) fn round_trip(&self, now: Instant) -> Option<Duration> {
-        let is_one_copy =
-            self.copies.attempts == 1 || self.upload.is_some() && self.copies.timeouts == 0;
-        let is_sample = is_one_copy
-            && !self.copies.is_backing_off
-            && !self.role.is_admin()
-            && !self.role.is_update();
-        is_sample.then(|| now.since(self.copies.first_sent))
+        let is_one_copy = self.transmissions.attempts == 1
+            || (self.upload.is_some() && self.transmissions.timeouts == 0);
+        if !is_one_copy
+            || self.transmissions.is_backing_off
+            || self.role.is_admin()
+            || self.role.is_update()
+        {
+            return None;
+        }
+        Some(now.since(self.transmissions.first_sent))
     }
 
-    /// Emits the packets for one transmission of the request.
-    ///
-    /// If the request has several packets and no session, only its first packet is emitted.
-    /// [`write_remainder`](Self::write_remainder) emits the others later.
+    /// Emits the packets of one transmission. Without a session that is only the first packet, and
+    /// [`write_remainder`](Self::write_remainder) emits the rest.
     #[inline]
-    pub(crate) fn write_copy(
+    pub(crate) fn write_transmission(
         &mut self,
         now: Instant,
-        Transmission {
+        transmission: Transmission,
+        config: &ClientConfig,
+        buffers: &mut Buffers,
+        emit: &mut impl FnMut(Bytes),
+    ) {
+        let Transmission {
             part,
             path,
             session,
             timing,
             cluster,
-        }: Transmission,
-        config: &ClientConfig,
-        Buffers { items, chunk }: &mut Buffers,
-        emit: &mut impl FnMut(Bytes),
-    ) {
+        } = transmission;
+        let Buffers { items, chunk } = buffers;
         let admin = self.role.is_admin();
-        let cluster = Some(cluster).filter(|cluster| *cluster != 0 && session.is_some());
+        let cluster = if cluster != 0 && session.is_some() {
+            Some(cluster)
+        } else {
+            None
+        };
         let entry_index = self.role.nonce();
         let policy = match path {
             Path::Reader(_) => Policy::Fixed,
@@ -570,19 +522,19 @@ impl Request {
                 ..Extensions::default()
             },
         };
+
         let body = if self.operations.len() == 1 {
             &self.operations[0].body[..]
         } else {
             items.clear();
-            let has_all = self
-                .operations
-                .iter()
-                .all(|of| items.push((self.rid, of.seq), None, &of.body, usize::MAX));
+            let has_all = self.operations.iter().all(|operation| {
+                items.push((self.rid, operation.seq), None, &operation.body, usize::MAX)
+            });
             head.extensions.bundle = Some(items.count());
             let len = head.extensions.header_len() + items.as_bytes().len();
             verify!(
                 has_all && len <= config.packet_max,
-                "a bundle fits one packet, and has {len} bytes"
+                "a bundle of {len} bytes must fit in one packet"
             );
             items.as_bytes()
         };
@@ -594,7 +546,6 @@ impl Request {
         }
     }
 
-    /// Emits the packets for one transmission of an operation that does not fit into one packet.
     #[inline(never)]
     fn write_large(
         &mut self,
@@ -629,23 +580,27 @@ impl Request {
                     }
                     written.map(drop)
                 }
-                None => write_chosen_packets(&head, body, packet_max, 0..u16::MAX, emit).map(
-                    |packets| {
-                        if packets > 1 && matches!(self.role, Role::Session { .. }) {
-                            self.upload = Some(Box::new(Upload::new(now, packets)));
-                        }
-                    },
-                ),
+                None => {
+                    let written = write_chosen_packets(&head, body, packet_max, 0..u16::MAX, emit);
+                    if let Ok(packets) = written
+                        && packets > 1
+                        && matches!(self.role, Role::Session { .. })
+                    {
+                        self.upload = Some(Box::new(Upload::new(now, packets)));
+                    }
+                    written.map(drop)
+                }
             }
         };
+
         verify!(
             written.is_ok(),
             "a body within request_max fits into the packets: {written:?}"
         );
     }
 
-    /// Emits all packets but the first, after a server has acknowledged the first. Returns `false`
-    /// if the request waits for no ACK.
+    /// Emits the remaining packets after the first was acknowledged. Returns `false` if no ACK was
+    /// expected.
     pub(crate) fn write_remainder(
         &mut self,
         config: &ClientConfig,
@@ -662,6 +617,7 @@ impl Request {
             nonce,
             handshake: false,
         };
+
         let extensions = Extensions {
             entry_index: nonce,
             ..Extensions::default()
@@ -684,74 +640,71 @@ impl Request {
         config.policy.unwrap_or(self.class.policy())
     }
 
-    /// Records that the request was transmitted on `path`. `to_each` is whether it also went to
-    /// each node by unicast.
+    /// Records a transmission. `to_each` means that it was also unicast to every node.
     pub(crate) const fn sent(&mut self, now: Instant, path: Path, to_each: bool) {
-        (self.copies.last_sent, self.copies.path) = (now, path);
-        self.copies.to_each |= to_each;
-        self.copies.was_direct |= matches!(path, Path::Reader(_) | Path::AnyReader);
-        (self.copies.is_backing_off, self.copies.is_released) = (false, false);
-        self.copies.attempts = self.copies.attempts.saturating_add(1);
+        self.transmissions.last_sent = now;
+        self.transmissions.path = path;
+        self.transmissions.to_each |= to_each;
+        self.transmissions.was_direct |= matches!(path, Path::Reader(_) | Path::AnyReader);
+        self.transmissions.is_backing_off = false;
+        self.transmissions.is_released = false;
+        self.transmissions.attempts = self.transmissions.attempts.saturating_add(1);
     }
 
-    /// Records that the latest transmission got no reply, and doubles the retransmission timeout.
     pub(crate) fn timed_out(&mut self, rtt: &mut RttEstimator) {
         if !self.role.is_admin() && !self.role.is_update() {
-            rtt.timed_out(self.copies.wait);
+            rtt.timed_out(self.transmissions.wait);
         }
-        self.copies.wait = rtt.doubled(self.copies.wait);
-        self.copies.timeouts = self.copies.timeouts.saturating_add(1);
-        self.copies.to_group = true;
+        self.transmissions.wait = rtt.doubled(self.transmissions.wait);
+        self.transmissions.timeouts = self.transmissions.timeouts.saturating_add(1);
+        self.transmissions.to_group = true;
     }
 
-    /// Records that a server has refused the request with a DROP, and doubles the time until the
-    /// next retransmission.
     pub(crate) fn dropped(&mut self, rtt: &RttEstimator) {
-        self.copies.is_backing_off = true;
-        self.copies.wait = rtt.doubled(self.copies.wait);
+        self.transmissions.is_backing_off = true;
+        self.transmissions.wait = rtt.doubled(self.transmissions.wait);
     }
 
-    /// Records a NOT LEADER reply to this request, and returns the node that the client wrongly
-    /// took for the leader. Returns `None` if the reply needs no action: the request already went
-    /// to all nodes, or a retry is already scheduled.
+    /// Handles NOT LEADER and returns the presumed leader, or `None` if the request already went to
+    /// the group or is backing off.
     pub(crate) const fn missed_leader(&mut self) -> Option<Address> {
         self.answer_began = None;
-        let (Path::Sticky(node), false) = (self.copies.path, self.copies.is_backing_off) else {
+        let Path::Sticky(node) = self.transmissions.path else {
             return None;
         };
-        (self.copies.is_backing_off, self.copies.to_group) = (true, true);
+        if self.transmissions.is_backing_off {
+            return None;
+        }
+
+        self.transmissions.is_backing_off = true;
+        self.transmissions.to_group = true;
         Some(node)
     }
 
-    /// Reduces the retransmission timeout to at most `wait`.
     pub(crate) fn limit_wait(&mut self, wait: Duration) {
-        self.copies.wait = self.copies.wait.min(wait);
+        self.transmissions.wait = self.transmissions.wait.min(wait);
     }
 
-    /// Makes the next retransmission due after `wait`, plus a jitter of up to a quarter of `wait`.
-    /// An operation without a session is never retransmitted.
+    /// Schedules a retransmission after `wait` plus up to 25 % jitter, unless the role is `Plain`.
     pub(crate) fn retry_after(&mut self, now: Instant, wait: Duration, rng: &mut impl Rng) {
-        // Divisions of a `Duration` would cost several times as much.
+        // Use nanoseconds, because dividing a `Duration` is several times slower.
         let wait = wait.as_nanos();
         let jitter = wait / 4 * u128::from(rng.random_range(0..1024_u32)) / 1024;
         if !matches!(self.role, Role::Plain { .. }) {
             let at = u128::from(now.as_nanos()) + wait + jitter;
-            self.copies.retry_at =
+            self.transmissions.retry_at =
                 u64::try_from(at).map_or(Instant::FAR_FUTURE, Instant::from_nanos);
         }
     }
 
-    /// Returns when the request's timer must fire: at the next retransmission, or at an operation's
-    /// deadline if that is earlier.
     pub(crate) fn wake_time(&self) -> Instant {
-        self.copies.retry_at.min(self.deadline())
+        self.transmissions.retry_at.min(self.deadline())
     }
 
-    /// Says what the client does when the request's timer fires at `at`.
     pub(crate) fn timer_reason(&self, at: Instant) -> &'static str {
         match self.role {
-            _ if at < self.copies.retry_at => "give up operation",
-            _ if self.copies.is_backing_off => "retry after refusal",
+            _ if at < self.transmissions.retry_at => "give up operation",
+            _ if self.transmissions.is_backing_off => "retry after refusal",
             Role::Open { .. } | Role::Update { .. } => "retransmit session request",
             Role::Session { .. } | Role::Plain { .. } | Role::Admin { .. } => "retransmit request",
         }
@@ -806,7 +759,9 @@ mod tests {
         let mut request = started(IN_SESSION, 4000);
         let now = Instant::ZERO + WAIT;
         request.upload = Some(Box::new(Upload::new(Instant::ZERO, 3)));
-        (0..2).for_each(|_| request.sent(Instant::ZERO, Path::Full, false));
+        for _ in 0..2 {
+            request.sent(Instant::ZERO, Path::Full, false);
+        }
         assert_eq!(request.round_trip(now), Some(WAIT));
         request.timed_out(&mut RttEstimator::new(WAIT, WAIT, 10 * WAIT));
         assert_eq!(request.round_trip(now), None);
@@ -830,7 +785,7 @@ mod tests {
         let mut request = started(PLAIN, 4000);
         let config = ClientConfig::default();
         let mut packets = Vec::new();
-        request.write_copy(
+        request.write_transmission(
             Instant::ZERO,
             Transmission {
                 part: Part::Whole,

@@ -1,44 +1,38 @@
-//! Selective retransmission of the packets of a multi-packet request that servers lack
-//! (docs/internals/protocol/wire.md#multi-packet-messages).
+//! Selective retransmission of multi-packet requests. See
+//! docs/internals/protocol/wire.md#multi-packet-messages.
 //!
-//! A client never retransmits a long request blindly, because the first transmission may still be
-//! in the queue of a link. After a timeout it sends an *inquiry*. Each server answers with an ACK
-//! that lists the packets that it lacks, and echoes the time of the inquiry. A listed packet is
-//! lost only if it was sent before that time, so it is retransmitted once for all servers.
+//! A long request is never retransmitted blindly, because it may still be queued on a link. After a
+//! timeout the client sends an *inquiry*, and each server replies with an ACK that lists its
+//! missing packets and echoes the inquiry's timestamp. Only packets sent before that time count as
+//! lost, so each is retransmitted once however many servers report it.
 //!
-//! Lost packets are retransmitted in *rounds* of one congestion window. If more are lost, an
-//! inquiry follows the round, and its ACK begins the next one. After [`SPARE_ROUNDS`] a timeout
-//! comes between the rounds.
+//! Lost packets are resent in *rounds* of one congestion window. If more remain, the round is
+//! followed by an inquiry, whose ACK starts the next round.
 //!
-//! A server forgets a request when it is complete. So if no server has a part of it, the reply may
-//! be under way, and the client waits a little longer before it retransmits everything.
+//! Servers forget a request once it is complete. If none holds any of it, the reply may be on its
+//! way, so the client waits a little before resending everything.
 
 use std::collections::BTreeSet;
 
 use crate::Instant;
+use crate::client::congestion::Flight;
 
-/// Extra retransmission rounds that a multi-packet request gets at full speed. After one round per
-/// packet plus this many, the client waits for a timeout between rounds. By then some server is
-/// evidently losing the retransmissions too, and fast rounds would only take bandwidth from other
-/// traffic.
+/// Rounds allowed at full speed, beyond one per packet. After that some server is evidently losing
+/// the retransmissions too, so we wait for a timeout between rounds to save bandwidth.
 const SPARE_ROUNDS: usize = 24;
 
-/// Tracks which packets of a multi-packet request are lost and must be retransmitted. It is used
-/// only for requests that belong to a session.
 #[derive(Debug)]
 pub(crate) struct Upload {
     packets: Vec<Sent>,
-    /// Indices of the request's packets that were lost and have not been retransmitted yet.
+    /// Lost packets awaiting retransmission.
     wanted: BTreeSet<u16>,
-    /// Send time and number of packets of the latest round of retransmissions, or of the first
-    /// transmission.
-    round: (Instant, usize),
-    /// Number of retransmission rounds since the client last began to send the whole request.
+    /// The latest round, or the initial transmission.
+    round: Flight,
+    /// Rounds since the request was last restarted from scratch.
     rounds: usize,
-    /// Send time of the latest inquiry (query for missing packets) that any server has answered.
+    /// Timestamp of the latest inquiry that was answered.
     answered: Instant,
-    /// Send time of the latest inquiry (query for missing packets) that found a part of the request
-    /// at some server.
+    /// Timestamp of the latest inquiry that found part of the request on a server.
     incomplete: Instant,
     phase: Phase,
 }
@@ -46,73 +40,67 @@ pub(crate) struct Upload {
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     at: Instant,
-    /// Whether this packet is retransmitted because a server reported it missing. Such packets are
-    /// ignored when judging whether a server is waiting for the rest of the request. That is
-    /// because they also reach servers that have already completed and forgotten the request.
+    /// Whether a server reported this packet missing. Repairs also reach servers that have
+    /// completed and forgotten the request, so holding one doesn't mean that a server is waiting
+    /// for the rest.
     is_repair: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// No packet waits for retransmission.
+    /// Nothing to retransmit.
     Sent,
-    /// A round of retransmissions is in flight, and further packets wait for the next round.
+    /// A round is in flight, with more packets waiting.
     InRound,
-    /// The next round of retransmissions waits for the request's timer.
+    /// The next round is waiting for the timer.
     Pausing,
-    /// No server holds any packet of the request. The client retransmits all packets when the timer
-    /// fires.
+    /// No server holds any packet, so all are resent when the timer fires.
     Forgotten,
 }
 
-/// The part of a request that a client sends.
+/// Which packets of a request to send.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Part {
     Whole,
-    /// No packet of the request, only an inquiry that asks the servers which packets are missing.
+    /// Only an inquiry.
     Inquiry,
-    /// A round of retransmissions: at most this many of the lost packets.
+    /// At most this many lost packets.
     Round(usize),
 }
 
-/// What the client learns from an ACK that lists missing packets of a request, and its next step.
+/// The result of processing an ACK.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Report {
-    /// Send time of the inquiry (query for missing packets) that the ACK answers, if this is the
-    /// first ACK for it.
+    /// Timestamp of the inquiry, if this is its first ACK.
     pub(crate) inquired: Option<Instant>,
-    /// Number of packets that have turned out to be lost.
+    /// Number of newly detected losses.
     pub(crate) lost: usize,
     pub(crate) next: Next,
 }
 
-/// The next step of a client after an ACK.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Next {
-    /// The ACK needs no action: the client retransmits nothing now, and leaves the request's
-    /// retransmission timer as it is.
+    /// Leave the timer as it is.
     Nothing,
-    /// The client retransmits the packets of the request that the servers have reported missing, at
-    /// once or after a pause.
+    /// Retransmit lost packets, possibly after a pause.
     Round,
-    /// No server holds an incomplete copy of the request, so it may have arrived whole. The client
-    /// waits a little longer for the reply before it retransmits all packets.
+    /// The request may have arrived in full, so wait before resending it.
     AwaitReply,
 }
 
 impl Upload {
-    /// Creates the state of a request that is sent `now` as `packets` packets.
     pub(crate) fn new(now: Instant, packets: u16) -> Self {
+        let sent = Sent {
+            at: now,
+            is_repair: false,
+        };
         Self {
-            packets: vec![
-                Sent {
-                    at: now,
-                    is_repair: false
-                };
-                packets.into()
-            ],
+            packets: vec![sent; packets.into()],
             wanted: BTreeSet::new(),
-            round: (now, packets.into()),
+            round: Flight {
+                sent: now,
+                packets: packets.into(),
+            },
             rounds: 0,
             answered: now,
             incomplete: Instant::ZERO,
@@ -120,35 +108,26 @@ impl Upload {
         }
     }
 
-    /// Returns the number of packets of the request.
     pub(crate) const fn packets(&self) -> u16 {
         self.packets.len() as u16
     }
 
-    /// Returns when the latest round of this request's packets was sent, and how many packets it
-    /// had. A round is either the first transmission or one batch of retransmissions.
-    pub(crate) const fn round(&self) -> (Instant, usize) {
+    pub(crate) const fn round(&self) -> Flight {
         self.round
     }
 
-    /// Returns whether the request's timer is set for the next round of retransmissions, and not
-    /// for an overdue reply.
+    /// Returns whether the timer is for the next round rather than an overdue reply.
     pub(crate) const fn is_round_due(&self) -> bool {
         matches!(self.phase, Phase::Pausing | Phase::Forgotten)
     }
 
-    /// Returns whether so many rounds of retransmissions have failed that the next one must wait
-    /// for a timeout.
+    /// Returns whether further rounds must wait for a timeout. See [`SPARE_ROUNDS`].
     pub(crate) const fn is_stuck(&self) -> bool {
         self.rounds >= self.packets.len() + SPARE_ROUNDS
     }
 
-    /// Processes a server's ACK, which lists the `missing` packets of this request among those with
-    /// an index below `end`.
-    ///
-    /// After a timeout, the client asks the servers which packets they lack. If the ACK answers
-    /// such an inquiry, `inquired` is the time at which the inquiry was sent. It is `None` if the
-    /// ACK answers the request's last packet.
+    /// Handles an ACK listing the `missing` packets below index `end`. `inquired` is the echoed
+    /// inquiry timestamp, or `None` if the request's last packet triggered the ACK.
     pub(crate) fn acknowledged(
         &mut self,
         inquired: Option<Instant>,
@@ -160,25 +139,29 @@ impl Upload {
             .unwrap_or(Instant::ZERO);
         let inquired = inquired.filter(|at| *at > self.answered);
         self.answered = inquired.unwrap_or(self.answered);
-        // A duplicate of the last packet arrives after its request is complete.
+
+        // Ignore the last packet, because a duplicate of it can arrive after the request completed.
         let end = end.min(self.packets.len() - 1);
-        let judged = || {
+        let originals = || {
             (0..)
                 .zip(&self.packets)
                 .take(end)
                 .filter(|(_, sent)| !sent.is_repair)
         };
-        let has_part =
-            judged().next().is_none() || judged().any(|(packet, _)| !missing.contains(&packet));
-        let before = self.wanted.len();
+        let has_part = originals().next().is_none()
+            || originals().any(|(packet, _)| !missing.contains(&packet));
+
+        let wanted_before = self.wanted.len();
         if has_part {
             self.incomplete = self.incomplete.max(at);
             for (packet, sent) in (0..).zip(&mut self.packets) {
-                sent.is_repair |=
-                    sent.at <= at && missing.contains(&packet) && self.wanted.insert(packet);
+                if sent.at <= at && missing.contains(&packet) && self.wanted.insert(packet) {
+                    sent.is_repair = true;
+                }
             }
         }
-        let is_after_round = at >= self.round.0;
+
+        let is_after_round = at >= self.round.sent;
         let (phase, next) = match self.phase {
             Phase::Sent | Phase::Forgotten if !self.wanted.is_empty() => {
                 (Phase::Pausing, Next::Round)
@@ -190,39 +173,45 @@ impl Upload {
             phase => (phase, Next::Nothing),
         };
         self.phase = phase;
+
         Report {
             inquired,
-            lost: self.wanted.len() - before,
+            lost: self.wanted.len() - wanted_before,
             next,
         }
     }
 
-    /// Selects the packets of a multi-packet request that the caller must send `now`. `part` asks
-    /// for all packets, a limited number of the lost ones, or none. Returns the packet numbers, and
-    /// whether the caller must then ask the servers which packets are still missing.
+    /// Selects the packets to send `now`. Also returns whether an inquiry must follow them.
     pub(crate) fn take(&mut self, now: Instant, part: Part) -> (Vec<u16>, bool) {
-        let room = match part {
+        let limit = match part {
             Part::Inquiry => return (Vec::new(), true),
             Part::Whole => usize::MAX,
-            Part::Round(room) => room,
+            Part::Round(limit) => limit,
         };
         if part == Part::Whole || self.phase == Phase::Forgotten {
-            (self.wanted, self.rounds) = ((0..self.packets()).collect(), 0);
-            self.packets
-                .iter_mut()
-                .for_each(|sent| sent.is_repair = false);
+            self.wanted = (0..self.packets()).collect();
+            self.rounds = 0;
+            for sent in &mut self.packets {
+                sent.is_repair = false;
+            }
         }
-        // The longest wait comes first. Failure that this prevents: one server loses the first
-        // packets again and again, and those that another one lacks are never sent.
+
+        // Oldest first, so that a server that keeps losing the first packets can't starve the
+        // packets that another server needs.
         let mut chosen = Vec::from_iter(self.wanted.iter().copied());
         chosen.sort_by_key(|packet| self.packets[usize::from(*packet)].at);
-        chosen.truncate(room);
+        chosen.truncate(limit);
         chosen.sort_unstable();
         for packet in &chosen {
             self.wanted.remove(packet);
             self.packets[usize::from(*packet)].at = now;
         }
-        (self.round, self.rounds) = ((now, chosen.len()), self.rounds + 1);
+
+        self.round = Flight {
+            sent: now,
+            packets: chosen.len(),
+        };
+        self.rounds += 1;
         self.phase = if self.wanted.is_empty() {
             Phase::Sent
         } else {

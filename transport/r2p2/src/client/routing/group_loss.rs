@@ -1,26 +1,18 @@
-//! Detects that packets to the group's address do not arrive, and adds unicast copies for a while.
+//! Falls back to unicast copies while group packets are being lost.
 //!
-//! This is for a gateway or router, which cannot be probed. If it is down, an operation ends only
-//! after its retransmissions have gone to a single node. So the next operations go to each node at
-//! once, as well as to the group. Then one operation tries the group alone again.
+//! Gateways and routers can't be probed. If one is down, each operation would have to time out
+//! before reaching a node by unicast. To avoid that, a run of operations is unicast to every node
+//! as well, and then one tries the group alone again.
 
-/// Number of operations that are also sent to each node by unicast after the first loss of a
-/// request to the group's address.
+/// Length of the first run, in operations. It doubles with each further loss.
 const COPIES_MIN: u32 = 64;
-/// Maximum number of operations that are also sent to each node by unicast, before the client tries
-/// the group's address alone again.
 const COPIES_MAX: u32 = 1 << 14;
 
-/// Decides which operations are also sent to each node by unicast, because requests to the group's
-/// address were lost.
 #[derive(Debug)]
 pub(super) struct GroupLoss {
-    /// Number of upcoming operations that the client will send to each node by unicast, in addition
-    /// to sending them to the group's address.
+    /// Operations left in the current run.
     left: u32,
-    /// Length, in operations, of the next period in which the client also sends each operation to
-    /// every node by unicast. That period begins when a request that was sent to the group's
-    /// address is lost again.
+    /// Length of the next run.
     next: u32,
 }
 
@@ -32,16 +24,14 @@ impl GroupLoss {
         }
     }
 
-    /// Returns whether the first transmission of the next operation must also go to each node by
-    /// unicast. If so, decrements the number of operations that still get such copies.
-    pub(super) const fn takes_copy(&mut self) -> bool {
+    /// Returns whether to unicast the next operation too, and counts it.
+    pub(super) const fn needs_copies(&mut self) -> bool {
         let takes = self.left > 0;
         self.left = self.left.saturating_sub(1);
         takes
     }
 
-    /// Records the reply to an operation that was first sent only to the group's address.
-    /// `after_unicast` is whether the reply came only after retransmissions to single nodes.
+    /// Records the reply to an operation that was first sent to the group alone.
     pub(super) fn answered(&mut self, after_unicast: bool) {
         if !after_unicast {
             self.next = COPIES_MIN;
@@ -59,11 +49,11 @@ mod tests {
     #[test]
     fn the_group_is_tried_again_after_ever_more_operations() {
         let mut loss = GroupLoss::new();
-        assert!(!loss.takes_copy());
+        assert!(!loss.needs_copies());
         let mut count = || {
             loss.answered(true);
             let mut copies = 0;
-            while loss.takes_copy() {
+            while loss.needs_copies() {
                 copies += 1;
             }
             copies

@@ -1,7 +1,7 @@
-//! Choice of the destinations for each transmission of a request.
+//! Chooses the destinations of each transmission.
 //!
-//! [`Routing`] chooses between the group and single nodes. [`Paths`] knows which nodes need a copy
-//! of the packets for the group, because multicast does not reach them.
+//! [`Routing`] picks the group or a single node, and [`Paths`] tracks which nodes need unicast
+//! copies because multicast doesn't reach them.
 
 mod group_loss;
 mod paths;
@@ -18,53 +18,46 @@ use crate::{Address, Instant};
 pub(crate) use paths::Paths;
 
 use group_loss::GroupLoss;
-use readers::{Readers, SPARED_FOR};
+use readers::{AVOID_FOR, Readers};
 
-/// Queueing delay, as reported in a node's reply, at or above which the client considers the nodes
-/// busy. A single client alone causes no such delay.
+/// Reported queueing delay at which the nodes count as busy. One client alone stays below it.
 const LOAD_MIN: Duration = Duration::from_micros(32);
-/// Time for which the client considers the nodes busy after a reply has reported a load of at least
-/// `LOAD_MIN`.
+/// How long the nodes count as busy after such a report.
 const LOADED_FOR: Duration = Duration::from_secs(1);
-/// Weight of a node's reported queueing delay when the client chooses nodes for reads. A node's
-/// cost is its response time plus this multiple of that delay. Response time alone cannot identify
-/// a busy leader, because reads on followers wait for the leader too.
+/// Weight of a node's reported queueing delay, relative to its response time, when choosing
+/// readers. Response time alone can't identify a busy leader, because followers' reads wait for it
+/// too.
 const LOAD_WEIGHT: u32 = 16;
 
-/// Number of consecutive timeouts after which single reads go through the log for [`SPARED_FOR`].
-/// One timeout is not enough, because the read may only have waited for a slow write.
+/// Consecutive timeouts after which single reads use the log for [`AVOID_FOR`]. One isn't enough,
+/// because the read may have been waiting for a slow write.
 const GROUP_READ_TIMEOUTS_MAX: u32 = 3;
 
-/// How the client sends a read that needs no log entry
-/// (docs/internals/protocol/normal-case.md#direct-reads).
+/// Where to send a direct read. See docs/internals/protocol/normal-case.md#direct-reads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum DirectRead {
     /// To one node, which spreads the load.
     ToOneNode,
-    /// To all nodes, which know the shortest path for their durability.
+    /// To all nodes, which pick the fastest path for their durability mode.
     ToGroup,
 }
 
 /// Learns from replies and timeouts where requests should go.
 #[derive(Debug)]
 pub(crate) struct Routing {
-    /// The presumed leader, used with [`Route::Sticky`]: the node that sent the latest reply. With
-    /// `direct_reads`, replies to reads do not count.
+    /// The presumed leader for [`Route::Sticky`].
     sticky: Option<Address>,
     readers: Readers,
     group_loss: GroupLoss,
-    /// Time until which the client considers the nodes busy, because a reply has reported load.
     loaded_until: Instant,
     /// Consecutive timeouts of reads on [`Path::AnyReader`].
     group_read_timeouts: u32,
-    /// Until then that path is avoided. Only a durable leader takes such reads, and it may not hear
-    /// this client.
+    /// Avoid that path until then, because only a durable leader serves it and may not hear us.
     logs_single_reads_until: Instant,
 }
 
 impl Routing {
-    /// Creates the state with which a new client chooses the destinations of its requests. Some
-    /// reads are sent to a single node; `first_reader` selects which of `nodes` gets them at first.
+    /// `first_reader` selects which of `nodes` gets the first direct reads.
     pub(crate) fn new(nodes: &[Address], first_reader: usize) -> Self {
         Self {
             sticky: None,
@@ -76,8 +69,6 @@ impl Routing {
         }
     }
 
-    /// Chooses the destinations of the next transmission of `request`. `unreached` are the nodes
-    /// that multicast does not reach.
     #[inline]
     pub(crate) fn choose<'a>(
         &mut self,
@@ -88,26 +79,24 @@ impl Routing {
         unreached: &'a [Address],
         config: &'a ClientConfig,
     ) -> Destinations<'a> {
-        let role = request.role();
         let is_first = request.attempts() == 0;
-        if let Role::Admin { node, .. } = role {
-            let target = Target::Address(node);
+        if let Role::Admin { node, .. } = request.role() {
             return Destinations {
-                target,
+                target: Target::Address(node),
                 path: Path::Full,
                 copies: &[],
                 to_each: false,
                 in_turn: None,
             };
         }
+
         let reader = if direct == Some(DirectRead::ToOneNode) {
             self.readers.next(now, request.operations().len())
         } else {
             None
         };
-        let sticky = self
-            .sticky
-            .filter(|_| config.fan_out == Route::Sticky && !request.needs_group());
+        let may_stick = config.fan_out == Route::Sticky && !request.needs_group();
+        let sticky = if may_stick { self.sticky } else { None };
         let (target, path) = match (reader, sticky) {
             (Some(node), _) => (Target::Address(node), Path::Reader(node)),
             (None, Some(node)) => (Target::Address(node), Path::Sticky(node)),
@@ -118,19 +107,22 @@ impl Routing {
             }
             (None, None) => (Target::Group, Path::Full),
         };
+
         let to_each = target == Target::Group
             && is_first
             && config.unicast_after < u32::MAX
-            && self.group_loss.takes_copy();
+            && self.group_loss.needs_copies();
         let nodes = &config.nodes[..];
         let copies = match target {
             Target::Group if to_each => nodes,
             Target::Group => unreached,
             Target::Address(_) => &[],
         };
-        // The ticket varies the first node, so that operations that time out together do not all go
-        // to the same one.
-        let in_turn = (request.timeouts().checked_sub(config.unicast_after))
+
+        // Offset by the ticket, so that operations that time out together try different nodes.
+        let in_turn = request
+            .timeouts()
+            .checked_sub(config.unicast_after)
             .and_then(|turn| {
                 (ticket.0 as usize)
                     .wrapping_add(turn as usize)
@@ -138,6 +130,7 @@ impl Routing {
             })
             .map(|turn| nodes[turn])
             .filter(|node| !copies.contains(node));
+
         Destinations {
             target,
             path,
@@ -147,14 +140,12 @@ impl Routing {
         }
     }
 
-    /// Whether a node has lately reported high load. The client should then send each read to a
-    /// single node, instead of having it ordered in the log.
+    /// Returns whether the nodes are busy, so that reads should go to single nodes.
     pub(crate) fn sees_load(&self, now: Instant) -> bool {
         now < self.loaded_until
     }
 
-    /// Records that the node `from` has answered `request`. `load` is the queueing delay that the
-    /// node has reported in its reply.
+    /// Records a reply. `load` is the queueing delay that it reported.
     pub(crate) fn answered(
         &mut self,
         now: Instant,
@@ -167,66 +158,65 @@ impl Routing {
             if load >= LOAD_MIN {
                 self.loaded_until = now + LOADED_FOR;
             }
-            let took = (request.path() == Path::Reader(from))
-                .then(|| now.since(request.first_sent()) + load * LOAD_WEIGHT);
-            self.readers.answered(now, from, took);
+            let cost = if request.path() == Path::Reader(from) {
+                Some(now.since(request.first_sent()) + load * LOAD_WEIGHT)
+            } else {
+                None
+            };
+            self.readers.answered(now, from, cost);
             if request.path() == Path::AnyReader {
                 self.group_read_timeouts = 0;
             }
         }
-        // The node that answers a direct read need not be the leader, so it does not become the
-        // sticky node.
+
+        // Any node can answer a direct read, so that says nothing about the leader.
         if !config.direct_reads || request.class() == Class::Write {
-            // No seal covers the source address. A stranger whose copy of a reply arrives first
-            // must not get the next requests.
-            self.sticky =
-                Some(from).filter(|from| config.nodes.is_empty() || config.nodes.contains(from));
+            // Seals don't cover the source address, so an attacker who races a copy of a reply must
+            // not attract our requests.
+            let is_known = config.nodes.is_empty() || config.nodes.contains(&from);
+            self.sticky = if is_known { Some(from) } else { None };
         }
     }
 
-    /// Concludes from the reply to `request` whether packets for the group arrive. Returns whether
-    /// the reply needed a retransmission to single nodes. `is_earlier_copy` says that the servers
-    /// had the request before its latest transmission.
+    /// Infers from a reply whether group packets get through, and returns whether it took a unicast
+    /// retransmission. `answers_earlier_copy` means that the reply is to an earlier transmission.
     #[inline]
-    pub(crate) fn judge_group(
+    pub(crate) fn assess_group_path(
         &mut self,
         now: Instant,
         request: &Request,
-        is_earlier_copy: bool,
+        answers_earlier_copy: bool,
         congestion: &Congestion,
         paths: &mut Paths,
         config: &ClientConfig,
     ) -> bool {
-        // Failure that this prevents: each stall of a node looks like lost multicast, and the
-        // client sends four copies of everything.
+        // Otherwise every node stall would look like multicast loss and quadruple our traffic.
         let was_only_late = request.claim().is_some()
-            && is_earlier_copy
+            && answers_earlier_copy
             && request.timeouts() == config.unicast_after;
         if was_only_late {
             return false;
         }
 
         let needed_unicast = request.timeouts() >= config.unicast_after;
-        // A copy that was withheld says nothing about the path to the group.
+        // A skipped retransmission says nothing about the path to the group.
         let has_tried_group = request.attempts() > config.unicast_after;
-        if !needed_unicast || has_tried_group && !congestion.sees_overload(now) {
+        if !needed_unicast || (has_tried_group && !congestion.sees_overload(now)) {
             if request.role().is_operation() {
                 self.completed(request, config);
             }
-            // A full link loses long requests first. Probes show whether multicast works.
+            // A saturated link drops long requests first, so leave it to probes to judge multicast.
             let is_long = request
                 .claim()
                 .is_some_and(|claim| claim.length() == Length::Long);
             if needed_unicast && !(is_long && config.remote) {
-                paths.doubt(config);
+                paths.assume_unreached(config);
             }
         }
         needed_unicast
     }
 
-    /// Records that `request` was answered. If the reply came only after the client had
-    /// retransmitted to individual nodes, a gateway or router may be dropping requests. The client
-    /// then sends its next requests directly to each node as well.
+    /// Detects a failed gateway or router from replies that needed unicast retransmissions.
     fn completed(&mut self, request: &Request, config: &ClientConfig) {
         if config.may_have_forwarder() && !request.went_to_each() {
             self.group_loss
@@ -234,7 +224,6 @@ impl Routing {
         }
     }
 
-    /// Records that the latest transmission of `request` got no reply in time.
     pub(crate) fn timed_out(&mut self, now: Instant, request: &Request) {
         match request.path() {
             Path::Sticky(node) => self.not_leader(node),
@@ -242,38 +231,31 @@ impl Routing {
             Path::AnyReader => {
                 self.group_read_timeouts = self.group_read_timeouts.saturating_add(1);
                 if self.group_read_timeouts >= GROUP_READ_TIMEOUTS_MAX {
-                    self.logs_single_reads_until = now + SPARED_FOR;
+                    self.logs_single_reads_until = now + AVOID_FOR;
                 }
             }
             Path::Full => {}
         }
     }
 
-    /// Stops sending new requests to `node` alone, because it does not seem to be the leader.
     pub(crate) fn not_leader(&mut self, node: Address) {
         self.sticky = self.sticky.filter(|sticky| *sticky != node);
     }
 
-    /// Forgets which node seems to be the leader.
     pub(crate) const fn forget_leader(&mut self) {
         self.sticky = None;
     }
 
-    /// Replaces the list of nodes to which the client sends requests. Keeps what the client has
-    /// learned about the nodes that remain in the list.
     pub(crate) fn set_nodes(&mut self, nodes: &[Address]) {
         self.readers.set_nodes(nodes);
         self.sticky = self.sticky.filter(|sticky| nodes.contains(sticky));
     }
 
-    /// Returns the node that the client takes for the leader.
     #[cfg(test)]
     pub(crate) const fn sticky(&self) -> Option<Address> {
         self.sticky
     }
 
-    /// Checks that the nodes among which the client distributes its reads are exactly those in
-    /// `config`. The error describes the violated invariant.
     pub(crate) fn check(&self, config: &ClientConfig) -> Result<(), String> {
         invariant!(
             self.readers.nodes().eq(config.nodes.iter().copied()),
@@ -320,8 +302,10 @@ mod tests {
         routing.answered(NOW, NODES[1], Duration::ZERO, &write(), &config);
         let to = routing.choose(NOW, Ticket(0), &request, None, &NODES[..1], &config);
         assert_eq!((to.target, to.copies), (Target::Address(NODES[1]), &[][..]));
+
         request.sent(NOW, to.path, to.to_each);
         routing.timed_out(NOW, &request);
+
         let to = routing.choose(NOW, Ticket(0), &write(), None, &NODES[..1], &config);
         assert_eq!((to.target, to.copies), (Target::Group, &NODES[..1]));
     }
@@ -334,8 +318,10 @@ mod tests {
             ..ClientConfig::default()
         };
         let mut routing = Routing::new(&NODES, 0);
+
         routing.answered(NOW, NODES[1], LOAD_MIN / 2, &write(), &config);
         assert!(!routing.sees_load(NOW));
+
         routing.answered(NOW, NODES[1], LOAD_MIN, &write(), &config);
         assert!(routing.sees_load(NOW + LOADED_FOR / 2) && !routing.sees_load(NOW + LOADED_FOR));
     }
@@ -365,7 +351,7 @@ mod tests {
             path
         };
 
-        let paths = [NOW, NOW, NOW, NOW, NOW + SPARED_FOR].map(&mut time_out);
+        let paths = [NOW, NOW, NOW, NOW, NOW + AVOID_FOR].map(&mut time_out);
         assert_eq!(
             paths,
             [

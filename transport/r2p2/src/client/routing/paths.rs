@@ -1,12 +1,12 @@
-//! Finds out which nodes multicast reaches, and keeps the way open for replies
-//! (docs/internals/protocol/networks.md#networks-without-multicast,
-//! docs/internals/protocol/networks.md#clients-behind-nat).
+//! Tracks which nodes multicast reaches, and keeps NATs open for replies. See
+//! docs/internals/protocol/networks.md#networks-without-multicast and
+//! docs/internals/protocol/networks.md#clients-behind-nat.
 //!
-//! A *probe* is an admin request that belongs to no operation, so no operation waits for it. A node
-//! that answers a probe to the group receives multicast. Every other node gets a copy of each
-//! request. A probe to a single node opens NATs and firewalls for the replies of that node.
+//! A *probe* is an admin request that no operation waits for. Nodes that don't answer a multicast
+//! probe get a unicast copy of each request. Unicast probes open NATs and firewalls for a node's
+//! replies.
 //!
-//! Probes only travel with requests, so an idle client sends none.
+//! Probes are only sent alongside requests, so an idle client sends none.
 
 use std::time::Duration;
 
@@ -17,50 +17,41 @@ use crate::message::{MessageHead, write_packets};
 use crate::wire::{Extensions, Header, MessageType, Policy};
 use crate::{Address, Instant};
 
-/// Minimum time between two multicast probes, which test which nodes multicast reaches. It is also
-/// the time that a node has to answer one.
+/// Minimum interval between multicast probes, and the time allowed for an answer.
 const INTERVAL: Duration = Duration::from_millis(400);
-/// Minimum number of requests between two multicast probes while multicast works. It bounds the
-/// probes' share of the traffic.
+/// Minimum requests between probes while multicast works, which bounds their overhead.
 const REQUESTS_MIN: u32 = 16;
-/// Time between two unicast probes to each node, which keep NATs and firewalls open for replies.
-/// Linux forgets an idle UDP flow after 30 s.
+/// Interval between unicast probes. Linux forgets an idle UDP flow after 30 s.
 const OPEN_EVERY: Duration = Duration::from_secs(10);
 
-/// Tracks which nodes a client's multicast reaches, and when the next probes of these paths are
-/// due.
 #[derive(Debug, Default)]
 pub(crate) struct Paths {
-    /// The nodes that get a unicast copy of each request, because they have not answered a
-    /// multicast probe.
+    /// Nodes that get a unicast copy of each request.
     unreached: Vec<Address>,
-    /// Request id and nonce of the last multicast probe, by which the client recognises the replies
-    /// to it.
-    probe: Option<(u16, Option<u64>)>,
-    /// The nodes that have not answered the last probe to the group.
+    /// The last multicast probe.
+    probe: Option<ProbeId>,
+    /// Nodes that haven't answered it.
     awaited: Vec<Address>,
-    /// Number of requests sent since the client last probed which nodes its multicast reaches.
-    /// Requests are counted only if the nodes are on other machines.
+    /// Requests since that probe, counted only if the nodes are remote.
     requests: u32,
-    /// Earliest time at which the client may send its next multicast probe, to find out which nodes
-    /// multicast reaches.
+    /// Earliest time for the next multicast probe.
     probe_at: Instant,
-    /// Time at which the client last sent a unicast probe to each node, to keep NATs and firewalls
-    /// open.
+    /// When unicast probes were last sent.
     opened: Instant,
-    /// Earliest time at which the client again sends a unicast probe to each node, to keep NATs and
-    /// firewalls open.
+    /// Earliest time for the next unicast probes.
     open_at: Instant,
-    /// Whether a multicast probe has confirmed `unreached`, the list of nodes that multicast does
-    /// not reach. Until then, the list is only an assumption.
+    /// Whether `unreached` was confirmed by a probe rather than assumed.
     is_confirmed: bool,
-    /// Whether the client has logged a warning that multicast does not reach a node, and has not
-    /// logged the recovery yet.
+    /// Whether we've warned about an unreached node and not yet logged the recovery.
     is_reported: bool,
 }
 
-/// The path probes to send along with a request: by unicast to each node, by multicast to the
-/// group, or both.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct ProbeId {
+    rid: u16,
+    nonce: Option<u64>,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct DueProbes {
     to_each_node: bool,
@@ -68,22 +59,18 @@ struct DueProbes {
 }
 
 impl Paths {
-    /// Creates the state of a new client. If the nodes are on other machines, it assumes that
-    /// multicast reaches none of them until they answer a probe.
+    /// Remote nodes are assumed to be unreached until they answer a probe.
     pub(crate) fn new(config: &ClientConfig) -> Self {
         let mut paths = Self::default();
         paths.nodes_changed(config);
         paths
     }
 
-    /// Returns the nodes that get a unicast copy of each request, because they have not answered a
-    /// multicast probe.
     pub(crate) fn unreached(&self) -> &[Address] {
         &self.unreached
     }
 
-    /// Returns the number of extra datagrams, beyond the first, that are needed to deliver one
-    /// packet to all nodes.
+    /// Returns the number of extra datagrams needed to deliver a packet to all nodes.
     pub(crate) fn copies(&self, config: &ClientConfig) -> usize {
         let is_list = config
             .probing
@@ -96,33 +83,27 @@ impl Paths {
         }
     }
 
-    /// Returns whether the client sends probes along with its requests, to find out which nodes
-    /// multicast reaches. A client on the same machine as the nodes probes only after multicast has
-    /// failed.
+    /// A local client probes only after multicast has failed.
     pub(crate) fn is_probing(&self, config: &ClientConfig) -> bool {
         config.remote || !self.unreached.is_empty()
     }
 
-    /// Handles a change of the list of nodes in `config`. The client no longer knows whether
-    /// multicast reaches all nodes, so it checks that again if probing is in use.
     pub(crate) fn nodes_changed(&mut self, config: &ClientConfig) {
         if self.is_probing(config) {
-            self.doubt(config);
+            self.assume_unreached(config);
         }
     }
 
-    /// Sends the path probes that are due. They accompany a request to the group, test which nodes
-    /// multicast reaches, and keep NATs open. `spare_rid` supplies their request ids.
     pub(crate) fn send_due_probes(
         &mut self,
         now: Instant,
         mut spare_rid: impl FnMut() -> Option<u16>,
         cx: &mut Context,
     ) {
-        let due = self.take_due_probes(now, &cx.config);
+        let due = self.next_probes(now, &cx.config);
         if due.to_each_node {
-            for at in 0..cx.config.nodes.len() {
-                send_probe(Target::Address(cx.config.nodes[at]), &mut spare_rid, cx);
+            for index in 0..cx.config.nodes.len() {
+                send_probe(Target::Address(cx.config.nodes[index]), &mut spare_rid, cx);
             }
         }
         if due.to_group {
@@ -131,28 +112,32 @@ impl Paths {
         }
     }
 
-    /// Records that the client is sending a request to all nodes, and returns which probe packets
-    /// it must send along with it. Probes test which nodes are reachable by multicast, and keep NAT
-    /// mappings open for replies.
-    fn take_due_probes(&mut self, now: Instant, config: &ClientConfig) -> DueProbes {
+    /// Counts a request to the group, and returns the probes to send with it.
+    fn next_probes(&mut self, now: Instant, config: &ClientConfig) -> DueProbes {
         let to_each_node = config.remote && now >= self.open_at;
         if to_each_node {
-            (self.opened, self.open_at) = (now, now + OPEN_EVERY);
+            self.opened = now;
+            self.open_at = now + OPEN_EVERY;
         }
-        self.requests = self.requests.saturating_add(config.remote.into());
+        if config.remote {
+            self.requests = self.requests.saturating_add(1);
+        }
         if now < self.probe_at || !config.has_multicast() {
             return DueProbes {
                 to_each_node,
                 to_group: false,
             };
         }
+
         if !self.awaited.is_empty() {
-            (self.unreached, self.is_confirmed) = (std::mem::take(&mut self.awaited), true);
+            self.unreached = std::mem::take(&mut self.awaited);
+            self.is_confirmed = true;
         }
         let to_group = !self.unreached.is_empty() || self.requests >= REQUESTS_MIN;
         if to_group {
             self.awaited.clone_from(&config.nodes);
-            (self.requests, self.probe_at) = (0, now + INTERVAL);
+            self.requests = 0;
+            self.probe_at = now + INTERVAL;
         }
         DueProbes {
             to_each_node,
@@ -160,23 +145,21 @@ impl Paths {
         }
     }
 
-    /// Stops waiting for replies to the latest multicast probe, because a full queue may have
-    /// dropped them. The probe tests which nodes multicast reaches. Without this call, the client
-    /// would consider the silent nodes unreached and send them unicast copies of all requests. That
-    /// would fill the queue further.
-    pub(crate) fn exempt_probe(&mut self) {
+    /// Disregards the last probe, whose replies a full queue may have dropped. Sending copies to
+    /// the silent nodes would only make that queue worse.
+    pub(crate) fn disregard_probe(&mut self) {
         self.awaited.clear();
     }
 
-    /// Remembers the header of the multicast probe just sent, to recognise its replies. `probe` is
-    /// `None` if it could not be sent.
     fn group_probed(&mut self, probe: Option<MessageHead>) {
-        self.probe = probe.map(|head| (head.rid, head.extensions.entry_index));
+        self.probe = probe.map(|head| ProbeId {
+            rid: head.rid,
+            nonce: head.extensions.entry_index,
+        });
     }
 
-    /// Forgets which nodes multicast reaches. Each node gets a unicast copy of every request until
-    /// it answers a multicast probe.
-    pub(crate) fn doubt(&mut self, config: &ClientConfig) {
+    /// Treats every node as unreached until it answers a multicast probe.
+    pub(crate) fn assume_unreached(&mut self, config: &ClientConfig) {
         self.is_confirmed = false;
         self.reopen();
         if config.has_multicast() {
@@ -185,61 +168,60 @@ impl Paths {
         }
     }
 
-    /// Schedules the next unicast probe to each node soon, because a NAT may have dropped its
-    /// mapping for this client.
+    /// Brings the next unicast probes forward, in case a NAT has dropped our mapping.
     pub(crate) fn reopen(&mut self) {
         self.open_at = self.open_at.min(self.opened + INTERVAL);
     }
 
-    /// Checks whether a reply that matches no pending client operation answers the last probe that
-    /// the client sent by multicast. If so, records that multicast reaches the node `from`, and
-    /// returns `true`.
+    /// Returns whether `reply` answers the last multicast probe, and if so marks `from` as reached.
     pub(crate) fn probe_answered(&mut self, reply: &Header, from: Address) -> bool {
-        if self.probe != Some((reply.rid, reply.extensions.entry_index)) {
+        let id = ProbeId {
+            rid: reply.rid,
+            nonce: reply.extensions.entry_index,
+        };
+        if self.probe != Some(id) {
             return false;
         }
+
         self.awaited.retain(|node| *node != from);
         self.unreached.retain(|node| *node != from);
         if self.unreached.is_empty() && std::mem::take(&mut self.is_reported) {
-            tracing::info!("multicast of this client reaches all nodes again");
+            tracing::info!("multicast reaches all nodes again");
         }
         true
     }
 
-    /// Records that `node` has answered an operation, and so is up. If probes have shown that
-    /// multicast does not reach it, logs a warning, unless one was already logged.
+    /// Warns once if `node` is evidently up but multicast doesn't reach it.
     pub(crate) fn heard(&mut self, node: Address) {
         if self.is_confirmed && !self.is_reported && self.unreached.contains(&node) {
             self.is_reported = true;
-            tracing::warn!(%node, "multicast of this client does not reach a node, which gets copies instead");
+            tracing::warn!(%node, "multicast does not reach this node; sending it unicast copies");
         }
     }
 
-    /// Checks that every node that gets unicast copies of requests is one of the nodes in `config`.
     pub(crate) fn check(&self, config: &ClientConfig) -> Result<(), String> {
-        let stranger = self
+        let unknown = self
             .unreached
             .iter()
             .find(|node| !config.nodes.contains(node));
         invariant!(
-            stranger.is_none(),
-            "{stranger:?} gets copies but is no node"
+            unknown.is_none(),
+            "{unknown:?} gets copies but is not a node"
         );
         Ok(())
     }
 }
 
-/// Sends a probe (an admin request that tests a path) to `target`, and returns its header fields.
-/// `None` if it could not be sent.
+/// Returns the probe's header, or `None` if it couldn't be sent.
 fn send_probe(
     target: Target,
     spare_rid: impl FnOnce() -> Option<u16>,
     cx: &mut Context,
 ) -> Option<MessageHead> {
     let request = &cx.config.probing.as_ref()?.request;
-    // Nodes of other clusters may receive the same multicast address.
+    // Other clusters may share the multicast address.
     let cluster = cx.known_cluster();
-    let entry_index = cx.config.nonce_seed.map(|_| cx.nonces.take());
+    let entry_index = cx.config.nonce_seed.map(|_| cx.nonces.next_nonce());
     let extensions = Extensions {
         admin: true,
         cluster,
@@ -293,14 +275,14 @@ mod tests {
         let mut paths = Paths::new(&config);
         assert_eq!(paths.unreached(), NODES);
         assert_eq!(
-            paths.take_due_probes(Instant::ZERO, &config),
+            paths.next_probes(Instant::ZERO, &config),
             DueProbes {
                 to_each_node: true,
                 to_group: true
             }
         );
         assert_eq!(
-            paths.take_due_probes(Instant::ZERO, &config),
+            paths.next_probes(Instant::ZERO, &config),
             DueProbes {
                 to_each_node: false,
                 to_group: false
@@ -333,10 +315,10 @@ mod tests {
         let config = config(false);
         let mut paths = Paths::new(&config);
         assert!(!paths.is_probing(&config));
-        paths.doubt(&config);
+        paths.assume_unreached(&config);
         assert!(paths.is_probing(&config));
         assert_eq!(
-            paths.take_due_probes(Instant::ZERO, &config),
+            paths.next_probes(Instant::ZERO, &config),
             DueProbes {
                 to_each_node: false,
                 to_group: true

@@ -1,11 +1,9 @@
-//! Incomplete responses, and the pulls with which the client requests their packets
-//! (docs/internals/protocol/wire.md#multi-packet-messages).
+//! Pulls the packets of long responses. See docs/internals/protocol/wire.md#multi-packet-messages.
 //!
-//! A *download* tracks one response to an operation. It asks for the missing packets in *passes*
-//! from the first to the last. So all missing packets before its cursor are in flight or lost, and
-//! it needs no state for each packet. When no packet arrives for a timeout, the next pass begins.
+//! A *download* requests the missing packets of one response in *passes* from first to last. Any
+//! missing packet before its cursor is in flight or lost, so it needs no per-packet state. If
+//! nothing arrives for a timeout, the next pass starts.
 //!
-//! The reassembler knows which packets are missing, and `Congestion` how many may be in flight.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,15 +17,14 @@ use crate::reassembly::Reassembler;
 use crate::wire::{Extensions, Header, Mark, MessageType, Policy, Pull, UNASKED_PACKETS};
 use crate::{Address, Instant};
 
-/// Number of successive passes (rounds of requests for a response's missing packets) that bring no
-/// packet, after which the client gives the download up.
-const FRUITLESS_PASSES_MAX: u32 = 2;
+/// Consecutive passes without a new packet after which a download is abandoned.
+const STALLED_PASSES_MAX: u32 = 2;
 
-/// The multi-packet responses that a client is receiving. Older operations get their packets first.
+/// Incomplete responses. Older operations are served first.
 #[derive(Debug, Default)]
 pub(crate) struct Downloads {
     by_request: BTreeMap<RequestId, Download>,
-    /// Number of requested packets in flight for all responses: the sum of [`Download::pulled`].
+    /// Sum of [`Download::pulled`].
     pulled: usize,
 }
 
@@ -36,87 +33,72 @@ struct Download {
     from: Address,
     /// Header of any packet of the response.
     header: Header,
-    /// Arrival time of the first packet of the response.
+    /// When the first packet arrived.
     began: Instant,
-    /// Last time at which a new packet of the response arrived, or the client requested packets of
-    /// it.
+    /// When a new packet last arrived or was pulled.
     active: Instant,
-    /// Whether a packet of this response had a congestion mark, which says that the request met a
-    /// standing queue in the server.
+    /// Whether any packet carried a congestion mark.
     is_marked: bool,
     cursor: u16,
-    /// Number of packets at the start of the response that the server sends without being asked. It
-    /// is reset to 0 when the download stalls and the client starts over to request all missing
-    /// packets.
+    /// Leading packets that the server sends unprompted. 0 after the first pass.
     unasked: u16,
-    /// Number of response packets requested in the client's current pass over the missing packets,
-    /// plus those that the server delivered without being asked.
+    /// Packets pulled or received unprompted in this pass.
     asked: usize,
-    /// Number of packets that the client has requested in the current pass over the missing
-    /// packets, and that have not arrived.
+    /// Packets pulled in this pass that haven't arrived.
     pulled: usize,
-    /// Number of requested packets that have arrived since the last [`Flight`] was reported to
-    /// congestion control.
+    /// Pulled packets received since the last [`Flight`] was reported.
     arrived: usize,
-    /// The pull (request for packets) whose round trip is being measured: the number of its first
-    /// packet, and the time at which it was sent.
-    timed: Option<(u16, Instant)>,
-    /// Number of passes over the missing packets that have begun since a new packet last arrived.
+    timed: Option<TimedPull>,
+    /// Passes started since a new packet last arrived.
     fruitless: u32,
 }
 
-/// The state of the reception of a multi-packet reply, at the moment when the operation's
-/// retransmission timer fires.
+/// The pull whose round trip is being measured.
+#[derive(Debug)]
+struct TimedPull {
+    first_packet: u16,
+    sent: Instant,
+}
+
+/// The state of a download when its request's timer fires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Progress {
-    /// Packets of the multi-packet reply are arriving, or the client waits for room in the
-    /// congestion window to request more. The operation's timer is due again after this time.
+    /// Packets are arriving or waiting for window space. Check again after this long.
     Moving(Duration),
-    /// No packet of the multi-packet reply has arrived for a whole timeout. `pass` describes the
-    /// packets requested in the current round, and `lost` is how many of them are missing. The
-    /// client starts requesting those again, and the timer next fires after `wait`.
+    /// `lost` packets of the last `pass` timed out, so a new pass starts. Check again after `wait`.
     Stalled {
         pass: Flight,
         lost: usize,
         wait: Duration,
     },
-    /// The client is no longer fetching the packets of a long reply to this request. Only a
-    /// retransmission of the request can bring a reply.
+    /// There is no download, so the request must be retransmitted.
     Ended,
 }
 
 impl Downloads {
-    /// Returns the number of packets that the client has requested from servers and that are still
-    /// in flight.
     pub(super) const fn pulled(&self) -> usize {
         self.pulled
     }
 
-    /// Returns whether no response is incomplete.
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.by_request.is_empty()
     }
 
-    /// Returns when the first packet of the response to request `id` arrived, if that response has
-    /// several packets.
     #[inline]
     pub(crate) fn began(&self, id: RequestId) -> Option<Instant> {
         self.by_request.get(&id).map(|download| download.began)
     }
 
-    /// Returns whether the response to request `id` reports a persistent queue in the server. If
-    /// so, the client's requests for the remaining packets of that response are delayed by the same
-    /// queue. Requesting fewer packets at a time would not reduce that delay.
+    /// Returns whether the server reported a standing queue. That queue delays pulls too, and
+    /// pulling fewer packets wouldn't help.
     pub(super) fn is_marked(&self, id: RequestId) -> bool {
         self.by_request
             .get(&id)
             .is_some_and(|download| download.is_marked)
     }
 
-    /// Records the arrival of a new packet of a multi-packet response that is still incomplete.
-    /// Used only for operations that belong to a session. About once per round trip, returns a
-    /// sample for congestion control that covers the packets received since the previous sample.
+    /// Records a new packet. Returns a congestion sample about once per round trip.
     pub(super) fn receive(
         &mut self,
         now: Instant,
@@ -125,10 +107,10 @@ impl Downloads {
         header: &Header,
     ) -> Option<Flight> {
         let is_same = |download: &Download| {
-            (download.from, download.header.extensions.entry_index)
-                == (from, header.extensions.entry_index)
+            download.from == from
+                && download.header.extensions.entry_index == header.extensions.entry_index
         };
-        // Several nodes may answer. The first one is followed for as long as it delivers.
+        // Several nodes may answer. Stick with the first for as long as it makes progress.
         match self.by_request.get(&id) {
             Some(download) if is_same(download) => {}
             Some(download) if download.fruitless == 0 => return None,
@@ -138,36 +120,41 @@ impl Downloads {
                     .insert(id, Download::new(now, from, *header));
             }
         }
+
         let download = self.by_request.get_mut(&id)?;
-        (download.active, download.fruitless) = (now, 0);
-        let packet = if header.first { 0 } else { header.order };
+        download.active = now;
+        download.fruitless = 0;
         download.is_marked |= header
             .extensions
             .timing
             .is_some_and(|timing| timing.mark != Mark::NONE);
-        download.asked += usize::from(packet < download.unasked);
-        if (download.unasked..download.cursor).contains(&packet) && download.pulled > 0 {
-            (download.pulled, download.arrived, self.pulled) =
-                (download.pulled - 1, download.arrived + 1, self.pulled - 1);
+
+        let packet = if header.first { 0 } else { header.order };
+        if packet < download.unasked {
+            download.asked += 1;
+        } else if packet < download.cursor && download.pulled > 0 {
+            download.pulled -= 1;
+            download.arrived += 1;
+            self.pulled -= 1;
         }
-        let (_, sent) = download
+
+        let timed = download
             .timed
-            .take_if(|(first, _)| (*first..download.cursor).contains(&packet))?;
+            .take_if(|timed| (timed.first_packet..download.cursor).contains(&packet))?;
         Some(Flight {
-            sent,
+            sent: timed.sent,
             packets: std::mem::take(&mut download.arrived),
         })
     }
 
-    /// Requests missing packets of incomplete responses from the servers, while the congestion
-    /// window has room.
+    /// Pulls missing packets for as long as the window allows.
     pub(super) fn send_pulls(
         &mut self,
         now: Instant,
         congestion: &mut Congestion,
         cx: &mut Context,
     ) {
-        while let room @ 1.. = congestion.room_to_pull(now, self.pulled)
+        while let room @ 1.. = congestion.pull_allowance(now, self.pulled)
             && let Some((server, response, pull)) = self.next_pull(now, room, &cx.reassembler)
         {
             let Extensions {
@@ -188,15 +175,16 @@ impl Downloads {
                 rid: response.rid,
                 extensions,
             };
+
             let mut emit = |packet| cx.output.send(Target::Address(server), packet);
             let written = write_packets(&head, &pull.emit(), cx.config.packet_max, &mut emit);
-            cx.counters.pulls_sent += u64::from(written.is_ok());
+            if written.is_ok() {
+                cx.counters.pulls_sent += 1;
+            }
         }
     }
 
-    /// Prepares the next `Pull`, a message that asks a server for at most `room` missing packets of
-    /// a response. Returns the server's address, a packet header of that response, and the `Pull`.
-    /// Returns `None` if there is nothing to ask for.
+    /// Returns the next pull of up to `room` packets, with the server and response that it is for.
     fn next_pull(
         &mut self,
         now: Instant,
@@ -208,21 +196,26 @@ impl Downloads {
             let first = pull.packets().next()?;
             let last = pull.packets().next_back()?;
             let count = pull.packets().count();
-            // In the first round trip of a later pass, a packet may answer an earlier pull.
+
+            // Early in a repeated pass, a packet could be answering an older pull.
             if download.fruitless == 0 {
-                download.timed.get_or_insert((first, now));
+                download.timed.get_or_insert(TimedPull {
+                    first_packet: first,
+                    sent: now,
+                });
             }
-            (download.cursor, download.active, download.asked) =
-                (last.saturating_add(1), now, download.asked + count);
-            (download.pulled, self.pulled) = (download.pulled + count, self.pulled + count);
+            download.cursor = last.saturating_add(1);
+            download.active = now;
+            download.asked += count;
+            download.pulled += count;
+            self.pulled += count;
             Some((download.from, download.header, pull))
         })
     }
 
-    /// Checks whether the multi-packet response to the request `id` is still arriving, after the
-    /// request's timer has fired. Restarts or ends the download if it has stalled for longer than
-    /// `wait`, the retransmission timeout. That limit doubles with each fruitless restart.
-    pub(super) fn judge(
+    /// Restarts or abandons a download that has been idle for `wait`, which doubles with each
+    /// fruitless pass.
+    pub(super) fn check_progress(
         &mut self,
         now: Instant,
         id: RequestId,
@@ -233,52 +226,38 @@ impl Downloads {
             return Progress::Ended;
         };
         reassembler.renew(now, download.from, &download.header);
+
         let wait = wait * (1 << download.fruitless);
         let idle = now.since(download.active);
-        match download
+        let has_unpulled = download
             .missing(reassembler)
-            .map(|mut missing| missing.next().is_some())
-        {
-            Some(true) if download.pulled == 0 => return Progress::Moving(wait),
-            Some(_) if idle < wait => return Progress::Moving(wait - idle),
-            Some(_) if download.fruitless < FRUITLESS_PASSES_MAX => {
-                let asked = reassembler
-                    .arrived(download.from, &download.header)
-                    .map(|arrived| arrived.missing(0))
-                    .into_iter()
-                    .flatten();
-                let lost = asked.take_while(|packet| *packet < download.cursor).count();
-                let pass = Flight {
-                    sent: download.active,
-                    packets: std::mem::take(&mut download.asked),
-                };
-                self.pulled -= std::mem::take(&mut download.pulled);
-                (download.cursor, download.unasked, download.timed) = (0, 0, None);
-                download.fruitless += 1;
-                return Progress::Stalled {
-                    pass,
+            .map(|mut missing| missing.next().is_some());
+        match has_unpulled {
+            Some(true) if download.pulled == 0 => Progress::Moving(wait),
+            Some(_) if idle < wait => Progress::Moving(wait - idle),
+            Some(_) if download.fruitless < STALLED_PASSES_MAX => {
+                let lost = download.lost(reassembler);
+                self.pulled -= download.pulled;
+                Progress::Stalled {
+                    pass: download.restart(),
                     lost,
                     wait: wait * 2,
-                };
+                }
             }
-            _ => {}
+            _ => {
+                self.remove(id);
+                Progress::Ended
+            }
         }
-        self.remove(id);
-        Progress::Ended
     }
 
-    /// Ends the download of an operation, if it has one.
     #[inline]
     pub(super) fn remove(&mut self, id: RequestId) {
-        self.pulled -= self
-            .by_request
-            .remove(&id)
-            .map_or(0, |download| download.pulled);
+        if let Some(download) = self.by_request.remove(&id) {
+            self.pulled -= download.pulled;
+        }
     }
 
-    /// Checks the invariants of the multi-packet replies that are being received. The count of
-    /// requested packets in flight must equal the sum over these replies. `is_outstanding` must be
-    /// true for the request of each reply.
     pub(super) fn check(&self, is_outstanding: impl Fn(RequestId) -> bool) -> Result<(), String> {
         let pulled: usize = self
             .by_request
@@ -287,7 +266,7 @@ impl Downloads {
             .sum();
         invariant!(
             pulled == self.pulled,
-            "{pulled} pulled packets count as {}",
+            "{pulled} packets are pulled, but the total is {}",
             self.pulled
         );
         invariant!(
@@ -300,16 +279,14 @@ impl Downloads {
 
 impl Download {
     const fn new(now: Instant, from: Address, header: Header) -> Self {
-        let cursor = UNASKED_PACKETS;
-        let unasked = UNASKED_PACKETS;
         Self {
             from,
             header,
             began: now,
             active: now,
             is_marked: false,
-            cursor,
-            unasked,
+            cursor: UNASKED_PACKETS,
+            unasked: UNASKED_PACKETS,
             asked: 0,
             pulled: 0,
             arrived: 0,
@@ -318,16 +295,36 @@ impl Download {
         }
     }
 
-    /// Returns the numbers of the missing packets that the current pass over the response has not
-    /// requested yet. `None` if the reassembler has dropped the response.
+    /// Missing packets not yet pulled in this pass, or `None` if the response was evicted.
     fn missing<'a>(
         &self,
         reassembler: &'a Reassembler,
     ) -> Option<impl Iterator<Item = u16> + use<'a>> {
-        Some(
-            reassembler
-                .arrived(self.from, &self.header)?
-                .missing(self.cursor),
-        )
+        let arrived = reassembler.arrived(self.from, &self.header)?;
+        Some(arrived.missing(self.cursor))
+    }
+
+    /// Counts the missing packets before the cursor.
+    fn lost(&self, reassembler: &Reassembler) -> usize {
+        let Some(arrived) = reassembler.arrived(self.from, &self.header) else {
+            return 0;
+        };
+        arrived
+            .missing(0)
+            .take_while(|packet| *packet < self.cursor)
+            .count()
+    }
+
+    /// Starts a new pass, and returns the previous one.
+    fn restart(&mut self) -> Flight {
+        self.cursor = 0;
+        self.unasked = 0;
+        self.pulled = 0;
+        self.timed = None;
+        self.fruitless += 1;
+        Flight {
+            sent: self.active,
+            packets: std::mem::take(&mut self.asked),
+        }
     }
 }

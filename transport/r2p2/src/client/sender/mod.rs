@@ -1,13 +1,13 @@
-//! The requests in flight, from their first transmission to their end.
+//! Requests in flight, from first transmission to completion.
 //!
-//! | Module | Subject |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `requests` | The table of requests |
-//! | `rids` | Their ids on the wire |
-//! | `timers` | Their timers |
-//! | `bundles` | The requests that still take operations, and the size of bundles |
-//! | `repair` | The retransmission of single packets of a long request |
-//! | `downloads` | The pulls for the packets of a long reply |
+//! | `requests` | Request table |
+//! | `rids` | Wire id allocation |
+//! | `timers` | Timer heap |
+//! | `bundles` | Batching and bundle size |
+//! | `repair` | Selective retransmission of long requests |
+//! | `downloads` | Pulling long replies |
 
 mod bundles;
 mod downloads;
@@ -36,14 +36,13 @@ use crate::{Address, Instant};
 use bundles::Bundles;
 use downloads::{Downloads, Progress};
 use repair::Repair;
-use requests::Requests;
+use requests::{Requests, SendOrder};
 
-/// Summary of a complete response. It completes `operations` operations, with replies of about
-/// `len` bytes each.
+/// A complete response to that many `operations`, with replies of about `len` bytes each.
 #[derive(Clone, Copy)]
 pub(crate) struct Response<'a> {
     pub(crate) now: Instant,
-    /// Arrival time of the response's first packet.
+    /// When its first packet arrived.
     pub(crate) arrived: Instant,
     pub(crate) from: Address,
     pub(crate) extensions: &'a Extensions,
@@ -51,28 +50,27 @@ pub(crate) struct Response<'a> {
     pub(crate) len: usize,
 }
 
-/// Transmits requests, and retransmits them until all their operations have ended.
+/// Transmits requests, and retransmits them until all their operations complete.
 ///
-/// An operation in flight holds a seq, a share of the congestion windows, and perhaps a download.
-/// It can only leave through [`end`](Self::end), which releases all of them.
+/// An operation in flight holds a seq, window space and possibly a download. It must leave through
+/// [`end`](Self::end), which releases all three.
 #[derive(Debug)]
 pub(crate) struct Sender {
     requests: Requests,
     bundles: Bundles,
     buffers: Buffers,
-    /// New requests whose first packets the caller has not fetched with `poll_output` yet.
+    /// New requests whose packets the caller hasn't polled yet.
     fresh: Vec<RequestId>,
     downloads: Downloads,
     congestion: Congestion,
     routing: Routing,
     paths: Paths,
     rtt: RttEstimator,
-    /// Minimum time before the first retransmission of an admin request.
+    /// Minimum initial timeout for admin requests.
     admin_wait: Duration,
-    /// Time of the latest reply or DROP. Admin requests do not count, and a new cluster id resets
-    /// it.
+    /// Latest reply or DROP for a non-admin request, or change of cluster id.
     heard: Instant,
-    /// The last time that the client sent a request while none was in flight.
+    /// When a request was last sent with nothing else in flight.
     waits_since: Instant,
 }
 
@@ -99,9 +97,6 @@ impl Sender {
         }
     }
 
-    // Sending.
-
-    /// Returns whether congestion control lets an operation of `len` bytes pass now.
     #[inline]
     pub(crate) fn admits(
         &mut self,
@@ -111,13 +106,11 @@ impl Sender {
         len: usize,
         config: &ClientConfig,
     ) -> bool {
-        self.congestion.admits(now, length, len) || self.bundles.has_seat(class, len, config)
+        self.congestion.admits(now, length, len) || self.bundles.can_join(class, len, config)
     }
 
-    /// Puts an operation of the application in flight. The operation gets its session's next
-    /// sequence number or, without a session, a nonce if nonces are configured. A short operation
-    /// may be bundled with others into one request, which is sent when the caller next asks for
-    /// packets to transmit.
+    /// Assigns an operation its seq or nonce and sends it, or adds it to a bundle that goes out on
+    /// the next poll.
     #[inline(always)]
     pub(crate) fn send_operation(
         &mut self,
@@ -127,10 +120,13 @@ impl Sender {
         sessions: &mut Sessions,
         cx: &mut Context,
     ) {
-        let role = sessions.table.take_seq().unwrap_or_else(|| Role::Plain {
-            nonce: cx.config.nonce_seed.map(|_| cx.nonces.take()),
-            handshake: false,
-        });
+        let role = sessions
+            .table
+            .allocate_seq()
+            .unwrap_or_else(|| Role::Plain {
+                nonce: cx.config.nonce_seed.map(|_| cx.nonces.next_nonce()),
+                handshake: false,
+            });
         if let Role::Session { seq, .. } = role {
             operation.seq = seq;
         }
@@ -138,40 +134,34 @@ impl Sender {
         let len = operation.body.len();
         let length = Length::of(len, &cx.config);
         self.congestion
-            .note_wait(now, operation.submitted, cx.config.timeout);
-        let claim = self.congestion.claim(
-            now,
-            length,
-            len,
-            self.paths.copies(&cx.config),
-            operation.deadline,
-        );
+            .record_wait(now, operation.submitted, cx.config.timeout);
+        let copies = self.paths.copies(&cx.config);
+        let claim = self
+            .congestion
+            .claim(now, length, len, copies, operation.deadline);
 
         if cx.config.bundle_max == 1 || length == Length::Long || !role.has_session() {
             let id = self.start(now, operation.ticket, role, class, sessions, &cx.config);
             self.requests.append(id, operation, claim);
-            self.send_first_copy(now, id, sessions, cx);
+            self.transmit_first(now, id, sessions, cx);
             return;
         }
 
-        let open = self.bundles.open_request(class, len);
-        let id = open
-            .filter(|id| {
-                self.requests
-                    .find(*id)
-                    .is_some_and(|open| open.can_name(role))
-            })
-            .unwrap_or_else(|| {
-                let id = self.start(now, operation.ticket, role, class, sessions, &cx.config);
-                self.bundles.open(id, class, &cx.config);
-                id
-            });
+        let id = if let Some(id) = self.bundles.open_request(class, len)
+            && let Some(open) = self.requests.find(id)
+            && open.can_append(role)
+        {
+            id
+        } else {
+            let id = self.start(now, operation.ticket, role, class, sessions, &cx.config);
+            self.bundles.open(id, class, &cx.config);
+            id
+        };
         self.bundles.appended(class, len);
         self.requests.append(id, operation, claim);
     }
 
-    /// Transmits `operation` in a request of its own, which does not count against the congestion
-    /// windows.
+    /// Sends `operation` in its own request, bypassing congestion control.
     pub(crate) fn send_alone(
         &mut self,
         now: Instant,
@@ -183,30 +173,27 @@ impl Sender {
     ) -> RequestId {
         let id = self.start(now, operation.ticket, role, class, sessions, &cx.config);
         self.requests.append(id, operation, None);
-        self.send_first_copy(now, id, sessions, cx);
+        self.transmit_first(now, id, sessions, cx);
         id
     }
 
-    /// Sends every request that has not been transmitted yet. New operations are batched into such
-    /// requests until the caller next polls for outgoing packets.
+    /// Flushes the bundles that are still being filled.
     #[inline(never)]
     pub(crate) fn send_unsent(&mut self, now: Instant, sessions: &Sessions, cx: &mut Context) {
         while self.bundles.has_unsent()
             && let Some(id) = self.bundles.take()
         {
-            if let Some(count @ 2..) = self
-                .requests
-                .find(id)
-                .map(|request| request.operations().len())
+            if let Some(request) = self.requests.find(id)
+                && request.operations().len() > 1
             {
                 cx.counters.bundles_sent += 1;
-                cx.counters.bundled += count as u64;
+                cx.counters.bundled += request.operations().len() as u64;
             }
-            self.send_first_copy(now, id, sessions, cx);
+            self.transmit_first(now, id, sessions, cx);
         }
     }
 
-    /// Queues the packets that are due: new requests, pulls, and paced packets of long requests.
+    /// Queues new requests, pulls, and paced packets that are due.
     #[inline]
     pub(crate) fn send_due(&mut self, now: Instant, sessions: &Sessions, cx: &mut Context) {
         if self.bundles.has_unsent() {
@@ -221,30 +208,30 @@ impl Sender {
         }
     }
 
-    /// Records that the caller now takes the first packets of all new requests.
+    /// Timestamps new requests as the caller polls their packets.
     #[inline]
-    pub(crate) fn set_left(&mut self, now: Instant) {
+    pub(crate) fn mark_polled(&mut self, now: Instant) {
         while let Some(id) = self.fresh.pop() {
-            self.requests
-                .find_mut(id)
-                .into_iter()
-                .for_each(|request| request.set_left(now));
+            if let Some(request) = self.requests.find_mut(id) {
+                request.mark_polled(now);
+            }
         }
     }
 
-    /// Sends a SACK (selective acknowledgement), if one is due. It tells the leader which of the
-    /// service's messages are missing.
+    /// Reports missing events to the leader, if a SACK is due.
     pub(crate) fn send_due_sack(
         &mut self,
         now: Instant,
         sessions: &mut Sessions,
         cx: &mut Context,
     ) {
-        let Some((number, sack)) = sessions.updates.take_sack(now, || cx.nonces.take_update())
+        let Some((number, sack)) = sessions.updates.take_sack(now, || cx.nonces.next_update())
         else {
             return;
         };
-        let (Some(client), Some(rid)) = (sessions.table.id(), self.requests.spare_rid()) else {
+        let client = sessions.table.id();
+        let rid = self.requests.spare_rid();
+        let Some((client, rid)) = client.zip(rid) else {
             return;
         };
 
@@ -270,11 +257,12 @@ impl Sender {
         let written = write_packets(&head, &body, cx.config.packet_max, &mut |packet| {
             cx.output.send_to_all(&to, packet)
         });
-        cx.counters.sacks_sent += u64::from(written.is_ok());
+        if written.is_ok() {
+            cx.counters.sacks_sent += 1;
+        }
     }
 
-    /// Creates a request with its retransmission timeout, and returns its id. `ticket` identifies
-    /// the first operation that the request will carry.
+    /// Creates an empty request for the operation `ticket`.
     fn start(
         &mut self,
         now: Instant,
@@ -298,7 +286,7 @@ impl Sender {
     }
 
     #[inline]
-    fn send_first_copy(
+    fn transmit_first(
         &mut self,
         now: Instant,
         id: RequestId,
@@ -306,12 +294,11 @@ impl Sender {
         cx: &mut Context,
     ) {
         self.fresh.push(id);
-        self.send_copy(now, id, Part::Whole, sessions, cx);
+        self.transmit(now, id, Part::Whole, sessions, cx);
     }
 
-    /// Transmits the given `part` of a request to the destinations that routing chooses, and sets
-    /// its retransmission timer.
-    fn send_copy(
+    /// Routes and transmits `part` of a request, and arms its retransmission timer.
+    fn transmit(
         &mut self,
         now: Instant,
         id: RequestId,
@@ -320,7 +307,7 @@ impl Sender {
         cx: &mut Context,
     ) {
         let is_alone = self.requests.in_flight() == 1;
-        self.requests.set_withheld(id, false);
+        self.requests.stop_withholding(id);
         let Some(request) = self.requests.find_mut(id) else {
             return;
         };
@@ -331,15 +318,17 @@ impl Sender {
             && sessions
                 .table
                 .may_skip_log(now, request.role(), cx.config.session_idle);
-        let direct = may_skip_log.then(|| {
-            let is_idle =
-                is_alone && !self.congestion.sees_overload(now) && !self.routing.sees_load(now);
-            if is_idle && cx.config.single_reads_to_group {
-                DirectRead::ToGroup
-            } else {
-                DirectRead::ToOneNode
-            }
-        });
+        let direct = if !may_skip_log {
+            None
+        } else if cx.config.single_reads_to_group
+            && is_alone
+            && !self.congestion.sees_overload(now)
+            && !self.routing.sees_load(now)
+        {
+            Some(DirectRead::ToGroup)
+        } else {
+            Some(DirectRead::ToOneNode)
+        };
         let to = match (part, request.path()) {
             (Part::Round(_), Path::Reader(node)) => Destinations::reader(node),
             _ => self.routing.choose(
@@ -353,49 +342,59 @@ impl Sender {
         };
 
         let session = sessions.table.extension(request.role(), &cx.config);
-        let left = request.deadline().since(now);
-        let earlier = cx.output.packets();
-        let timing = matches!(request.role(), Role::Session { .. })
-            .then(|| Timing::of_request(left, self.congestion.pressure(now)));
+        let time_left = request.deadline().since(now);
+        let queued_before = cx.output.packets();
+        let timing = match request.role() {
+            Role::Session { .. } => {
+                Some(Timing::of_request(time_left, self.congestion.pressure(now)))
+            }
+            _ => None,
+        };
         let mut emit = |packet| cx.output.send_to_all(&to, packet);
-        let copy = Transmission {
+        let transmission = Transmission {
             part,
             path: to.path,
             session,
             timing,
             cluster: cx.cluster,
         };
-        request.write_copy(now, copy, &cx.config, &mut self.buffers, &mut emit);
+        request.write_transmission(now, transmission, &cx.config, &mut self.buffers, &mut emit);
 
-        let claim = request.claim().filter(|_| part == Part::Whole);
-        let paced = claim.map_or(Duration::ZERO, |claim| self.congestion.pacing(claim, left));
+        let paced = match request.claim() {
+            Some(claim) if part == Part::Whole => self.congestion.pacing(claim, time_left),
+            _ => Duration::ZERO,
+        };
         if !paced.is_zero() {
             cx.counters.copies_paced += 1;
-            cx.output.pace(now, id, &to, earlier, paced);
+            cx.output.pace(now, id, &to, queued_before, paced);
         }
 
-        cx.counters.retransmissions += u64::from(request.attempts() > 0);
+        if request.attempts() > 0 {
+            cx.counters.retransmissions += 1;
+        }
         request.sent(now, to.path, to.to_each);
         let wait = request.wait() + paced;
         let is_to_group = to.target == Target::Group;
         self.wake_after(now, id, wait, sessions, cx);
 
         if is_to_group && self.paths.is_probing(&cx.config) {
-            let packets = earlier..cx.output.packets();
-            if self.congestion.sees_overload(now) {
-                self.paths.exempt_probe();
-            }
-            self.paths
-                .send_due_probes(now, || self.requests.spare_rid(), cx);
-            // Failure that this prevents: the packets of a long request fill a queue, which drops
-            // every probe behind them.
-            cx.output.send_last(packets);
+            self.send_probes(now, queued_before, cx);
         }
     }
 
-    // Retransmission.
+    /// Sends any due probes ahead of the request whose packets start at `request_start` in the
+    /// transmit queue. Otherwise a long request could fill a link's queue and get every probe
+    /// dropped.
+    fn send_probes(&mut self, now: Instant, request_start: usize, cx: &mut Context) {
+        let request_packets = request_start..cx.output.packets();
+        if self.congestion.sees_overload(now) {
+            self.paths.disregard_probe();
+        }
+        self.paths
+            .send_due_probes(now, || self.requests.spare_rid(), cx);
+        cx.output.send_last(request_packets);
+    }
 
-    /// Sends the new requests, and then handles all timers of requests that are due.
     pub(crate) fn handle_timeout(
         &mut self,
         now: Instant,
@@ -403,36 +402,35 @@ impl Sender {
         cx: &mut Context,
     ) {
         self.send_unsent(now, sessions, cx);
-        // This loop ends, because each request is removed or gets a timer after `now`.
+        // Terminates because each request is either removed or rearmed after `now`.
         while let Some(id) = self.requests.due(now) {
             self.handle_timer(now, id, sessions, cx);
         }
     }
 
-    /// Adopts the changed nodes of the configuration, and resends the session requests in flight,
-    /// oldest first. Skips those that are backing off after a refusal.
+    /// Switches to the configured nodes and resends session requests that aren't backing off.
     pub(crate) fn redirect(&mut self, now: Instant, sessions: &Sessions, cx: &mut Context) {
         self.routing.set_nodes(&cx.config.nodes);
         self.paths.nodes_changed(&cx.config);
 
         let wait = self.rtt.timeout();
         let is_sent = |request: &Request| request.role().has_session() && request.attempts() > 0;
-        for id in self
+        let ids = self
             .requests
-            .select(|request| is_sent(request) && !request.is_backing_off())
-        {
+            .select(|request| is_sent(request) && !request.is_backing_off());
+        for id in ids {
             let Some(request) = self.requests.find_mut(id) else {
                 continue;
             };
-            // The increased wait applied to nodes that may be gone.
+            // Reset the backoff, which was for nodes that may be gone.
             request.limit_wait(wait);
-            let is_resent = self.retransmit(now, id, Part::Whole, wait, sessions, cx);
-            cx.counters.redirected += u64::from(is_resent);
+            if self.retransmit(now, id, Part::Whole, wait, sessions, cx) {
+                cx.counters.redirected += 1;
+            }
         }
     }
 
-    /// Gives up the operations of a request that have reached their deadlines, and retransmits the
-    /// others if that is due.
+    /// Abandons operations that are past their deadline, and retransmits the rest if due.
     fn handle_timer(
         &mut self,
         now: Instant,
@@ -441,16 +439,16 @@ impl Sender {
         cx: &mut Context,
     ) {
         while let Some(request) = self.requests.find(id)
-            && let Some(at) = request
+            && let Some(position) = request
                 .operations()
                 .iter()
                 .position(|operation| now >= operation.deadline)
         {
             if let Some(claim) = request.claim() {
                 self.congestion
-                    .gave_up(now, claim, request.left(), &mut cx.rng);
+                    .gave_up(now, claim, request.polled_at(), &mut cx.rng);
             }
-            self.give_up(now, id, at, sessions, cx);
+            self.give_up(now, id, position, sessions, cx);
         }
 
         let Some(request) = self.requests.find(id) else {
@@ -461,9 +459,10 @@ impl Sender {
             return;
         }
 
+        let timeout = self.rtt.timeout();
         match self
             .downloads
-            .judge(now, id, self.rtt.timeout(), &mut cx.reassembler)
+            .check_progress(now, id, timeout, &mut cx.reassembler)
         {
             Progress::Moving(wait) => {
                 self.wake_after(now, id, wait.min(cx.config.retransmit_max), sessions, cx);
@@ -471,10 +470,9 @@ impl Sender {
             }
             Progress::Stalled { pass, lost, wait } => {
                 cx.counters.pulls_retransmitted += 1;
-                request
-                    .claim()
-                    .into_iter()
-                    .for_each(|claim| self.congestion.packets_lost(now, claim, pass, lost));
+                if let Some(claim) = request.claim() {
+                    self.congestion.packets_lost(now, claim, pass, lost);
+                }
                 self.wake_after(now, id, wait.min(cx.config.retransmit_max), sessions, cx);
                 return;
             }
@@ -489,9 +487,7 @@ impl Sender {
         }
     }
 
-    /// Handles a request whose reply is overdue. Retransmits the whole request or its missing
-    /// packets, or asks the server which packets are missing. Defers that if the congestion windows
-    /// are overfull, or if retransmitting the oldest request suffices to detect a loss.
+    /// Handles an overdue reply by retransmitting, sending an inquiry, or deferring both.
     fn handle_missing_reply(
         &mut self,
         now: Instant,
@@ -499,38 +495,37 @@ impl Sender {
         sessions: &Sessions,
         cx: &mut Context,
     ) {
-        // One stall of a process times out all requests at once. The copy of the oldest one finds
-        // out whether any is lost.
+        // A process stall times out all requests at once. Retransmitting the oldest is enough to
+        // find out whether any were lost.
         let is_probed = self.requests.is_probed_by_oldest(id);
         let Some(request) = self.requests.find(id) else {
             return;
         };
-        // As in TCP's RACK, only the reply to a later operation shows a loss. Failure that this
-        // prevents: each operation in a long queue is retransmitted seven times, and keep-alives
-        // expire behind the copies.
-        let is_overtaken = self.requests.is_overtaken((request.last_sent(), id));
+
+        // As in TCP RACK, only a reply to a later operation indicates loss. Otherwise each
+        // operation in a long queue is retransmitted seven times, and keep-alives expire behind the
+        // copies.
+        let is_overtaken = self.requests.is_overtaken(SendOrder::last(id, request));
         let session = sessions.table.extension(request.role(), &cx.config);
         let is_oldest = session.is_none_or(|session| session.seq == session.first_unacked);
-        if request
+        let is_overfull = request
             .claim()
-            .is_some_and(|claim| self.congestion.is_overfull(claim))
-            && !is_overtaken
-            && !is_oldest
-        {
+            .is_some_and(|claim| self.congestion.is_overfull(claim));
+        if is_overfull && !is_overtaken && !is_oldest {
             cx.counters.retransmissions_deferred += 1;
             self.wake_after(now, id, self.rtt.timeout(), sessions, cx);
             return;
         }
         let is_withheld = is_probed && !is_overtaken;
 
-        if self.bundles.dissolves(request) {
+        if self.bundles.should_split(request) {
             let count = request.operations().len();
             if !request.was_answered() {
                 self.bundles.unanswered(request.rid(), count);
             }
-            (1..count)
-                .rev()
-                .for_each(|at| _ = self.requests.detach(id, at));
+            for position in (1..count).rev() {
+                self.requests.detach(id, position);
+            }
         }
 
         let Some(request) = self.requests.find_mut(id) else {
@@ -538,20 +533,22 @@ impl Sender {
         };
         let part = match request.upload() {
             Some(upload) if upload.is_round_due() => {
-                Part::Round(self.congestion.room_for_round(now))
+                Part::Round(self.congestion.round_allowance(now))
             }
             Some(_) => Part::Inquiry,
             None => Part::Whole,
         };
         if !matches!(part, Part::Round(_)) {
             cx.counters.timeouts += 1;
-            // An inquiry finds out whether a packet was lost, so only its own timeout counts.
-            // Failure that this prevents: every reply of a distant replier takes half of a small
-            // window.
-            let exempt = matches!(part, Part::Inquiry).into();
-            if let Some(claim) = request.claim().filter(|_| request.timeouts() == exempt) {
+            // An inquiry will reveal any loss, so only its own timeout counts. Otherwise every
+            // reply from a distant node would halve a small window.
+            let exempt_timeouts = if part == Part::Inquiry { 1 } else { 0 };
+            if let Some(claim) = request.claim()
+                && request.timeouts() == exempt_timeouts
+            {
+                let is_silent = self.heard <= request.polled_at();
                 self.congestion
-                    .timed_out(now, claim, request.left(), self.heard <= request.left());
+                    .timed_out(now, claim, request.polled_at(), is_silent);
             }
             request.timed_out(&mut self.rtt);
             self.routing.timed_out(now, request);
@@ -563,15 +560,14 @@ impl Sender {
         let wait = request.wait();
         if is_withheld && part == Part::Whole {
             cx.counters.retransmissions_deferred += 1;
-            self.requests.set_withheld(id, true);
+            self.requests.withhold(id);
             self.wake_after(now, id, wait, sessions, cx);
             return;
         }
         self.retransmit(now, id, part, wait, sessions, cx);
     }
 
-    /// Retransmits a request. If too many outgoing packets are still queued, it schedules another
-    /// attempt after `wait` instead, and returns `false`.
+    /// Returns `false`, and tries again after `wait`, if the transmit queue is full.
     fn retransmit(
         &mut self,
         now: Instant,
@@ -581,16 +577,16 @@ impl Sender {
         sessions: &Sessions,
         cx: &mut Context,
     ) -> bool {
-        if cx.output.is_congested(&cx.config) {
+        if cx.output.is_transmit_queue_full(&cx.config) {
             cx.counters.retransmissions_skipped += 1;
             self.wake_after(now, id, wait, sessions, cx);
             return false;
         }
-        self.send_copy(now, id, part, sessions, cx);
+        self.transmit(now, id, part, sessions, cx);
         true
     }
 
-    /// Sets the timer of a request to `wait` plus jitter, or to a deadline if that is earlier.
+    /// Arms a request's timer for `wait` plus jitter, or for an earlier deadline.
     fn wake_after(
         &mut self,
         now: Instant,
@@ -611,65 +607,59 @@ impl Sender {
         self.requests.arm(id);
     }
 
-    // Feedback from the servers.
-
-    /// Records that a packet of a reply to the operation at position `at` of the request `id` has
-    /// `arrived`. Returns the request that now has this operation alone, and the arrival time of
-    /// the reply's first packet.
+    /// Records a reply packet for the operation at `position`, detaching it from its bundle.
+    /// Returns its request id and when the reply's first packet arrived.
     #[inline]
-    pub(crate) fn note_reply(
+    pub(crate) fn record_reply(
         &mut self,
         id: RequestId,
-        at: usize,
+        position: usize,
         arrived: Instant,
     ) -> (RequestId, Instant) {
         let Some(request) = self.requests.find_mut(id) else {
             return (id, arrived);
         };
-        self.bundles.note_answered(request, 1);
+        self.bundles.record_answered(request, 1);
         if request.operations().len() == 1 {
-            return (id, request.note_reply(arrived));
+            return (id, request.record_reply(arrived));
         }
 
-        // The packets of a long reply need a timer of their own.
-        let id = self.requests.detach(id, at);
+        // A long reply needs its own timer.
+        let id = self.requests.detach(id, position);
         let began = self
             .requests
             .find_mut(id)
-            .map_or(arrived, |request| request.note_reply(arrived));
+            .map_or(arrived, |request| request.record_reply(arrived));
         (id, began)
     }
 
-    /// Records that a reply packet has answered `answered` operations of the request `id`.
     #[inline]
-    pub(crate) fn note_answered(&mut self, id: RequestId, answered: usize) {
+    pub(crate) fn record_answered(&mut self, id: RequestId, answered: usize) {
         if let Some(request) = self.requests.find_mut(id) {
-            self.bundles.note_answered(request, answered);
+            self.bundles.record_answered(request, answered);
         }
     }
 
-    /// Records that the request `id` got a response of its own while other operations were held.
+    /// Records an unbundled response that arrived while other operations were held.
     #[inline]
-    pub(crate) fn note_answered_alone(
+    pub(crate) fn record_answered_alone(
         &mut self,
         id: RequestId,
         response: &Response<'_>,
         config: &ClientConfig,
     ) {
-        if self
-            .requests
-            .find(id)
-            .is_some_and(|request| request.is_short() && request.class() == Class::Write)
+        if let Some(request) = self.requests.find(id)
+            && request.is_short()
+            && request.class() == Class::Write
         {
             self.bundles
                 .answered_alone(response.arrived, response.len, config);
         }
     }
 
-    /// Updates the round-trip estimate, congestion control and routing from the response to the
-    /// request `id`. Returns the role of that request.
+    /// Feeds a response to the RTT estimator, congestion control and routing.
     #[inline]
-    pub(crate) fn take_signals(
+    pub(crate) fn apply_signals(
         &mut self,
         id: RequestId,
         response: &Response<'_>,
@@ -686,17 +676,17 @@ impl Sender {
         let request = self.requests.find(id)?;
         let role = request.role();
         let timing = extensions.timing;
-        // The servers may have held the request since before its latest copy.
-        let is_earlier_copy =
+
+        // The servers may have held the request since before its latest transmission.
+        let answers_earlier_copy =
             timing.is_some_and(|timing| arrived - timing.held() < request.last_sent());
         if let Some(round_trip) = request.round_trip(self.downloads.began(id).unwrap_or(now)) {
             self.rtt.sample(round_trip);
         }
 
         let mut answered = None;
-        if request.claim().is_some()
-            || self.congestion.is_enabled() && matches!(role, Role::Open { .. })
-        {
+        let is_opening = self.congestion.is_enabled() && matches!(role, Role::Open { .. });
+        if request.claim().is_some() || is_opening {
             let was_retransmitted = request.attempts() > 1;
             if timing.is_some_and(|timing| timing.mark != Mark::NONE) {
                 cx.counters.replies_marked += 1;
@@ -708,7 +698,7 @@ impl Sender {
             };
             let sample = Sample {
                 from,
-                sent: request.left(),
+                sent: request.polled_at(),
                 arrived,
                 timing,
                 operations,
@@ -718,31 +708,27 @@ impl Sender {
             };
             self.congestion
                 .answered(now, request.claim(), sample, &mut cx.rng);
-            // Failure that this prevents: the oldest operation is retransmitted and then answered,
-            // and all that wait behind it look overtaken.
-            let copy = if was_retransmitted && is_earlier_copy {
+
+            // Use the transmission that was answered. Otherwise retransmitting the oldest operation
+            // would make all those queued behind it look overtaken.
+            let sent = if was_retransmitted && answers_earlier_copy {
                 request.first_sent()
             } else {
                 request.last_sent()
             };
-            answered = Some((copy, id));
+            answered = Some(SendOrder { sent, id });
         }
 
         let mut needed_unicast = false;
         if !role.is_admin() {
             self.heard = now;
-            self.routing.answered(
-                now,
-                from,
-                timing.map(Timing::load).unwrap_or_default(),
-                request,
-                &cx.config,
-            );
+            let load = timing.map(Timing::load).unwrap_or_default();
+            self.routing.answered(now, from, load, request, &cx.config);
             self.paths.heard(from);
-            needed_unicast = self.routing.judge_group(
+            needed_unicast = self.routing.assess_group_path(
                 now,
                 request,
-                is_earlier_copy,
+                answers_earlier_copy,
                 &self.congestion,
                 &mut self.paths,
                 &cx.config,
@@ -754,8 +740,7 @@ impl Sender {
         Some(role)
     }
 
-    /// Processes a packet of a multi-packet response that is still incomplete. Duplicate packets
-    /// are passed here only if the client has stopped fetching the response and must resume.
+    /// Handles a packet of an incomplete response. Duplicates get here only to resume a download.
     pub(crate) fn handle_part(&mut self, id: RequestId, datagram: &Datagram<'_>) {
         let &Datagram {
             now,
@@ -771,13 +756,16 @@ impl Sender {
         self.heard = now;
         if let Some(flight) = self.downloads.receive(now, id, from, header) {
             self.rtt.sample(now.since(flight.sent));
-            let arrived = (!self.downloads.is_marked(id)).then_some(arrived);
+            let arrived = if self.downloads.is_marked(id) {
+                None
+            } else {
+                Some(arrived)
+            };
             self.congestion
-                .flight_ended(now, from, (flight, arrived), self.downloads.pulled());
+                .flight_ended(now, from, flight, arrived, self.downloads.pulled());
         }
     }
 
-    /// Retries the request `id` soon, because it went to a single node that is not the leader.
     pub(crate) fn handle_not_leader(
         &mut self,
         now: Instant,
@@ -795,7 +783,6 @@ impl Sender {
         self.wake_after(now, id, cx.config.retransmit_min, sessions, cx);
     }
 
-    /// Handles a DROP, with which a server refuses a request for now.
     pub(crate) fn handle_drop(
         &mut self,
         now: Instant,
@@ -803,17 +790,17 @@ impl Sender {
         sessions: &mut Sessions,
         cx: &mut Context,
     ) {
-        // A DROP that names the first operation may be about the whole bundle, which then waits as
-        // one.
-        let id = self.addressee(header, &cx.config).map(|(id, at)| {
-            if at == 0 {
-                id
-            } else {
-                self.requests.detach(id, at)
+        // A DROP for the first operation may apply to the whole bundle, so keep that together.
+        let id = match self.find_target(header, &cx.config) {
+            Some((id, 0)) => id,
+            Some((id, position)) => self.requests.detach(id, position),
+            None => {
+                cx.counters.drops_ignored += 1;
+                return;
             }
-        });
-        let found = id.and_then(|id| Some((id, self.requests.find_mut(id)?)));
-        let Some((id, request)) = found.filter(|(_, request)| !request.is_backing_off()) else {
+        };
+        let request = self.requests.find_mut(id);
+        let Some(request) = request.filter(|request| !request.is_backing_off()) else {
             cx.counters.drops_ignored += 1;
             return;
         };
@@ -821,26 +808,20 @@ impl Sender {
         cx.counters.drops += 1;
         self.heard = now;
         if matches!(request.role(), Role::Plain { .. }) {
-            self.end_request(
-                id,
-                &Outcome::NotExecuted(NotExecuted::Dropped),
-                sessions,
-                cx,
-            );
+            let outcome = Outcome::NotExecuted(NotExecuted::Dropped);
+            self.end_request(id, &outcome, sessions, cx);
             return;
         }
 
         if request.claim().is_some() {
-            self.congestion.dropped(now, request.left());
+            self.congestion.dropped(now, request.polled_at());
         }
         request.dropped(&self.rtt);
         let wait = request.wait();
         self.wake_after(now, id, wait, sessions, cx);
     }
 
-    /// Handles an ACK, with which a server asks for packets of a multi-packet request, by sending
-    /// those packets. For a request without a session, sends all packets but the first to the
-    /// server that has sent the ACK. Returns whether the ACK was usable.
+    /// Sends or schedules the packets that an ACK asks for. Returns whether the ACK was usable.
     pub(crate) fn handle_ack(
         &mut self,
         datagram: &Datagram<'_>,
@@ -850,15 +831,15 @@ impl Sender {
         let &Datagram {
             now, from, header, ..
         } = datagram;
-        let Some((id, _)) = self.addressee(header, &cx.config) else {
+        let Some((id, _)) = self.find_target(header, &cx.config) else {
             return false;
         };
         let Some(request) = self.requests.find_mut(id) else {
             return false;
         };
-        if request.write_remainder(&cx.config, &mut |packet| {
-            cx.output.send(Target::Address(from), packet)
-        }) {
+
+        let mut emit = |packet| cx.output.send(Target::Address(from), packet);
+        if request.write_remainder(&cx.config, &mut emit) {
             return true;
         }
 
@@ -868,7 +849,7 @@ impl Sender {
         match repair {
             Repair::Nothing => {}
             Repair::Now => {
-                let round = Part::Round(self.congestion.room_for_round(now));
+                let round = Part::Round(self.congestion.round_allowance(now));
                 let wait = request.wait();
                 self.retransmit(now, id, round, wait, sessions, cx);
             }
@@ -877,36 +858,40 @@ impl Sender {
         true
     }
 
-    /// Returns the request to which a received ACK or DROP (refusal) refers, and the position of
-    /// the affected operation in that request. Without encryption, the packet may carry only a
-    /// request id, which several requests can share. Each DROP then applies to just one of them.
-    fn addressee(&self, header: &Header, config: &ClientConfig) -> Option<(RequestId, usize)> {
-        let named = self.requests.find_rid(header.rid, |request| {
-            request.position_named(&header.extensions)
+    /// Finds the request and operation that an ACK or DROP refers to.
+    ///
+    /// An unsealed packet may carry only a rid, which detached requests share. Each DROP then
+    /// applies to just one of them.
+    fn find_target(&self, header: &Header, config: &ClientConfig) -> Option<(RequestId, usize)> {
+        let exact = self.requests.find_rid(header.rid, |request| {
+            request.position_matching(&header.extensions)
         });
-        let is_unsealed = config.nonce_seed.is_none();
-        named.or_else(|| {
-            self.requests.find_rid(header.rid, |of| {
-                (is_unsealed && !of.is_backing_off()).then_some(0)
-            })
+        if exact.is_some() || config.nonce_seed.is_some() {
+            return exact;
+        }
+
+        self.requests.find_rid(header.rid, |request| {
+            if request.is_backing_off() {
+                None
+            } else {
+                Some(0)
+            }
         })
     }
 
-    // The end of requests.
-
-    /// Gives up the operation at position `at` of the request `id`. Its outcome is unknown.
+    /// Abandons the operation at `position`, with an unknown outcome.
     pub(crate) fn give_up(
         &mut self,
         now: Instant,
         id: RequestId,
-        at: usize,
+        position: usize,
         sessions: &mut Sessions,
         cx: &mut Context,
     ) {
         let Some(request) = self.requests.find(id) else {
             return;
         };
-        let operation = &request.operations()[at];
+        let operation = &request.operations()[position];
         let ticket = operation.ticket;
         let role = request.role().of(operation);
         tracing::debug!(
@@ -914,7 +899,7 @@ impl Sender {
             ?ticket,
             ?role,
             attempts = request.attempts(),
-            "gave up an operation"
+            "abandoned an operation"
         );
         if let Role::Session { client, seq } = role {
             sessions.table.gave_up(client, seq);
@@ -925,11 +910,11 @@ impl Sender {
         } else {
             Outcome::Unknown
         };
-        let mut end = Some((at, outcome));
+        let mut end = Some((position, outcome));
         self.end(id, None, None, sessions, cx, |_| end.take());
     }
 
-    /// Ends all requests whose role is `wanted` with the same `outcome`, oldest first.
+    /// Completes all requests whose role is `wanted`, oldest first.
     pub(crate) fn end_all(
         &mut self,
         wanted: fn(Role) -> bool,
@@ -942,8 +927,6 @@ impl Sender {
         }
     }
 
-    /// Ends all operations of the request `id` with the same `outcome`. Their completions name no
-    /// node and no log entry.
     pub(crate) fn end_request(
         &mut self,
         id: RequestId,
@@ -956,9 +939,7 @@ impl Sender {
         });
     }
 
-    /// Ends operations of the request `id`, and removes them from all of the client's state. Each
-    /// call of `next` returns one operation's position and outcome. The caller gets the outcome,
-    /// unless the request opens or updates a session.
+    /// Completes the operations whose position and outcome `next` yields, and releases their state.
     #[inline]
     pub(crate) fn end(
         &mut self,
@@ -974,24 +955,25 @@ impl Sender {
         };
         let role = request.role();
         let attempts = request.attempts();
-        let mut session = if let Role::Session { client, .. } = role {
-            sessions.table.get_mut(client)
-        } else {
-            None
+        let mut session = match role {
+            Role::Session { client, .. } => sessions.table.get_mut(client),
+            _ => None,
         };
         let has_completion = role.has_completion();
 
         let mut ended = 0;
-        while let Some((at, outcome)) = next(request)
+        while let Some((position, outcome)) = next(request)
             && let Some(Operation {
                 ticket,
                 seq,
                 submitted,
                 ..
-            }) = request.take(at)
+            }) = request.take(position)
         {
             ended += 1;
-            session.iter_mut().for_each(|session| session.end(seq));
+            if let Some(session) = &mut session {
+                session.end(seq);
+            }
             if has_completion {
                 let completion = Completion {
                     ticket,
@@ -1008,7 +990,7 @@ impl Sender {
             return;
         }
 
-        if let Some(claim) = self.requests.settle(id, ended) {
+        if let Some(claim) = self.requests.finish_removal(id, ended) {
             self.congestion.release(claim, ended);
         }
         if !self.downloads.is_empty() {
@@ -1016,8 +998,6 @@ impl Sender {
         }
         sessions.operations_ended(id, role);
     }
-
-    // State.
 
     pub(crate) const fn requests(&self) -> &Requests {
         &self.requests
@@ -1063,20 +1043,19 @@ impl Sender {
         self.heard = now;
     }
 
-    /// Returns since when the client has been waiting for any reply, if it waits for one.
     #[inline]
     pub(crate) fn silent_since(&self, sessions: &Sessions) -> Option<Instant> {
-        self.awaits_replies(sessions)
-            .then_some(self.heard.max(self.waits_since))
+        if !self.awaits_replies(sessions) {
+            return None;
+        }
+        Some(self.heard.max(self.waits_since))
     }
 
-    /// Returns whether any operation or session request is in flight. Admin requests do not count.
+    /// Ignores admin requests.
     const fn awaits_replies(&self, sessions: &Sessions) -> bool {
         self.requests.in_flight() > 0 || sessions.awaits_reply()
     }
 
-    /// Checks that the sessions, the congestion windows and the downloads agree with the requests,
-    /// and that the limits of `config` hold.
     pub(crate) fn check(&self, sessions: &Sessions, config: &ClientConfig) -> Result<(), String> {
         let requests = &self.requests;
         requests.check(|id| self.bundles.is_unsent(id))?;
@@ -1090,14 +1069,15 @@ impl Sender {
         })?;
         self.routing.check(config)?;
         self.paths.check(config)?;
+
         invariant!(
             requests.in_flight() <= config.outstanding_max,
-            "{} are in flight",
+            "{} operations in flight exceed outstanding_max",
             requests.in_flight()
         );
         invariant!(
             requests.admin_in_flight() <= config.admin_max,
-            "{} admin requests",
+            "{} admin requests in flight exceed admin_max",
             requests.admin_in_flight()
         );
         Ok(())

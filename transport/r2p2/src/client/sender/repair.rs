@@ -1,5 +1,4 @@
-//! Decides when the client retransmits the packets that an ACK lists as missing
-//! (docs/internals/protocol/wire.md#multi-packet-messages).
+//! Schedules the retransmission of packets that an ACK reports missing.
 
 use std::time::Duration;
 
@@ -8,23 +7,20 @@ use crate::client::context::Datagram;
 use crate::client::request::{Next, Report, Request};
 use crate::wire::{Lacking, UNASKED_PACKETS};
 
-/// Longest pause between two rounds in which the client retransmits missing packets of a
-/// multi-packet request. The servers forget an incomplete request after 1 s.
+/// Limits the pause between rounds, because servers forget an incomplete request after 1 s.
 const ROUND_PAUSE_MAX: Duration = Duration::from_millis(400);
 
-/// What the client does after an ACK that lists missing packets.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Repair {
     Nothing,
-    /// Retransmit a round of the missing packets immediately.
+    /// Send the next round immediately.
     Now,
-    /// Set the request's timer to this pause.
+    /// Arm the request's timer with this delay.
     After(Duration),
 }
 
 impl Repair {
-    /// Passes the ACK in `datagram` to `request` and to congestion control, and returns the next
-    /// step. Returns `None` if the ACK is unusable.
+    /// Applies an ACK to `request` and the windows. Returns `None` if it is unusable.
     pub(super) fn plan(
         request: &mut Request,
         datagram: &Datagram<'_>,
@@ -48,7 +44,7 @@ impl Repair {
         let claim = request.claim();
         let wait = request.wait();
         let upload = request.upload_mut()?;
-        let (sent, packets) = upload.round();
+        let round = upload.round();
         let Report {
             inquired,
             lost,
@@ -60,31 +56,38 @@ impl Repair {
             Duration::ZERO
         };
 
-        if let Some(claim) = claim.filter(|_| lost > 0) {
-            // A late ACK may be about the first copy, and not about the latest round.
-            let packets = packets.max(upload.packets().min(UNASKED_PACKETS).into());
-            congestion.packets_lost(now, claim, Flight { sent, packets }, lost);
+        if let Some(claim) = claim
+            && lost > 0
+        {
+            // A late ACK may refer to the initial transmission rather than the latest round.
+            let packets = round
+                .packets
+                .max(upload.packets().min(UNASKED_PACKETS).into());
+            congestion.packets_lost(now, claim, Flight { packets, ..round }, lost);
         }
-        // Any other inquiry may have waited behind the whole request, which is no standing queue.
-        if inquired == Some(sent) {
-            congestion.flight_ended(now, from, (Flight { sent, packets }, Some(arrived)), 0);
+        // Any other inquiry may have queued behind the whole request, which isn't a standing queue.
+        if inquired == Some(round.sent) {
+            congestion.flight_ended(now, from, round, Some(arrived), 0);
         }
 
-        let asked = ack.inquired.unwrap_or(sent);
+        let asked = ack.inquired.unwrap_or(round.sent);
         let pause = match next {
             Next::Nothing => return Some(Self::Nothing),
             Next::Round => congestion
                 .pause_between_rounds(now.since(asked))
                 .max(pause_min)
                 .min(ROUND_PAUSE_MAX),
-            Next::AwaitReply => (wait / 2).max(claim.map_or(Duration::ZERO, |claim| {
-                congestion.await_reply(now, from, claim, asked)
-            })),
+            Next::AwaitReply => match claim {
+                Some(claim) => congestion
+                    .await_reply(now, from, claim, asked)
+                    .max(wait / 2),
+                None => wait / 2,
+            },
         };
-        Some(if pause.is_zero() {
-            Self::Now
+        if pause.is_zero() {
+            Some(Self::Now)
         } else {
-            Self::After(pause)
-        })
+            Some(Self::After(pause))
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Table of the requests in flight, with its indexes by rid and by timer.
+//! The table of requests in flight, indexed by rid and by timer.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -11,39 +11,47 @@ use crate::client::ids::{RequestId, SLOTS_MAX};
 use crate::client::outcome::{Class, Ticket};
 use crate::client::request::{Operation, Request, Role};
 
-/// The requests in flight. Each has a 16-bit id on the wire (`rid`), and a timer that starts with
-/// its first transmission.
+/// The requests in flight.
 ///
-/// An operation keeps its `rid` for all retransmissions, even after it is [detached](Self::detach)
-/// from a request that combined several operations. Several requests can thus share a `rid`, and
-/// only sequence numbers tell their replies apart.
+/// An operation keeps its rid even if it is [detached](Self::detach) from its bundle, so several
+/// requests can share a rid and differ only in their seqs.
 #[derive(Debug)]
 pub(crate) struct Requests {
     slots: Vec<Slot>,
     vacant: Vec<u32>,
-    /// Empty lists of operations, whose memory the next requests use.
+    /// Empty operation buffers for reuse.
     spare: Vec<VecDeque<Operation>>,
-    /// Number of application operations in flight, with a session ([`Role::Session`]) or without
-    /// one ([`Role::Plain`]).
+    /// Operations, excluding admin and internal requests.
     in_flight: usize,
-    /// Number of requests with [`Role::Admin`].
     admin_in_flight: usize,
     rids: Rids,
-    /// The requests that were split off from a request with several operations, as pairs of rid
-    /// (the request id on the wire) and internal id. Each keeps the rid of the original request.
-    /// The index `rids` cannot find them, because it maps that rid to another request.
+    /// Requests split off from a bundle, by rid. `rids` maps that rid to another request.
     detached: BTreeSet<(u16, RequestId)>,
-    /// A request's timer may be set to the deadline of an operation that has ended since.
+    /// A timer may still be set to the deadline of a completed operation.
     timers: Timers,
-    /// The requests that have timed out and whose retransmission is deferred, ordered by the time
-    /// of their latest transmission.
-    withheld: BTreeSet<(Instant, RequestId)>,
-    /// Send time and id of the most recently sent request that has been answered. Unanswered
-    /// requests that were sent before it may be lost.
-    newest_answered: Option<(Instant, RequestId)>,
-    /// Cached id of the oldest request with application operations. That request may have ended
-    /// since the cache was last used.
+    /// Timed-out requests whose retransmission is deferred.
+    withheld: BTreeSet<SendOrder>,
+    /// The latest transmission that was answered. Earlier unanswered ones may be lost.
+    newest_answered: Option<SendOrder>,
+    /// Cached oldest request with operations. May be stale.
     oldest: Option<RequestId>,
+}
+
+/// Orders transmissions by time, and then by request age.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct SendOrder {
+    pub(super) sent: Instant,
+    pub(super) id: RequestId,
+}
+
+impl SendOrder {
+    /// The latest transmission of `request`.
+    pub(super) const fn last(id: RequestId, request: &Request) -> Self {
+        Self {
+            sent: request.last_sent(),
+            id,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -53,8 +61,6 @@ struct Slot {
 }
 
 impl Requests {
-    /// Creates an empty table that cycles through `rid_count` request ids on the wire, starting at
-    /// `first_rid`.
     pub(super) const fn new(first_rid: u16, rid_count: usize) -> Self {
         Self {
             slots: Vec::new(),
@@ -71,24 +77,20 @@ impl Requests {
         }
     }
 
-    /// Returns the number of requests in the table, including those that only manage the session,
-    /// such as keep-alives.
     pub(crate) fn len(&self) -> usize {
         self.slots.len() - self.vacant.len()
     }
 
-    /// Returns the number of operations in flight, without admin requests and session requests.
     pub(crate) const fn in_flight(&self) -> usize {
         self.in_flight
     }
 
-    /// Returns the number of admin requests in flight.
     pub(crate) const fn admin_in_flight(&self) -> usize {
         self.admin_in_flight
     }
 
-    /// Stores an empty request for the operation `ticket`, which the caller then
-    /// [appends](Self::append). `wait` is the first retransmission timeout.
+    /// Inserts an empty request, to which the caller must [append](Self::append) the operation
+    /// `ticket`. `wait` is the initial retransmission timeout.
     #[inline]
     pub(super) fn start(
         &mut self,
@@ -101,19 +103,12 @@ impl Requests {
         let (id, operations) = self.reserve(ticket);
         let rid = self.rids.allocate(id);
         verify!(rid.is_some(), "at most half of all rids are in flight");
-        self.slots[id.slot()].request = Some(Request::new(
-            now,
-            role,
-            class,
-            rid.unwrap_or(0),
-            wait,
-            operations,
-        ));
+
+        let request = Request::new(now, role, class, rid.unwrap_or(0), wait, operations);
+        self.slots[id.slot()].request = Some(request);
         id
     }
 
-    /// Adds `operation` to the request `id`, which has not been sent yet. `claim` is the room that
-    /// the operation occupies in the congestion windows.
     #[inline(always)]
     pub(super) fn append(&mut self, id: RequestId, operation: Operation, claim: Option<Claim>) {
         let Some(request) = self.find_mut(id) else {
@@ -121,73 +116,60 @@ impl Requests {
         };
         request.append(operation, claim);
         let role = request.role();
-        self.count_of(role)
-            .into_iter()
-            .for_each(|count| *count += 1);
+        if let Some(count) = self.count_of(role) {
+            *count += 1;
+        }
     }
 
     #[inline]
     pub(crate) fn find(&self, id: RequestId) -> Option<&Request> {
-        self.slots
-            .get(id.slot())
-            .filter(|slot| slot.id == id)?
-            .request
-            .as_ref()
+        let slot = self.slots.get(id.slot()).filter(|slot| slot.id == id)?;
+        slot.request.as_ref()
     }
 
     #[inline]
     pub(super) fn find_mut(&mut self, id: RequestId) -> Option<&mut Request> {
-        self.slots
-            .get_mut(id.slot())
-            .filter(|slot| slot.id == id)?
-            .request
-            .as_mut()
+        let slot = self.slots.get_mut(id.slot()).filter(|slot| slot.id == id)?;
+        slot.request.as_mut()
     }
 
-    /// Looks for an operation among the requests that were sent with the wire id `rid`. The
-    /// callback `position` returns the operation's position in a request, or `None` if it is not
-    /// there. Returns the id of the matching request, and that position.
+    /// Finds the transmitted request with `rid` in which `position` locates an operation.
     #[inline]
     pub(crate) fn find_rid(
         &self,
         rid: u16,
         position: impl Fn(&Request) -> Option<usize>,
     ) -> Option<(RequestId, usize)> {
-        let look = |id| {
-            Some((
-                id,
-                position(self.find(id).filter(|request| request.attempts() > 0)?)?,
-            ))
+        let search = |id| {
+            let request = self.find(id).filter(|request| request.attempts() > 0)?;
+            Some((id, position(request)?))
         };
-        look(self.rids.find(rid)?).or_else(|| self.detached_with(rid).find_map(look))
+        search(self.rids.find(rid)?).or_else(|| self.detached_with(rid).find_map(search))
     }
 
-    /// Returns the request that contains the operation `ticket`, and the operation's position in
-    /// it. Only a cancellation needs this, so it searches all requests instead of maintaining an
+    /// Finds an operation's request and position. Only cancellation needs this, so there's no
     /// index.
     pub(crate) fn find_ticket(&self, ticket: Ticket) -> Option<(RequestId, usize)> {
         let mut older = self.iter().filter(|(slot, _)| slot.id.ticket() <= ticket);
-        older.find_map(|(slot, of)| {
-            Some((
-                slot.id,
-                of.operations()
-                    .binary_search_by_key(&ticket, |of| of.ticket)
-                    .ok()?,
-            ))
+        older.find_map(|(slot, request)| {
+            let position = request
+                .operations()
+                .binary_search_by_key(&ticket, |operation| operation.ticket)
+                .ok()?;
+            Some((slot.id, position))
         })
     }
 
-    /// Returns whether `rid` was ever assigned, in flight or not.
     pub(crate) fn was_issued(&self, rid: u16) -> bool {
         self.rids.was_issued(rid)
     }
 
-    /// Takes a free request id (rid) for a packet that belongs to no request in flight.
+    /// Returns a rid for a packet that isn't tracked as a request.
     pub(super) fn spare_rid(&mut self) -> Option<u16> {
         self.rids.skip()
     }
 
-    /// Returns the requests for which `wanted` holds, oldest first.
+    /// Returns the matching requests, oldest first.
     pub(super) fn select(&self, wanted: impl Fn(&Request) -> bool) -> Vec<RequestId> {
         let mut ids: Vec<_> = self
             .iter()
@@ -198,151 +180,141 @@ impl Requests {
         ids
     }
 
-    /// Returns the role (purpose, such as opening a session) of each operation in flight, in no
-    /// particular order.
     pub(super) fn roles(&self) -> impl Iterator<Item = Role> {
-        self.iter()
-            .flat_map(|(_, request)| request.operations().iter().map(|of| request.role().of(of)))
+        self.iter().flat_map(|(_, request)| {
+            let operations = request.operations().iter();
+            operations.map(|operation| request.role().of(operation))
+        })
     }
 
-    /// Returns, for each request, its share of the congestion windows and the number of its
-    /// operations.
     pub(super) fn claims(&self) -> impl Iterator<Item = (Claim, usize)> {
         self.iter()
             .filter_map(|(_, request)| Some((request.whole_claim()?, request.operations().len())))
     }
 
-    /// Updates the counts of operations in flight after the caller has removed `taken` operations
-    /// from the request `id`. Returns the room that those operations occupied in the congestion
-    /// windows. Also removes the request if it has no operations left.
+    /// Accounts for `removed` operations and returns their claim. Drops the request if it is empty.
     #[inline]
-    pub(super) fn settle(&mut self, id: RequestId, taken: usize) -> Option<Claim> {
+    pub(super) fn finish_removal(&mut self, id: RequestId, removed: usize) -> Option<Claim> {
         let request = self.find_mut(id)?;
         let role = request.role();
         let is_empty = request.operations().is_empty();
-        let claim = request.settle(taken);
-        self.count_of(role)
-            .into_iter()
-            .for_each(|count| *count -= taken);
+        let claim = request.finish_removal(removed);
+
+        if let Some(count) = self.count_of(role) {
+            *count -= removed;
+        }
         if is_empty {
             self.remove(id);
         }
         claim
     }
 
-    /// Splits the operation at position `at` off into a request of its own, and returns that
-    /// request; returns `id` if it has only one operation. The operation continues as if it had
-    /// been sent alone, with the original request's rid and timer.
+    /// Moves an operation into its own request with the same rid and timer, and returns that id.
+    /// Does nothing if it is already alone.
     #[inline]
-    pub(super) fn detach(&mut self, id: RequestId, at: usize) -> RequestId {
+    pub(super) fn detach(&mut self, id: RequestId, position: usize) -> RequestId {
         let bundle = self
             .find(id)
             .filter(|request| request.operations().len() > 1);
-        let Some(ticket) = bundle.map(|bundle| bundle.operations()[at].ticket) else {
+        let Some(ticket) = bundle.map(|bundle| bundle.operations()[position].ticket) else {
             return id;
         };
+
         let (own, operations) = self.reserve(ticket);
         let request = self
             .find_mut(id)
-            .map(|bundle| bundle.detach(at, operations));
+            .map(|bundle| bundle.detach(position, operations));
         if let Some(request) = &request {
             self.detached.insert((request.rid(), own));
-            if self.withheld.contains(&(request.last_sent(), id)) {
-                self.withheld.insert((request.last_sent(), own));
+            if self.withheld.contains(&SendOrder::last(id, request)) {
+                self.withheld.insert(SendOrder::last(own, request));
             }
         }
+
         self.slots[own.slot()].request = request;
         self.arm(own);
         own
     }
 
-    /// Sets the timer of a request to its [wake time](Request::wake_time).
     pub(super) fn arm(&mut self, id: RequestId) {
         if let Some(at) = self.find(id).map(Request::wake_time) {
             self.timers.set(id, at);
         }
     }
 
-    /// Returns whether the request `id` can skip its first retransmission, because the oldest
-    /// request in flight has timed out together with it. Retransmitting the oldest request is then
-    /// enough to detect a loss. Both requests must consist of a single packet.
+    /// Returns whether a short request can skip its first retransmission because the oldest
+    /// request, which timed out with it, will detect any loss.
     pub(super) fn is_probed_by_oldest(&mut self, id: RequestId) -> bool {
-        let Some(sent) = self
-            .find(id)
-            .filter(|of| of.is_short() && of.timeouts() == 0)
-            .map(Request::last_sent)
-        else {
+        let sent = match self.find(id) {
+            Some(request) if request.is_short() && request.timeouts() == 0 => request.last_sent(),
+            _ => return false,
+        };
+
+        if self.oldest.is_none_or(|oldest| self.find(oldest).is_none()) {
+            self.oldest = self
+                .iter()
+                .filter(|(_, request)| request.role().is_operation())
+                .map(|(slot, _)| slot.id)
+                .min();
+        }
+        let other = self.oldest.filter(|oldest| *oldest != id);
+        let Some(oldest) = other.and_then(|oldest| self.find(oldest)) else {
             return false;
         };
-        self.oldest = (self.oldest.filter(|oldest| self.find(*oldest).is_some())).or_else(|| {
-            self.iter()
-                .filter(|(_, of)| of.role().is_operation())
-                .map(|(slot, _)| slot.id)
-                .min()
-        });
-        self.oldest
-            .filter(|oldest| *oldest != id)
-            .and_then(|oldest| self.find(oldest))
-            .is_some_and(|oldest| {
-                let has_copy =
-                    oldest.timeouts() == 0 || oldest.timeouts() == 1 && oldest.last_sent() >= sent;
-                has_copy
-                    && oldest.is_short()
-                    && !oldest.is_backing_off()
-                    && !oldest.is_downloading()
-            })
+
+        let timed_out_together =
+            oldest.timeouts() == 0 || (oldest.timeouts() == 1 && oldest.last_sent() >= sent);
+        timed_out_together
+            && oldest.is_short()
+            && !oldest.is_backing_off()
+            && !oldest.is_downloading()
     }
 
-    /// Adds the request `id` to the set of timed-out requests whose retransmission is deferred, or
-    /// removes it if `is_withheld` is false. The caller must remove a request from that set before
-    /// each transmission.
-    #[inline]
-    pub(super) fn set_withheld(&mut self, id: RequestId, is_withheld: bool) {
-        if (is_withheld || !self.withheld.is_empty())
-            && let Some(copy) = self.find(id).map(|request| (request.last_sent(), id))
-        {
-            _ = if is_withheld {
-                self.withheld.insert(copy)
-            } else {
-                self.withheld.remove(&copy)
-            };
+    /// Defers a retransmission until a later request is answered.
+    pub(super) fn withhold(&mut self, id: RequestId) {
+        if let Some(request) = self.find(id) {
+            self.withheld.insert(SendOrder::last(id, request));
         }
     }
 
-    /// Returns whether a request was answered that was sent after `copy`, the send time and id of
-    /// another request.
-    pub(super) fn is_overtaken(&self, copy: (Instant, RequestId)) -> bool {
+    /// Must be called before each transmission, which changes the request's key in `withheld`.
+    #[inline]
+    pub(super) fn stop_withholding(&mut self, id: RequestId) {
+        if !self.withheld.is_empty()
+            && let Some(request) = self.find(id)
+        {
+            self.withheld.remove(&SendOrder::last(id, request));
+        }
+    }
+
+    /// Returns whether a transmission later than `copy` was answered.
+    pub(super) fn is_overtaken(&self, copy: SendOrder) -> bool {
         self.newest_answered > Some(copy)
     }
 
-    /// After a reply, triggers the postponed retransmissions of all requests that were sent before
-    /// an answered request. `answered` is the send time and id of the request with this reply, or
-    /// `None` if the reply says nothing about the loss of other requests.
+    /// Releases the deferred retransmissions of requests that were sent before the `answered` one.
+    /// `None` means that the reply says nothing about other requests.
     ///
-    /// `needed_unicast` says that the reply came only after a retransmission by unicast. The
-    /// earlier requests then time out at once, so that they are retransmitted by unicast too.
+    /// If the reply `needed_unicast`, they count as timeouts so that they fall back to unicast too.
     #[inline]
     pub(super) fn release_overtaken(
         &mut self,
         now: Instant,
-        answered: Option<(Instant, RequestId)>,
+        answered: Option<SendOrder>,
         needed_unicast: bool,
     ) {
         self.newest_answered = self.newest_answered.max(answered);
-        while self
-            .withheld
-            .first()
-            .is_some_and(|copy| self.is_overtaken(*copy))
-            && let Some((_, id)) = self.withheld.pop_first()
+        while let Some(&oldest) = self.withheld.first()
+            && self.is_overtaken(oldest)
         {
-            self.find_mut(id)
-                .into_iter()
-                .for_each(|request| request.release(now, needed_unicast));
-            self.arm(id);
+            self.withheld.pop_first();
+            if let Some(request) = self.find_mut(oldest.id) {
+                request.release(now, needed_unicast);
+            }
+            self.arm(oldest.id);
         }
     }
 
-    /// Returns the request with the earliest timer, if that timer is due.
     pub(super) fn due(&self, now: Instant) -> Option<RequestId> {
         self.timers
             .first()
@@ -350,15 +322,12 @@ impl Requests {
             .map(|timer| timer.id)
     }
 
-    /// Returns the time of the earliest timer, and what the client does then.
     pub(crate) fn next_timer(&self) -> Option<(Instant, &'static str)> {
         let Timer { at, id } = self.timers.first()?;
         Some((at, self.find(id)?.timer_reason(at)))
     }
 
-    /// Checks that the timers, the request ids on the wire and the in-flight counts match the
-    /// stored requests exactly. `is_unsent` returns whether a request still waits for its first
-    /// transmission.
+    /// Checks the timers, rids and counts against the stored requests.
     pub(super) fn check(&self, is_unsent: impl Fn(RequestId) -> bool) -> Result<(), String> {
         let mut timers = 0;
         let mut in_flight = 0;
@@ -372,6 +341,7 @@ impl Requests {
                 "{id:?} was sent {} times",
                 request.attempts()
             );
+
             let timer = self.timers.get(id);
             let has_timer =
                 timer.is_some_and(|timer| timer.id == id && timer.at <= request.wake_time());
@@ -379,27 +349,33 @@ impl Requests {
                 has_timer || is_unsent(id),
                 "{id:?} has no timer by its wake time"
             );
+
             let owner = self.rids.find(rid);
             invariant!(
-                owner == Some(id) || owner.is_some() && self.detached.contains(&(rid, id)),
+                owner == Some(id) || (owner.is_some() && self.detached.contains(&(rid, id))),
                 "{id:?} has no rid"
             );
-            timers += usize::from(timer.is_some());
-            in_flight += if request.role().is_operation() {
-                operations
-            } else {
-                0
-            };
-            admin += usize::from(request.role().is_admin());
+
+            if timer.is_some() {
+                timers += 1;
+            }
+            if request.role().is_operation() {
+                in_flight += operations;
+            } else if request.role().is_admin() {
+                admin += 1;
+            }
         }
-        let is_latest = |&(sent, id): &(Instant, RequestId)| {
-            self.find(id).is_some_and(|of| of.last_sent() == sent)
+
+        let is_latest = |copy: &SendOrder| {
+            self.find(copy.id)
+                .is_some_and(|request| request.last_sent() == copy.sent)
         };
         invariant!(
             self.withheld.iter().all(is_latest),
             "a withheld request has ended, or was sent again"
         );
-        let stated = [
+
+        let tracked = [
             self.timers.len(),
             self.rids.len() + self.detached.len(),
             self.in_flight,
@@ -407,8 +383,8 @@ impl Requests {
         ];
         let counted = [timers, self.len(), in_flight, admin];
         invariant!(
-            stated == counted,
-            "timers, rids, in flight and admin are {stated:?}, not {counted:?}"
+            tracked == counted,
+            "timers, rids, in flight and admin are {tracked:?}, not {counted:?}"
         );
         Ok(())
     }
@@ -425,8 +401,6 @@ impl Requests {
             .map(|(_, id)| *id)
     }
 
-    /// Returns the counter of operations in flight that applies to a request with `role`. `None`
-    /// for requests that open or update a session, which are not counted.
     const fn count_of(&mut self, role: Role) -> Option<&mut usize> {
         match role {
             Role::Session { .. } | Role::Plain { .. } => Some(&mut self.in_flight),
@@ -435,8 +409,7 @@ impl Requests {
         }
     }
 
-    /// Reserves an entry in the table of requests in flight, for a request whose first operation
-    /// has `ticket`. Returns the request's id and an empty list for its operations.
+    /// Reserves a slot, and returns the new id with an empty operation buffer.
     #[inline(always)]
     fn reserve(&mut self, ticket: Ticket) -> (RequestId, VecDeque<Operation>) {
         let slot = self.vacant.pop().unwrap_or(self.slots.len() as u32);
@@ -444,6 +417,7 @@ impl Requests {
             (slot as usize) < SLOTS_MAX,
             "the limits of the configuration bound the slots"
         );
+
         let id = RequestId::new(ticket, slot);
         match self.slots.get_mut(slot as usize) {
             Some(slot) => slot.id = id,
@@ -452,23 +426,27 @@ impl Requests {
         (id, self.spare.pop().unwrap_or_default())
     }
 
-    /// Removes a request whose operations have all ended, and cancels its timer. Frees the
-    /// request's id on the wire (rid), unless another request shares that rid and takes it over.
+    /// Removes an empty request. Its rid is freed, or passed to a request that shares it.
     fn remove(&mut self, id: RequestId) {
-        self.set_withheld(id, false);
+        self.stop_withholding(id);
         let Some(request) = self.slots[id.slot()].request.take() else {
             return;
         };
+
         self.timers.cancel(id);
         let rid = request.rid();
         self.vacant.push(id.slot() as u32);
         self.spare.push(request.into_operations());
+
         if self.detached.is_empty() {
             self.rids.release(rid);
         } else if !self.detached.remove(&(rid, id)) {
-            let heir = self.detached_with(rid).next();
-            match heir.filter(|heir| self.detached.remove(&(rid, *heir))) {
-                Some(heir) => self.rids.transfer(rid, heir),
+            let successor = self.detached_with(rid).next();
+            match successor {
+                Some(successor) => {
+                    self.detached.remove(&(rid, successor));
+                    self.rids.transfer(rid, successor);
+                }
                 None => self.rids.release(rid),
             }
         }
@@ -516,7 +494,7 @@ mod tests {
 
     fn end(requests: &mut Requests, id: RequestId) {
         requests.find_mut(id).unwrap().take(0);
-        requests.settle(id, 1);
+        requests.finish_removal(id, 1);
     }
 
     #[test]

@@ -1,29 +1,25 @@
-//! Assignment of rids, the 16-bit ids that requests have on the wire.
+//! Allocates rids, the 16-bit request ids on the wire.
 
 use std::collections::VecDeque;
 
 use crate::client::ids::RequestId;
 
-/// The rids (16-bit request ids) in flight, and a counter that cycles through all rids.
+/// Cycles through all rids, skipping those in flight.
 ///
-/// A rid in flight is never assigned again. A free rid is assigned only after the counter has
-/// passed all others, so that late replies to its previous use have the longest time to arrive.
+/// This maximizes the time before a rid is reused, so that late replies can drain.
 #[derive(Debug)]
 pub(super) struct Rids {
-    /// The highest request id that the client may use on the wire. It is one less than a power of
-    /// two.
+    /// Highest rid, which doubles as a mask.
     last: u16,
     next: u16,
     issued: u64,
-    /// The request that uses each rid (16-bit request id on the wire), from the oldest rid in
-    /// flight to the one before `next`. `None` for a free rid.
+    /// Owner of each rid from the oldest in flight up to `next`, or `None` if it is free.
     recent: VecDeque<Option<RequestId>>,
     in_flight: usize,
 }
 
 impl Rids {
-    /// Creates an allocator that cycles through `count` request ids (rids), beginning with `first`
-    /// modulo `count`. `count` must be a power of two.
+    /// `count` must be a power of two.
     pub(super) const fn new(first: u16, count: usize) -> Self {
         let last = (count - 1) as u16;
         Self {
@@ -35,95 +31,87 @@ impl Rids {
         }
     }
 
-    /// Assigns the next free rid (16-bit request id on the wire) to `id`. Returns `None` if all
-    /// rids are in flight.
-    ///
-    /// A wrapping counter proposes the rids, so it skips each long-lived one once per cycle. At
-    /// most half of all rids are in flight (`outstanding_max`), so an allocation checks fewer than
-    /// two rids on average.
+    /// Returns `None` if all rids are in flight. `outstanding_max` limits that to half of them, so
+    /// this checks fewer than two on average.
     pub(super) fn allocate(&mut self, id: RequestId) -> Option<u16> {
         let rid = self.take(Some(id))?;
         self.in_flight += 1;
         Some(rid)
     }
 
-    /// Returns the next free 16-bit request id without marking it as in flight, for a packet that
-    /// belongs to no request. `None` if all ids are in flight.
+    /// Returns the next free rid without marking it as in flight.
     pub(super) fn skip(&mut self) -> Option<u16> {
         let rid = self.take(None);
         self.trim();
         rid
     }
 
-    /// Reassigns `rid`, a 16-bit request id that is in use on the wire, to the request `id`.
     pub(super) fn transfer(&mut self, rid: u16, id: RequestId) {
-        self.place(rid)
-            .into_iter()
-            .for_each(|at| self.recent[at] = Some(id));
+        if let Some(index) = self.index_of(rid) {
+            self.recent[index] = Some(id);
+        }
     }
 
     #[inline]
     pub(super) fn release(&mut self, rid: u16) {
-        let owner = self.place(rid).and_then(|at| self.recent[at].take());
-        self.in_flight -= usize::from(owner.is_some());
+        if let Some(index) = self.index_of(rid)
+            && self.recent[index].take().is_some()
+        {
+            self.in_flight -= 1;
+        }
         self.trim();
     }
 
-    /// Returns the number of 16-bit wire request ids that are assigned to requests in flight.
     pub(super) const fn len(&self) -> usize {
         self.in_flight
     }
 
-    /// Returns the request in flight that uses the 16-bit wire id `rid`.
     pub(super) fn find(&self, rid: u16) -> Option<RequestId> {
-        self.recent[self.place(rid)?]
+        self.recent[self.index_of(rid)?]
     }
 
-    /// Returns whether `rid` was ever assigned, in flight or not.
     pub(super) fn was_issued(&self, rid: u16) -> bool {
         rid <= self.last && u64::from(self.age(rid)) < self.issued
     }
 
-    /// Assigns the next free 16-bit wire id to the request `owner`. Returns `None` if all ids are
-    /// in flight.
     #[inline]
     fn take(&mut self, owner: Option<RequestId>) -> Option<u16> {
         let count = usize::from(self.last) + 1;
         if self.in_flight == count {
             return None;
         }
-        // The counter has come round to the oldest rid in flight, and passes it.
+
+        // We've wrapped around to the oldest rid in flight, so skip it.
         while self.recent.len() == count {
             self.recent.rotate_left(1);
             self.step();
             self.trim();
         }
+
         let rid = self.next;
         self.recent.push_back(owner);
         self.step();
         Some(rid)
     }
 
-    /// Drops free ids from the front of the list of recently assigned request ids, up to the oldest
-    /// id that is still in flight.
     fn trim(&mut self) {
         while self.recent.front() == Some(&None) {
             self.recent.pop_front();
         }
     }
 
-    /// Returns the age of the request id `rid`: the number of ids that the wrapping id counter has
-    /// passed since then.
+    /// Number of rids that the counter has passed since `rid`.
     const fn age(&self, rid: u16) -> u16 {
         self.next.wrapping_sub(1).wrapping_sub(rid) & self.last
     }
 
-    /// Returns the position of `rid` in `recent`.
-    fn place(&self, rid: u16) -> Option<usize> {
+    fn index_of(&self, rid: u16) -> Option<usize> {
+        if rid > self.last {
+            return None;
+        }
         self.recent
             .len()
             .checked_sub(usize::from(self.age(rid)) + 1)
-            .filter(|_| rid <= self.last)
     }
 
     fn step(&mut self) {

@@ -1,16 +1,15 @@
-//! The timers of the requests in flight.
+//! Request timers.
 
 use crate::Instant;
 use crate::client::ids::RequestId;
 
-/// At most one timer for each request, ordered by time and then by id.
+/// At most one timer per request, ordered by time and then by id.
 ///
-/// Nearly every timer is cancelled, because its reply arrives first. So this is a binary heap that
-/// knows the position of each timer, and can remove it without a search.
+/// Nearly every timer is cancelled by a reply, so the heap tracks positions to avoid searching.
 #[derive(Debug)]
 pub(super) struct Timers {
     heap: Vec<Timer>,
-    /// Position in `heap` of each request's timer, indexed by [`RequestId::slot`].
+    /// Indexed by [`RequestId::slot`].
     positions: Vec<Option<u32>>,
 }
 
@@ -32,19 +31,17 @@ impl Timers {
         self.heap.len()
     }
 
-    /// Returns the earliest timer.
     #[inline]
     pub(super) fn first(&self) -> Option<Timer> {
         self.heap.first().copied()
     }
 
-    /// Returns the timer of the request that occupies the slot of `id`.
+    /// Looks up by slot, so the timer may be another request's.
     pub(super) fn get(&self, id: RequestId) -> Option<Timer> {
         let position = self.positions.get(id.slot()).copied().flatten()?;
         Some(self.heap[position as usize])
     }
 
-    /// Sets the timer of the request `id`, and replaces any earlier one.
     #[inline]
     pub(super) fn set(&mut self, id: RequestId, at: Instant) {
         if self.positions.len() <= id.slot() {
@@ -62,7 +59,6 @@ impl Timers {
         self.sift(position, timer);
     }
 
-    /// Cancels the timer of the request `id`, if it has one.
     #[inline]
     pub(super) fn cancel(&mut self, id: RequestId) {
         let Some(position) = self.positions.get_mut(id.slot()).and_then(Option::take) else {
@@ -75,7 +71,7 @@ impl Timers {
         }
     }
 
-    /// Overwrites the timer at `position` with `timer`, and restores the order of the heap.
+    /// Stores `timer` at `position` and restores the heap order.
     #[inline]
     fn sift(&mut self, mut position: usize, timer: Timer) {
         while position > 0 && timer < self.heap[(position - 1) / 2] {
@@ -121,7 +117,10 @@ mod tests {
     proptest! {
         #[test]
         fn timers_fire_in_the_order_of_time_and_id(
-            steps in prop::collection::vec((0..40_u32, prop::option::weighted(0.7, 0..30_u64)), 0..300),
+            steps in prop::collection::vec(
+                (0..40_u32, prop::option::weighted(0.7, 0..30_u64)),
+                0..300,
+            ),
         ) {
             let mut timers = Timers::new();
             let mut model = BTreeMap::new();

@@ -1,58 +1,48 @@
-//! Detects that the servers no longer confirm a session (docs/internals/protocol/normal-case.md).
+//! Detects when the servers stop confirming a session. See docs/internals/protocol/normal-case.md.
 //!
-//! A client that only waits for messages cannot distinguish a quiet service from an unreachable
-//! one. The servers cannot inform it, because their notification would be lost too.
+//! A client that only waits for events can't otherwise tell a quiet service from an unreachable
+//! one.
 
 use std::time::Duration;
 
 use crate::Instant;
 
-/// Detects that the servers have stopped confirming the client's session, and decides when to tell
-/// the application that contact is lost.
 #[derive(Debug, Default)]
 pub(super) struct Contact {
-    /// Time of the first session update (such as a keep-alive) that was sent after the servers last
-    /// confirmed the session.
+    /// When the first unconfirmed session update was sent.
     asked: Option<Instant>,
-    /// Time at which the client last told the application that the servers no longer confirm its
-    /// session.
+    /// When lost contact was last reported.
     reported: Option<Instant>,
-    /// A report of lost contact that the application has not taken yet: the time for which the
-    /// servers had not confirmed the session.
+    /// Length of the silence, if the application hasn't polled the report yet.
     report: Option<Duration>,
 }
 
 impl Contact {
-    /// Notes that the client is sending a session update, such as a keep-alive, and now waits for
-    /// the servers to confirm it.
     pub(super) fn ask(&mut self, now: Instant) {
         self.asked.get_or_insert(now);
     }
 
-    /// Notes that the servers have answered an operation. That withdraws a report of lost contact
-    /// that the application has not taken yet.
+    /// Withdraws a pending report, because the servers have replied.
     pub(super) fn hear(&mut self) {
         self.report = None;
     }
 
-    /// Returns the time at which the client should next tell the application that it has lost
-    /// contact with the servers. `used` is when the servers last confirmed the session. The result
-    /// is at least `expiry` later than both `used` and the previous report. Returns `None` unless a
-    /// session update, such as a keep-alive, is waiting for confirmation.
+    /// Returns when to report lost contact if an update is unconfirmed: at least `expiry` after
+    /// both the last confirmation (`used`) and the previous report.
     pub(super) fn report_at(&self, used: Instant, expiry: Duration) -> Option<Instant> {
-        // A client that was paused has sent its keep-alive late. The servers get the usual time.
+        // If the client stalled and sent its keep-alive late, still give the servers the usual
+        // time.
         let overdue = self.asked? + (expiry - expiry / 4);
-        Some(overdue.max(self.reported.map_or(used, |at| at.max(used)) + expiry))
+        let since = self.reported.map_or(used, |at| at.max(used));
+        Some(overdue.max(since + expiry))
     }
 
-    /// Creates a report for the application that contact with the servers is lost, if a report is
-    /// due. Returns whether it did. `used` is when the servers last confirmed the session, and
-    /// reports are at least `expiry` apart. A new report replaces an earlier report that the
-    /// application has not taken.
+    /// Creates a report if one is due, replacing any pending one. Returns whether it did.
     pub(super) fn report(&mut self, now: Instant, used: Instant, expiry: Duration) -> bool {
         let is_due = self.report_at(used, expiry).is_some_and(|at| at <= now);
         if is_due {
-            (self.reported, self.report) = (Some(now), Some(now.since(used)));
+            self.reported = Some(now);
+            self.report = Some(now.since(used));
         }
         is_due
     }
@@ -61,8 +51,6 @@ impl Contact {
         self.report.is_some()
     }
 
-    /// Takes the notice for the application that contact with the servers was lost, if one is
-    /// pending. The value is how long the servers had not confirmed the session.
     pub(super) const fn take_report(&mut self) -> Option<Duration> {
         self.report.take()
     }

@@ -1,4 +1,4 @@
-//! Messages that a service has sent to this client: once, in order, and without silent gaps.
+//! Delivers events exactly once, in order, and without silent gaps.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -7,47 +7,46 @@ use bytes::Bytes;
 
 use crate::wire::{INBOX_BYTES, MESSAGE_COST, Sack};
 
-/// A message that the service has pushed to the client, or a notification about these messages or
-/// the session.
+/// A message pushed by the service, or a notification about messages or the session.
 ///
-/// `M` is the type of the message. This client returns bytes, and layers above it may decode them.
+/// `M` is the message type. This client returns bytes, which higher layers may decode.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Event<M = Bytes> {
-    /// A message that the service has pushed to this client, and that is not the reply to a
-    /// request.
+    /// A message pushed by the service.
     Message {
-        /// Number of the message in its session, counted from 1.
+        /// Position in the session, starting at 1.
         number: u64,
-        /// Contents of the message.
+        /// The payload.
         body: M,
     },
-    /// The client has missed messages, because the servers dropped them before delivery. The event
-    /// does not say why. The servers drop the oldest unacknowledged messages when the messages for
-    /// all clients together exceed a size limit. They also drop a message that is too long, or that
-    /// this client would misread because the service has changed its types.
+    /// The servers dropped messages before delivering them.
+    ///
+    /// They evict the oldest unacknowledged messages when the total for all clients exceeds a size
+    /// limit. They also drop messages that are too large, or that this client would misread because
+    /// the service's types have changed. The event doesn't say which happened.
     Missed {
         /// Number of missed messages.
         count: u64,
     },
-    /// A message has arrived, but this program cannot decode it. The service is probably newer than
-    /// the client. A client that takes messages as bytes never gets this event.
+    /// A message couldn't be decoded, probably because the service is newer than the client. Never
+    /// occurs when receiving raw bytes.
     Unreadable {
-        /// Number of the message in its session, counted from 1.
+        /// Position in the session, starting at 1.
         number: u64,
-        /// A sentence that says what is wrong with the bytes.
+        /// Why decoding failed.
         reason: String,
     },
-    /// The session has ended: it has expired, was closed, or its cluster was replaced. The service
-    /// knows this too. Later events belong to another session.
+    /// The session expired or was closed, or its cluster was replaced. The service knows this too,
+    /// and later events are for a new session.
     SessionEnded,
     /// No server has confirmed the session for its whole expiry time, so messages may be missing.
     ///
-    /// The client keeps trying, and repeats this event after each further expiry time. When it
-    /// reaches the servers again, either the messages continue without a gap, or another event says
-    /// what is lost. Only a client that has chosen an expiry time gets this event.
+    /// The client keeps trying, and repeats this event every expiry period. Once it reconnects,
+    /// either the messages resume without a gap or another event reports the loss. Only clients
+    /// that set an expiry get this event.
     ContactLost {
-        /// Time since the servers last confirmed that the session is alive.
+        /// Time since the servers last confirmed the session.
         silence: Duration,
     },
 }
@@ -69,36 +68,35 @@ impl<M> Event<M> {
     }
 }
 
-/// Puts the messages that the service pushes to this client in order, and keeps them until the
-/// application takes them.
+#[derive(Debug)]
+struct Ready {
+    /// Last message that the event delivers or reports missed, or 0 if it is from an earlier
+    /// session.
+    last: u64,
+    event: Event,
+}
+
+/// Reorders messages and buffers them until the application polls them.
 ///
-/// The inbox holds at most [`INBOX_BYTES`], with one exception. It always accepts a session's next
-/// message if the application has taken all earlier messages of that session.
+/// It holds at most [`INBOX_BYTES`], except that the next message is always accepted once all
+/// earlier ones in the session have been polled.
 #[derive(Debug)]
 pub(super) struct Inbox {
-    /// Sequence number of the next message that the client expects among those that the service
-    /// pushes to it.
+    /// Next message expected.
     next: u64,
-    /// Messages from the service that have arrived out of order, by message number. `None` stands
-    /// for a message that the servers have discarded.
+    /// Out-of-order messages. `None` if the servers discarded the body.
     early: BTreeMap<u64, Option<Bytes>>,
-    /// Number of the newest message that is known to exist.
+    /// Highest message known to exist, or 0.
     newest: u64,
-    /// The missing messages up to `newest`: the first number of each gap, and the number after it.
+    /// Missing ranges up to `newest`, as start and exclusive end.
     gaps: BTreeMap<u64, u64>,
-    /// Events that the application has yet to take, in order. Each is paired with the sequence
-    /// number of the last message from the service that it delivers or reports as missed. The
-    /// number is 0 for events from earlier sessions.
-    ready: VecDeque<(u64, Event)>,
-    /// Number of the last message that the application has taken or missed.
+    ready: VecDeque<Ready>,
+    /// Last message that the application has polled or missed.
     taken: u64,
-    /// Bytes that the messages in `early` and `ready` count against the limit of the inbox, with a
-    /// fixed overhead for each.
+    /// Total [`cost`] of `early` and `ready`.
     bytes: usize,
 }
 
-/// Returns the bytes that a message from the service counts against the client's inbox limit: its
-/// body plus a fixed overhead.
 fn cost(body: Option<&Bytes>) -> usize {
     body.map_or(0, Bytes::len) + MESSAGE_COST
 }
@@ -116,63 +114,57 @@ impl Inbox {
         }
     }
 
-    /// Stores the message with the sequence number `number`, which the service has pushed to this
-    /// client. Returns whether the message was new and there was room for it. `body` is `None` if
-    /// the servers did not keep the contents. `first` is the number of the oldest message that the
-    /// servers still have.
+    /// Stores a message, and returns `false` if it is a duplicate or doesn't fit. `first` is the
+    /// oldest message that the servers still have.
     pub(super) fn accept(&mut self, number: u64, first: u64, body: Option<Bytes>) -> bool {
         self.expect(number, first);
+
+        // The leader retransmits the next message regardless of space, which earlier sessions may
+        // be using up.
         let cost = cost(body.as_ref());
-        // The leader retransmits this message whatever the room is, also if earlier sessions fill
-        // it.
-        let has_room =
-            self.bytes + cost <= INBOX_BYTES || number == self.next && number == self.taken + 1;
-        let gap = self
-            .gaps
-            .range(..=number)
-            .next_back()
-            .filter(|(_, end)| number < **end && has_room);
-        let Some((&start, &end)) = gap else {
+        let is_awaited = number == self.next && number == self.taken + 1;
+        if self.bytes + cost > INBOX_BYTES && !is_awaited {
+            return false;
+        }
+        let gap = self.gaps.range(..=number).next_back();
+        let Some((&start, &end)) = gap.filter(|(_, end)| number < **end) else {
             return false;
         };
+
         self.gaps.remove(&start);
-        self.gaps.extend(
-            [(start, number), (number + 1, end)]
-                .into_iter()
-                .filter(|(start, end)| start < end),
-        );
+        if start < number {
+            self.gaps.insert(start, number);
+        }
+        if number + 1 < end {
+            self.gaps.insert(number + 1, end);
+        }
         self.bytes += cost;
         self.early.insert(number, body);
-        self.sort();
+        self.promote_early();
         true
     }
 
-    /// Records that the service has sent this client messages up to the sequence number `newest`.
-    /// Also records that messages before the number `first` can no longer be retransmitted.
+    /// Records that messages exist up to `newest`, and that those before `first` are gone.
     pub(super) fn expect(&mut self, newest: u64, first: u64) {
-        // No session has so many messages, and the number after the newest one must exist.
+        // Keep `newest + 1` from overflowing. No real session gets this far.
         let newest = newest.max(first.saturating_sub(1)).min(u64::MAX - 1);
         if newest > self.newest {
-            let adjacent = self
-                .gaps
-                .last_key_value()
-                .filter(|(_, end)| **end > self.newest);
-            self.gaps.insert(
-                adjacent.map_or(self.newest + 1, |(start, _)| *start),
-                newest + 1,
-            );
+            // Extend the last gap if it's adjacent.
+            let start = match self.gaps.last_key_value() {
+                Some((&start, &end)) if end > self.newest => start,
+                _ => self.newest + 1,
+            };
+            self.gaps.insert(start, newest + 1);
             self.newest = newest;
         }
         self.skip_to(first);
     }
 
-    /// Number of the newest message that is known to exist; 0 if there is none.
     pub(super) const fn newest(&self) -> u64 {
         self.newest
     }
 
-    /// Returns whether any of the messages from `first` to `last` is known to be missing.
-    pub(super) fn lacks_any(&self, first: u64, last: u64) -> bool {
+    pub(super) fn is_missing_any(&self, first: u64, last: u64) -> bool {
         first <= last
             && self
                 .gaps
@@ -181,8 +173,7 @@ impl Inbox {
                 .is_some_and(|(_, end)| *end > first)
     }
 
-    /// Returns a SACK (selective acknowledgement) that lists the first `Sack::GAPS_MAX` gaps in the
-    /// messages up to `newest`. Its `label` is 0, which means none.
+    /// Builds an unlabeled SACK for the gaps up to `newest`.
     pub(super) fn sack(&self, newest: u64) -> Sack {
         let gaps = self
             .gaps
@@ -199,9 +190,8 @@ impl Inbox {
         }
     }
 
-    /// Takes the next event for the application.
     pub(super) fn take(&mut self) -> Option<Event> {
-        let (last, event) = self.ready.pop_front()?;
+        let Ready { last, event } = self.ready.pop_front()?;
         if let Event::Message { body, .. } = &event {
             self.bytes -= cost(Some(body));
         }
@@ -213,48 +203,52 @@ impl Inbox {
         !self.ready.is_empty()
     }
 
-    /// Number of the last message that the application has taken or missed.
     pub(super) const fn taken(&self) -> u64 {
         self.taken
     }
 
-    /// Whether a message of this session has been queued for the application or reported as missed.
+    /// Whether any message of this session was delivered or reported missed.
     pub(super) const fn is_used(&self) -> bool {
         self.next > 1
     }
 
-    /// Resets the inbox for a new session. If `tells` is true, the application gets an event that
-    /// says that the last session has ended.
-    pub(super) fn begin(&mut self, tells: bool) {
+    /// Prepares for a new session, keeping the events that are ready.
+    pub(super) fn reset(&mut self) {
         for (_, body) in std::mem::take(&mut self.early) {
             self.bytes -= cost(body.as_ref());
         }
-        self.ready.iter_mut().for_each(|(last, _)| *last = 0);
-        if tells
-            && self
-                .ready
-                .back()
-                .is_none_or(|(_, event)| *event != Event::SessionEnded)
-        {
-            self.ready.push_back((0, Event::SessionEnded));
+        for ready in &mut self.ready {
+            ready.last = 0;
         }
+
         self.gaps.clear();
-        (self.next, self.newest, self.taken) = (1, 0, 0);
+        self.next = 1;
+        self.newest = 0;
+        self.taken = 0;
     }
 
-    /// Checks that no message is held back although it is next in order, and that the recorded gaps
-    /// and byte count match the stored messages.
+    /// Resets the inbox and queues [`Event::SessionEnded`], unless that is already the last event.
+    pub(super) fn end_session(&mut self) {
+        self.reset();
+
+        let event = Event::SessionEnded;
+        if self.ready.back().is_none_or(|ready| ready.event != event) {
+            self.ready.push_back(Ready { last: 0, event });
+        }
+    }
+
     pub(super) fn check(&self) -> Result<(), String> {
         invariant!(
             self.taken < self.next,
             "message {} was taken before it arrived",
             self.taken
         );
-        let is_own = |(last, _): &(u64, Event)| *last < self.next;
+        let is_own = |ready: &Ready| ready.last < self.next;
         invariant!(
             self.ready.iter().all(is_own),
             "a message of an earlier session has a number in this one"
         );
+
         let is_sorted = self
             .early
             .first_key_value()
@@ -264,6 +258,7 @@ impl Inbox {
             "an early message is not after message {}",
             self.next
         );
+
         let missing: u64 = self.gaps.iter().map(|(start, end)| end - start).sum();
         let is_covered = missing + self.early.len() as u64 == self.newest + 1 - self.next;
         invariant!(
@@ -272,7 +267,8 @@ impl Inbox {
             self.next,
             self.newest
         );
-        let ready = self.ready.iter().filter_map(|(_, event)| match event {
+
+        let ready = self.ready.iter().filter_map(|ready| match &ready.event {
             Event::Message { body, .. } => Some(body),
             _ => None,
         });
@@ -289,18 +285,18 @@ impl Inbox {
         Ok(())
     }
 
-    /// Moves the messages that arrived out of order, and no longer follow a gap, to the events that
-    /// are ready for the application.
-    fn sort(&mut self) {
+    /// Moves messages that are now in order from `early` to `ready`.
+    fn promote_early(&mut self) {
         while let Some(body) = self.early.remove(&self.next) {
             match body {
-                Some(body) => self.ready.push_back((
-                    self.next,
-                    Event::Message {
-                        number: self.next,
-                        body,
-                    },
-                )),
+                Some(body) => {
+                    let number = self.next;
+                    let event = Event::Message { number, body };
+                    self.ready.push_back(Ready {
+                        last: number,
+                        event,
+                    });
+                }
                 None => {
                     self.bytes -= cost(None);
                     self.miss(self.next, 1);
@@ -310,8 +306,7 @@ impl Inbox {
         }
     }
 
-    /// Stops waiting for the service's missing messages with numbers below `first`, and records
-    /// them as missed.
+    /// Reports all missing messages before `first` as missed.
     fn skip_to(&mut self, first: u64) {
         while let Some(gap) = self.gaps.first_entry().filter(|gap| *gap.key() < first) {
             let (start, end) = gap.remove_entry();
@@ -320,15 +315,19 @@ impl Inbox {
             }
             self.next = first.min(end);
             self.miss(self.next - 1, self.next - start);
-            self.sort();
+            self.promote_early();
         }
     }
 
-    fn miss(&mut self, last: u64, more: u64) {
-        if let Some((until, Event::Missed { count })) = self.ready.back_mut() {
-            (*until, *count) = (last, *count + more);
+    fn miss(&mut self, last: u64, count: u64) {
+        if let Some(previous) = self.ready.back_mut()
+            && let Event::Missed { count: total } = &mut previous.event
+        {
+            previous.last = last;
+            *total += count;
         } else {
-            self.ready.push_back((last, Event::Missed { count: more }));
+            let event = Event::Missed { count };
+            self.ready.push_back(Ready { last, event });
         }
     }
 }
@@ -363,6 +362,7 @@ mod tests {
             (all(&mut inbox), inbox.taken()),
             (vec![message(1), message(2)], 2)
         );
+
         assert!(accept(&mut inbox, 3, 3));
         assert_eq!(all(&mut inbox), [message(3), message(4)]);
         assert_eq!(inbox.bytes, 0);
@@ -382,8 +382,10 @@ mod tests {
             ]
         );
         assert_eq!(inbox.taken(), 5);
+
         assert!(inbox.accept(6, 6, None));
         assert_eq!(all(&mut inbox), [Event::Missed { count: 1 }, message(7)]);
+
         // The servers have dropped all messages, and say so with the number of the last one.
         assert!(!inbox.accept(u64::MAX - 1, u64::MAX, None));
         assert_eq!(
@@ -400,20 +402,20 @@ mod tests {
     #[test]
     fn a_sack_names_the_missing_messages() {
         let mut inbox = Inbox::new();
-        [1, 4, 6]
-            .into_iter()
-            .for_each(|number| assert!(accept(&mut inbox, number, 1)));
-        [8, 9]
-            .into_iter()
-            .for_each(|newest| inbox.expect(newest, 1));
+        for number in [1, 4, 6] {
+            assert!(accept(&mut inbox, number, 1));
+        }
+        inbox.expect(8, 1);
+        inbox.expect(9, 1);
         assert_eq!(
             (inbox.sack(9).gaps, inbox.sack(7).gaps),
             (vec![2..4, 5..6, 7..10], vec![2..4, 5..6, 7..8])
         );
         assert_eq!(
-            [(4, 4), (4, 5), (3, 4)].map(|(first, last)| inbox.lacks_any(first, last)),
+            [(4, 4), (4, 5), (3, 4)].map(|(first, last)| inbox.is_missing_any(first, last)),
             [false, true, true]
         );
+
         inbox.expect(u64::MAX, u64::MAX);
         assert!(!accept(&mut inbox, u64::MAX, u64::MAX) && inbox.check().is_ok());
     }
@@ -426,6 +428,7 @@ mod tests {
         assert!((1..=count).all(|number| inbox.accept(number, 1, body.clone())));
         assert!(!inbox.accept(count + 1, 1, None) && inbox.sack(0).room == 0);
         assert!(inbox.take().is_some() && inbox.accept(count + 1, 1, body));
+
         let mut inbox = Inbox::new();
         assert!(
             inbox.accept(1, 1, Some(vec![0; INBOX_BYTES + 1].into())),
@@ -438,7 +441,7 @@ mod tests {
     fn the_first_message_of_a_session_has_room_behind_those_of_an_earlier_one() {
         let mut inbox = Inbox::new();
         assert!(inbox.accept(1, 1, Some(vec![0; INBOX_BYTES].into())));
-        inbox.begin(true);
+        inbox.end_session();
         assert!(accept(&mut inbox, 1, 1) && !accept(&mut inbox, 2, 1));
     }
 
@@ -447,8 +450,8 @@ mod tests {
         let mut inbox = Inbox::new();
         accept(&mut inbox, 1, 1);
         accept(&mut inbox, 3, 1);
-        inbox.begin(true);
-        inbox.begin(true);
+        inbox.end_session();
+        inbox.end_session();
         accept(&mut inbox, 1, 1);
         assert_eq!(inbox.take(), Some(message(1)));
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Operations that share a request, and what happens when only one of them ends.
+//! Bundles, including those that complete only partially.
 
 use super::*;
 use crate::server::SharedResponse;
@@ -11,7 +11,7 @@ fn bundling() -> ClientConfig {
 }
 
 impl World {
-    /// Submits operations in one turn.
+    /// Submits operations without polling in between.
     fn submit_all(&mut self, kinds: &[Class]) -> Vec<Ticket> {
         let tickets = kinds
             .iter()
@@ -45,9 +45,9 @@ impl World {
             assert!(shared.push((Address::NONE, rid), &extensions, &[seq as u8], &mut send));
         }
         shared.flush(&mut send);
-        packets
-            .iter()
-            .for_each(|packet| self.receive(NODES[0], packet));
+        for packet in &packets {
+            self.receive(NODES[0], packet);
+        }
     }
 
     fn seqs_sent(&mut self) -> Vec<Vec<u64>> {
@@ -87,6 +87,7 @@ fn each_operation_of_a_bundle_has_its_own_outcome() {
     let tickets = world.submit_all(&[Class::Write; 3]);
     let request = world.only_sent();
     world.answer_some(&request, 0..3);
+
     let done: Vec<_> = world
         .done()
         .into_iter()
@@ -97,6 +98,7 @@ fn each_operation_of_a_bundle_has_its_own_outcome() {
         [0, 1, 2].map(|at| (tickets[at], Outcome::Ok(vec![at as u8 + 1].into()), 1))
     );
     assert_eq!(world.timeout().0, Instant::FAR_FUTURE);
+
     world.answer_some(&request, 0..3);
     assert_eq!(
         (world.done().len(), world.client.counters().responses_late),
@@ -119,8 +121,9 @@ fn bundles_grow_while_their_replies_share_a_packet() {
         world.submit_all(&[Class::Write; 32]);
         let sent = world.sent();
         sizes.push(sent[0].operations().len());
-        sent.iter()
-            .for_each(|request| world.answer_some(request, 0..request.operations().len()));
+        for request in &sent {
+            world.answer_some(request, 0..request.operations().len());
+        }
     }
     assert_eq!(sizes, [2, 4, 8, 16]);
 }
@@ -137,9 +140,11 @@ fn a_bundle_needs_room_only_for_its_first_operation_and_its_client_then_pauses()
         world.client_has_reply(&request, b"");
         world.run_to(world.client.paused_until().max(world.now) + ms(1));
     }
+
     world.submit_all(&[Class::Write; 20]);
     let request = world.only_sent();
     assert_eq!((request.operations().len(), world.client.held()), (8, 12));
+
     world.pass(ms(1));
     world.answer_some(&request, 0..8);
     assert!(world.sent().is_empty() && world.client.paused_until() > world.now);
@@ -157,6 +162,7 @@ fn held_operations_of_one_kind_leave_in_their_order() {
     }
     world.drain();
     assert!(world.client.held() > 100);
+
     let mut left = Vec::new();
     while world.client.outstanding() > 0 {
         for request in world.sent() {
@@ -167,6 +173,7 @@ fn held_operations_of_one_kind_leave_in_their_order() {
             world.answer_some(&request, 0..request.operations().len());
         }
     }
+
     let (reads, writes): (Vec<u8>, Vec<u8>) = left
         .iter()
         .partition(|number| kinds[usize::from(**number)] == Class::Read);
@@ -226,12 +233,16 @@ fn a_bundle_is_retransmitted_once_and_then_dissolves() {
         first.payload,
         "the nodes recognise the copy by its bytes"
     );
+
     world.fire("retransmit request");
     let mut seqs = world.seqs_sent();
     seqs.dedup();
     assert_eq!(seqs, [[1], [2], [3]]);
-    (0..3).for_each(|at| world.answer_some(&first, at..at + 1));
+    for at in 0..3 {
+        world.answer_some(&first, at..at + 1);
+    }
     assert_eq!(world.done().len(), 3);
+
     world.submit_all(&[Class::Write; 4]);
     // After two timeouts, the group and each node get a copy.
     let mut seqs = world.seqs_sent();
@@ -259,7 +270,8 @@ fn a_late_reply_to_a_dissolved_bundle_counts_and_leaves_later_bundles_large() {
     let mut world = World::bundling(3);
     world.submit_all(&[Class::Write; 3]);
     let first = world.only_sent();
-    (0..2).for_each(|_| world.fire("retransmit request"));
+    world.fire("retransmit request");
+    world.fire("retransmit request");
     world.sent();
     world.answer_some(&first, 0..3);
     assert_eq!(world.done().len(), 3);
@@ -341,6 +353,7 @@ fn each_operation_of_a_bundle_ends_at_its_own_deadline() {
         request.head.extensions.timing.unwrap().left(),
         timeout - ms(40)
     );
+
     for at in [2, 0, 1] {
         world.run_to(since[at] + timeout);
         assert_eq!(world.only_done().ticket, tickets[at]);
@@ -358,6 +371,7 @@ fn a_deadline_neither_hastens_the_next_copy_nor_leaves_its_operation_in_it() {
             .submit(world.now, Class::Write, "x".into())
             .unwrap();
     }
+
     assert_eq!(world.seqs_sent(), [[1, 2, 3]]);
     world.fire("give up operation");
     assert_eq!(
@@ -375,13 +389,14 @@ fn long_replies_to_one_bundle_share_its_rid_and_do_not_mix() {
     let request = world.only_sent();
     let [first, third] = [1, 3].map(|seq| {
         let mut head = reply(&request);
-        (head.extensions.session, head.extensions.entry_index) =
-            (Some(session(SESSION, seq, 1)), Some(7));
+        head.extensions.session = Some(session(SESSION, seq, 1));
+        head.extensions.entry_index = Some(7);
         packets_of(&head, &[seq as u8; 2000])
     });
-    [&first[0], &third[1], &third[0], &first[1]]
-        .into_iter()
-        .for_each(|packet| world.receive(NODES[0], packet));
+    for packet in [&first[0], &third[1], &third[0], &first[1]] {
+        world.receive(NODES[0], packet);
+    }
+
     let done: Vec<_> = world
         .done()
         .into_iter()
@@ -391,6 +406,7 @@ fn long_replies_to_one_bundle_share_its_rid_and_do_not_mix() {
         done,
         [2, 0].map(|at| (tickets[at], Outcome::Ok(vec![at as u8 + 1; 2000].into())))
     );
+
     world.fire("retransmit request");
     assert_eq!(world.only_sent().operations(), [(request.head.rid, 2)]);
 }
@@ -422,7 +438,8 @@ fn a_shared_answer_of_another_session_ends_nothing() {
     world.submit_all(&[Class::Write; 2]);
     let request = world.only_sent();
     let mut head = reply(&request);
-    (head.extensions.bundle, head.extensions.session) = (Some(2), Some(session(SESSION + 1, 1, 1)));
+    head.extensions.bundle = Some(2);
+    head.extensions.session = Some(session(SESSION + 1, 1, 1));
     world.answer_with(&request, NODES[0], head, &request.payload);
     assert_eq!(world.done().len(), 0);
 }
@@ -430,12 +447,12 @@ fn a_shared_answer_of_another_session_ends_nothing() {
 #[test]
 fn the_end_of_a_session_follows_the_operations_of_the_same_turn() {
     let mut world = World::bundling(2);
-    (0..2).for_each(|_| {
-        _ = world
+    for _ in 0..2 {
+        world
             .client
             .submit(world.now, Class::Write, "x".into())
-            .unwrap()
-    });
+            .unwrap();
+    }
     world.client.close(world.now);
     world.drain();
     assert_eq!(world.seqs_sent()[0], [1, 2]);

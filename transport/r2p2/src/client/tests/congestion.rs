@@ -11,7 +11,7 @@ impl World {
             .unwrap()
     }
 
-    /// Answers a request that the servers have held for `held`, behind a queue of `queue` ms.
+    /// Answers a request, reporting that the servers `held` it behind a `queue` of that many ms.
     fn answer_timed(&mut self, request: &Sent, from: Address, held: Duration, queue: Option<u64>) {
         let mut head = reply(request);
         head.extensions.timing = Some(Timing {
@@ -32,7 +32,7 @@ impl World {
         self.sent.remove(0)
     }
 
-    /// Sends one request alone, which takes 4 ms in the servers and `network` on the way.
+    /// Completes a single request, which spends 4 ms in the servers and `network` in transit.
     fn round_trip(&mut self, len: usize, network: Duration, queue: Option<u64>) {
         self.submit_of(len);
         let request = self.next_sent();
@@ -47,10 +47,12 @@ impl World {
     }
 }
 
-/// Returns a client whose window for the nodes is 2^-`halvings` operations.
+/// Returns a client whose `nodes` window is 2^-`halvings` operations.
 fn slowed(config: ClientConfig, halvings: u32) -> World {
     let mut world = World::open(config);
-    (0..halvings).for_each(|_| world.round_trip(1, Duration::ZERO, Some(100)));
+    for _ in 0..halvings {
+        world.round_trip(1, Duration::ZERO, Some(100));
+    }
     assert_eq!(world.client.window(), 0.5_f64.powi(halvings as i32));
     world
 }
@@ -58,13 +60,16 @@ fn slowed(config: ClientConfig, halvings: u32) -> World {
 #[test]
 fn a_marked_flight_halves_the_window_once() {
     let mut world = World::open(config());
-    (0..100).for_each(|_| _ = world.submit("a"));
+    for _ in 0..100 {
+        world.submit("a");
+    }
     let flight = world.sent();
     assert_eq!((flight.len(), world.client.is_held_back()), (32, true));
+
     world.pass(ms(4));
-    flight
-        .iter()
-        .for_each(|request| world.answer_timed(request, NODES[0], ms(4), Some(3)));
+    for request in &flight {
+        world.answer_timed(request, NODES[0], ms(4), Some(3));
+    }
     assert_eq!(
         (world.sent().len(), world.client.counters().replies_marked),
         (16, 32)
@@ -78,7 +83,9 @@ fn a_client_without_congestion_control_sends_everything() {
         ..config()
     });
     world.round_trip(1, Duration::ZERO, Some(100));
-    (0..100).for_each(|_| _ = world.submit("a"));
+    for _ in 0..100 {
+        world.submit("a");
+    }
     assert_eq!(
         (world.sent().len(), world.client.is_held_back()),
         (100, false)
@@ -107,8 +114,11 @@ fn an_operation_that_was_held_for_half_of_its_time_is_not_executed() {
         8,
     );
     let submitted = world.now;
-    (0..3).for_each(|_| _ = world.submit("a"));
+    for _ in 0..3 {
+        world.submit("a");
+    }
     world.run_to(submitted + ms(1000));
+
     let shed: Vec<_> = world
         .done()
         .into_iter()
@@ -135,6 +145,7 @@ fn a_client_reports_that_an_operation_has_waited_long_for_its_window() {
             .in_client,
         "after a pause of 500 ms or more"
     );
+
     world.run_to(world.now + ms(200));
     world.round_trip(1, Duration::ZERO, None);
     assert!(
@@ -150,13 +161,16 @@ fn a_client_reports_that_an_operation_has_waited_long_for_its_window() {
 #[test]
 fn silence_alone_sheds_nothing_and_causes_no_pause() {
     let mut world = World::open(config());
-    (0..40).for_each(|_| _ = world.submit("a"));
+    for _ in 0..40 {
+        world.submit("a");
+    }
     let flight = world.sent();
     world.run_to(world.now + ms(8000));
     assert!(world.done().is_empty() && (16.0..32.0).contains(&world.client.window()));
-    flight
-        .iter()
-        .for_each(|request| world.answer(request, NODES[0], b""));
+
+    for request in &flight {
+        world.answer(request, NODES[0], b"");
+    }
     assert_eq!(
         world
             .sent()
@@ -170,10 +184,13 @@ fn silence_alone_sheds_nothing_and_causes_no_pause() {
 #[test]
 fn beyond_its_window_a_client_repeats_only_the_oldest_and_overtaken_operations() {
     let mut world = World::open(config());
-    (0..32).for_each(|_| _ = world.submit("a"));
+    for _ in 0..32 {
+        world.submit("a");
+    }
     let flight = world.sent();
     world.pass(ms(1));
     world.answer_timed(&flight[3], NODES[0], ms(1), Some(3));
+
     let mut retransmitted = std::collections::BTreeSet::new();
     while world.now < Instant::ZERO + ms(100) {
         retransmitted.insert(world.next_sent().session().seq);
@@ -227,6 +244,7 @@ fn jitter_does_not_slow_a_lone_client_down_much() {
             world.round_trip(len, network, None);
             needed += ms(4) + network;
         }
+
         let slowdown = world.now.since(Instant::ZERO).div_duration_f64(needed);
         assert!(
             slowdown <= factor,
@@ -260,10 +278,12 @@ fn an_outage_leaves_no_long_pause() {
             world.run_to(world.now + config().timeout);
             world.only_done();
         }
+
         world.submit_of(len);
         let request = world.next_sent();
         world.run_to(world.now + ms(3000));
         world.answer(&request, NODES[0], b"");
+
         world.submit_of(len);
         let answered = world.now;
         world.next_sent();
@@ -310,14 +330,13 @@ fn a_queue_in_the_network_paces_a_long_request_and_a_short_one_passes_it() {
         retransmit_min: ms(200),
         ..config()
     });
-    [0, 20, 25, 30]
-        .into_iter()
-        .for_each(|network| world.round_trip(LONG, ms(network), None));
-    let (_, _, started) = (
-        world.submit_of(LONG),
-        world.submit_of(LONG),
-        world.next_sent(),
-    );
+    for network in [0, 20, 25, 30] {
+        world.round_trip(LONG, ms(network), None);
+    }
+
+    world.submit_of(LONG);
+    world.submit_of(LONG);
+    let started = world.next_sent();
     assert!(
         started.head.first && world.sent().is_empty(),
         "the other packets follow later"
@@ -327,8 +346,10 @@ fn a_queue_in_the_network_paces_a_long_request_and_a_short_one_passes_it() {
         Mark::NONE,
         "the servers learn of the queue"
     );
+
     world.submit("short");
     assert_eq!(world.only_sent().payload, "short");
+
     let start = world.now;
     while !world.next_sent().head.last {}
     assert_eq!((world.now.since(start), world.client.held()), (ms(20), 1));
@@ -340,9 +361,9 @@ fn short_and_long_held_operations_take_turns_by_packets() {
         outstanding_max: 1,
         ..config()
     });
-    [1, 4000, 4000, 1, 1, 1, 1, 1, 1, 1]
-        .into_iter()
-        .for_each(|len| _ = world.submit_of(len));
+    for len in [1, 4000, 4000, 1, 1, 1, 1, 1, 1, 1] {
+        world.submit_of(len);
+    }
     let packets = [(); 10].map(|()| {
         let sent = world.sent();
         world.answer(&sent[0], NODES[0], b"");
@@ -377,7 +398,8 @@ fn a_late_reply_with_a_mark_or_to_the_first_copy_is_no_evidence_of_lost_multicas
         world.submit("a");
         let request = world.only_sent();
         let sent = world.now;
-        (0..2).for_each(|_| world.fire("retransmit request"));
+        world.fire("retransmit request");
+        world.fire("retransmit request");
         let held = if is_to_first {
             world.now.since(sent)
         } else {

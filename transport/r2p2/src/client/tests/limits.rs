@@ -1,4 +1,4 @@
-//! Limits on held, outstanding and too long operations.
+//! Limits on held, outstanding and oversized operations.
 
 use super::*;
 
@@ -18,6 +18,7 @@ fn operations_in_flight_are_bounded() {
             .submit(world.now, Class::Write, "x".into())
             .is_err()
     );
+
     let sent = world.sent();
     assert_eq!(sent.len(), 2);
     assert_eq!(world.client.held(), 1);
@@ -60,6 +61,7 @@ fn the_sequence_window_starts_at_first_unacked() {
     world.submit("x");
     let sent = world.sent();
     assert_eq!(sent.len(), 2);
+
     world.answer(&sent[1], NODES[0], b"");
     assert_eq!(world.sent().len(), 0, "seq 1 has not ended");
     world.client.cancel(world.now, first);
@@ -78,6 +80,7 @@ fn giving_up_ends_as_unknown_and_advances_first_unacked() {
         (ticket, Outcome::Unknown, None)
     );
     assert!(done.attempts > 3, "{}", done.attempts);
+
     world.submit("b");
     assert_eq!(
         world.sent().last().unwrap().session(),
@@ -93,6 +96,7 @@ fn an_operation_is_cancelled_once() {
     assert!(world.client.cancel(world.now, ticket));
     assert!(!world.client.cancel(world.now, ticket));
     assert_eq!(world.only_done().outcome, Outcome::Unknown);
+
     world.answer(&sent, NODES[0], b"late");
     assert_eq!(world.done().len(), 0);
     assert_eq!(world.client.counters().responses_late, 1);
@@ -123,6 +127,7 @@ fn request_length_at_the_limit_and_one_past_it() {
         })
     );
     assert_eq!(world.client.outstanding(), 0);
+
     assert!(
         world
             .client

@@ -8,7 +8,9 @@ use super::*;
 #[test]
 fn a_perfect_network_needs_no_retransmission() {
     let mut pair = Pair::new(config(), Faults::none(), 1);
-    (0..500).for_each(|_| pair.submit());
+    for _ in 0..500 {
+        pair.submit();
+    }
     pair.drive();
     pair.check();
     assert_eq!(pair.client.counters().completed_ok, 500);
@@ -27,7 +29,9 @@ fn operations_to_a_silent_group_are_given_up() {
         },
         1,
     );
-    (0..10).for_each(|_| pair.submit());
+    for _ in 0..10 {
+        pair.submit();
+    }
     pair.drive();
     assert_eq!(pair.client.counters().completed_not_executed, 10);
     assert_eq!(pair.client.outstanding(), 0);
@@ -61,8 +65,8 @@ fn the_timeout_adapts_to_a_slow_server() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(100, 16)))]
 
-    /// Nodes are replaced one at a time. Without loss every operation succeeds, and with loss no
-    /// operation is executed twice.
+    /// Nodes are replaced one at a time. Without loss every operation succeeds, and with loss none
+    /// is executed twice.
     #[test]
     fn replacing_nodes_fails_no_operation(
         seed: u64,
@@ -72,7 +76,13 @@ proptest! {
         sticky: bool,
         steps in proptest::collection::vec((0..300u64, 0..NODES.len()), 10..60),
     ) {
-        let faults = Faults { loss, duplication, latency_max: ms(latency_max), latency_min: ms(0), ..Faults::none() };
+        let faults = Faults {
+            loss,
+            duplication,
+            latency_max: ms(latency_max),
+            latency_min: ms(0),
+            ..Faults::none()
+        };
         let fan_out = if sticky { Route::Sticky } else { Route::Group };
         let mut pair = Pair::new(ClientConfig { fan_out, ..config() }, faults, seed);
         let mut replaced = 0;
@@ -86,7 +96,8 @@ proptest! {
         }
         pair.drive();
         pair.check();
-        prop_assert_eq!(pair.client.counters().nodes_changed, replaced - u64::from(!pair.is_up_to_date()));
+        let noticed = replaced - u64::from(!pair.is_up_to_date());
+        prop_assert_eq!(pair.client.counters().nodes_changed, noticed);
         if loss == 0.0 {
             prop_assert_eq!(pair.client.counters().completed_ok, pair.done.len() as u64);
         }
@@ -96,9 +107,9 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(200, 32)))]
 
-    /// The client's part of docs/internals/protocol/invariants.md#at-most-once and
-    /// docs/internals/protocol/invariants.md#consistent-replies. Each operation ends once: with the
-    /// reply of its only execution, or as unknown. No state remains afterwards.
+    /// Each operation completes once, with the reply of its only execution or as unknown, and
+    /// leaves no state behind. See docs/internals/protocol/invariants.md#at-most-once and
+    /// docs/internals/protocol/invariants.md#consistent-replies.
     #[test]
     fn every_operation_ends_once_on_a_faulty_network(
         seed: u64,
@@ -112,7 +123,14 @@ proptest! {
         sticky: bool,
         pauses in proptest::collection::vec(0..2000u64, 1..60),
     ) {
-        let faults = Faults { loss, duplication, refusal, expiry, latency_min: ms(0), latency_max: ms(latency_max) };
+        let faults = Faults {
+            loss,
+            duplication,
+            refusal,
+            expiry,
+            latency_min: ms(0),
+            latency_max: ms(latency_max),
+        };
         let config = ClientConfig {
             seq_window,
             outstanding_max,
@@ -132,7 +150,9 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_packets_do_not_panic(packets in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..100), 0..50)) {
+    fn arbitrary_packets_do_not_panic(
+        packets in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..100), 0..50),
+    ) {
         let mut world = World::open(config());
         world.submit("a");
         for packet in &packets {
@@ -143,7 +163,7 @@ proptest! {
         prop_assert_eq!(world.done().len(), 1);
     }
 
-    /// Almost valid packets: replies with changed bytes and a truncated end.
+    /// Uses corrupted and truncated replies, which are almost valid.
     #[test]
     fn damaged_replies_do_not_panic(
         opened: bool,

@@ -1,4 +1,4 @@
-//! Matching of replies to operations, and their outcomes.
+//! Matching replies to operations, and the resulting outcomes.
 
 use super::*;
 
@@ -19,6 +19,7 @@ fn answers_to_other_operations_are_counted_and_ignored() {
     world.submit("a");
     world.submit("b");
     let sent = world.sent();
+
     let right = sent[0].session();
     for (wrong, rid) in [
         (
@@ -37,6 +38,7 @@ fn answers_to_other_operations_are_counted_and_ignored() {
         head.extensions.session = Some(wrong);
         world.receive_message(NODES[0], &head, b"wrong");
     }
+
     let mut bare = reply(&sent[0]);
     bare.extensions.session = None;
     world.receive_message(NODES[0], &bare, b"wrong");
@@ -50,6 +52,7 @@ fn answers_to_other_operations_are_counted_and_ignored() {
         (3, 1, 1),
         "{counters:?}"
     );
+
     let request = sent[0].bytes.clone();
     world.receive(NODES[0], &request);
     assert_eq!(world.client.counters().packets_refused_unexpected_type, 1);
@@ -81,15 +84,18 @@ fn packets_of_different_answers_never_mix() {
     let old = answer(10, b'o');
     let new = answer(11, b'n');
     assert_eq!(old.len(), 2);
+
     world.receive(NODES[1], &old[0]);
     world.receive(NODES[1], &new[1]);
     world.receive(NODES[2], &old[1]);
     assert_eq!(world.done().len(), 0);
     assert_eq!(world.client.outstanding(), 1);
+
     world.receive(NODES[1], &new[0]);
     let done = world.only_done();
     assert_eq!(done.outcome, Outcome::Ok(vec![b'n'; 2000].into()));
     assert_eq!(done.entry_index, Some(11));
+
     assert_eq!(world.timeout().1, "forget partial reply");
     world.fire("forget partial reply");
     world.run_to(world.now + ms(60_000));
@@ -181,7 +187,9 @@ fn the_same_seed_gives_the_same_packets() {
             Faults::bad(),
             seed,
         );
-        (0..40).for_each(|_| pair.submit());
+        for _ in 0..40 {
+            pair.submit();
+        }
         pair.drive();
         (pair.done, pair.transmitted)
     };

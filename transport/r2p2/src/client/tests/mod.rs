@@ -1,5 +1,4 @@
-//! Tests of the client, with hand-made replies, and with a small exactly-once server behind a lossy
-//! network in virtual time.
+//! Client tests, using hand-written replies or a small exactly-once server on a simulated network.
 
 mod bundles;
 mod congestion;
@@ -35,7 +34,7 @@ const NODES: [Address; 3] = [
 /// Id of the session in [`World::open`].
 const SESSION: u64 = 100;
 
-/// Number of outstanding operations up to which each step checks the invariants of the client.
+/// Invariants are checked at every step while at most this many operations are outstanding.
 const CHECKED_MAX: usize = 64;
 
 const fn ms(millis: u64) -> Duration {
@@ -124,7 +123,7 @@ fn ack_of(request: &Sent) -> Bytes {
     control_packet(MessageType::Ack, request.head.rid, b"ACK")
 }
 
-/// A client with a clock, and the output of the client so far.
+/// A client with a clock and its collected output.
 struct World {
     now: Instant,
     client: Client,
@@ -144,8 +143,7 @@ impl World {
         }
     }
 
-    /// Returns a world with the open session [`SESSION`] and no outstanding operations. The round
-    /// trip took no time.
+    /// Starts with [`SESSION`] open and nothing outstanding, after a zero-latency round trip.
     fn open(config: ClientConfig) -> Self {
         let mut world = Self::new(config);
         world.submit("open");
@@ -155,7 +153,7 @@ impl World {
         let held = std::mem::take(&mut world.sent).remove(0);
         world.answer(&held, NODES[0], b"");
         world.done();
-        // A new session state makes the first operation of each test use seq 1.
+        // Reset the session so that each test starts at seq 1.
         world.client.sessions.table = SessionTable::new();
         world.client.sessions.table.open(SESSION, world.now);
         world

@@ -19,6 +19,7 @@ fn operations_in_flight_are_resent_with_the_same_rid_and_seq() {
     world.submit("a");
     world.submit("b");
     let before = world.sent();
+
     set_nodes(&mut world, &NEW);
     let again = world.sent();
     let names = |sent: &[Sent]| {
@@ -28,6 +29,7 @@ fn operations_in_flight_are_resent_with_the_same_rid_and_seq() {
     };
     assert_eq!(names(&again), names(&before), "oldest first");
     assert!(again.iter().all(|sent| sent.target == Target::Group));
+
     for sent in &again {
         world.answer(sent, NEW[1], b"");
     }
@@ -37,6 +39,7 @@ fn operations_in_flight_are_resent_with_the_same_rid_and_seq() {
             .iter()
             .all(|done| done.attempts == 2 && done.from == Some(NEW[1]))
     );
+
     let counters = world.client.counters();
     assert_eq!(
         (
@@ -98,12 +101,14 @@ fn a_removed_node_is_no_longer_sticky() {
     let mut world = World::open(sticky);
     world.submit("a");
     assert_eq!(world.targets(), [Target::Address(NODES[0])]);
+
     set_nodes(&mut world, &[NODES[0], NODES[1], NEW[0]]);
     assert_eq!(
         world.targets(),
         [Target::Address(NODES[0])],
         "the sticky node is still a member"
     );
+
     set_nodes(&mut world, &[NODES[1], NEW[0], NEW[1]]);
     assert_eq!(world.targets(), [Target::Group]);
     world.submit("b");
@@ -113,6 +118,7 @@ fn a_removed_node_is_no_longer_sticky() {
         Target::Group,
         "the group is the target until a node answers"
     );
+
     world.answer(&sent, NEW[0], b"");
     world.submit("c");
     assert_eq!(world.targets(), [Target::Address(NEW[0])]);
@@ -168,6 +174,7 @@ fn resending_respects_the_limit_of_waiting_packets() {
     }
     world.submit("b");
     world.sent();
+
     world.client.set_nodes(world.now, &NEW);
     assert_eq!(world.sent().len(), 4);
     assert_eq!(world.client.counters().retransmissions_skipped, 1);
@@ -193,6 +200,7 @@ fn newest_epoch_is_the_highest_in_any_answer() {
             .newest_epoch()
             .map(|newest| (newest.epoch, newest.node))
     };
+
     assert_eq!(answer(Some(3), NODES[1]), Some((3, NODES[1])));
     assert_eq!(
         answer(Some(2), NODES[2]),
@@ -203,7 +211,7 @@ fn newest_epoch_is_the_highest_in_any_answer() {
     assert_eq!(
         answer(Some(3), NODES[0]),
         Some((3, NODES[0])),
-        "the last node that names it counts"
+        "the last node to report it counts"
     );
     assert_eq!(answer(Some(4), NODES[2]), Some((4, NODES[2])));
 }
@@ -235,11 +243,13 @@ fn silence_starts_with_an_operation_and_ends_with_a_reply() {
         "admin requests do not count"
     );
     world.sent();
+
     let start = world.now;
     world.submit("a");
     let open = world.only_sent();
     world.pass(ms(1));
     assert_eq!(world.client.silent_since(), Some(start));
+
     world.answer_with(&open, NODES[0], open_reply(&open, SESSION), b"");
     let answered = world.now;
     assert_eq!(
@@ -247,6 +257,7 @@ fn silence_starts_with_an_operation_and_ends_with_a_reply() {
         Some(answered),
         "the held operation is in flight now"
     );
+
     let sent = world.only_sent();
     world.pass(ms(1));
     world.submit("b");
@@ -257,6 +268,7 @@ fn silence_starts_with_an_operation_and_ends_with_a_reply() {
         Some(world.now),
         "a DROP is a reply too"
     );
+
     world.answer(&sent, NODES[0], b"");
     let other = world.only_sent();
     world.answer(&other, NODES[0], b"");

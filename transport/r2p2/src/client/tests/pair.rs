@@ -1,4 +1,4 @@
-//! A client and a server, joined by a network in virtual time.
+//! A client and a server on a simulated network.
 
 use super::*;
 use crate::server::{self, ServerConfig, ServerEvent, Via};
@@ -40,7 +40,6 @@ impl Faults {
     }
 }
 
-/// A client and a server, joined by a network in virtual time.
 pub(super) struct Pair {
     now: Instant,
     pub(super) client: Client,
@@ -50,13 +49,19 @@ pub(super) struct Pair {
     network: BTreeMap<(Instant, u64), Datagram>,
     carried: u64,
     pub(super) transmitted: u64,
-    /// Submitted operations, each with the number of operations that had ended before.
+    /// Each operation, with the number of completions at the time that it was submitted.
     submitted: Vec<(Ticket, Bytes, usize)>,
     pub(super) done: Vec<Completion>,
-    /// Current epoch and addresses of the nodes.
-    listening: (u64, Vec<Address>),
-    /// Epoch and addresses that the client's caller uses for the group.
-    group: (u64, Vec<Address>),
+    /// The nodes that are actually running.
+    listening: Members,
+    /// The nodes that the client's caller sends to.
+    group: Members,
+}
+
+#[derive(Clone)]
+struct Members {
+    epoch: u64,
+    nodes: Vec<Address>,
 }
 
 enum Datagram {
@@ -66,6 +71,10 @@ enum Datagram {
 
 impl Pair {
     pub(super) fn new(config: ClientConfig, faults: Faults, seed: u64) -> Self {
+        let members = Members {
+            epoch: 1,
+            nodes: NODES.to_vec(),
+        };
         Self {
             now: Instant::ZERO,
             server: Server::new(config.seq_window),
@@ -77,32 +86,32 @@ impl Pair {
             transmitted: 0,
             submitted: Vec::new(),
             done: Vec::new(),
-            listening: (1, NODES.to_vec()),
-            group: (1, NODES.to_vec()),
+            listening: members.clone(),
+            group: members,
         }
     }
 
     /// Returns whether the client's caller knows the current nodes.
     pub(super) fn is_up_to_date(&self) -> bool {
-        self.group.0 == self.listening.0
+        self.group.epoch == self.listening.epoch
     }
 
-    /// Replaces the node at index `place` by one with a new address.
+    /// Gives the node at index `place` a new address.
     pub(super) fn replace(&mut self, place: usize) {
-        self.listening.0 += 1;
-        let address = Address::v4(Ipv4Addr::new(10, 0, 1, self.listening.0 as u8), 9000);
-        self.listening.1[place] = address;
+        self.listening.epoch += 1;
+        let address = Address::v4(Ipv4Addr::new(10, 0, 1, self.listening.epoch as u8), 9000);
+        self.listening.nodes[place] = address;
     }
 
-    /// Updates the group after a newer epoch, as a caller does after asking a node for the members.
+    /// Adopts the current members once the client has seen a newer epoch, like a real caller.
     fn follow(&mut self) {
         if self
             .client
             .newest_epoch()
-            .is_some_and(|newest| newest.epoch > self.group.0)
+            .is_some_and(|newest| newest.epoch > self.group.epoch)
         {
             self.group = self.listening.clone();
-            self.client.set_nodes(self.now, &self.group.1);
+            self.client.set_nodes(self.now, &self.group.nodes);
         }
     }
 
@@ -110,10 +119,10 @@ impl Pair {
         match target {
             Target::Group => self
                 .group
-                .1
+                .nodes
                 .iter()
-                .any(|node| self.listening.1.contains(node)),
-            Target::Address(node) => self.listening.1.contains(&node),
+                .any(|node| self.listening.nodes.contains(node)),
+            Target::Address(node) => self.listening.nodes.contains(&node),
         }
     }
 
@@ -132,7 +141,7 @@ impl Pair {
         self.submitted.push((ticket, body, self.done.len()));
     }
 
-    /// Runs until no packet is in the network and the client waits for nothing.
+    /// Runs until the network is empty and the client is idle.
     pub(super) fn drive(&mut self) {
         while self.step(Instant::FAR_FUTURE) {}
     }
@@ -144,8 +153,7 @@ impl Pair {
         self.now = end;
     }
 
-    /// Carries out the client's output, then processes the next event. Returns `false` if there is
-    /// none until `end`.
+    /// Drains the client and processes the next event. Returns `false` if there is none by `end`.
     fn step(&mut self, end: Instant) -> bool {
         let timeout = loop {
             match self.client.poll_output(self.now) {
@@ -162,6 +170,7 @@ impl Pair {
                 ClientOutput::Timeout(at, _) => break at,
             }
         };
+
         let arrival = self
             .network
             .first_key_value()
@@ -170,11 +179,13 @@ impl Pair {
         if next == Instant::FAR_FUTURE || next > end {
             return false;
         }
+
         self.now = self.now.max(next);
         if arrival > timeout {
             self.client.handle_timeout(self.now);
             return true;
         }
+
         match self.network.pop_first() {
             None => {}
             Some((_, Datagram::ToClient(from, packet))) => {
@@ -186,7 +197,7 @@ impl Pair {
                     self.server.sessions.clear();
                 }
                 let refuse = self.rng.random_bool(self.faults.refusal);
-                let (epoch, nodes) = &self.listening;
+                let Members { epoch, nodes } = &self.listening;
                 let node = nodes[self.rng.random_range(0..nodes.len())];
                 for reply in self.server.handle(self.now, &packet, refuse, *epoch) {
                     self.carry(|| Datagram::ToClient(node, reply.clone()));
@@ -221,6 +232,7 @@ impl Pair {
                 "ended twice: {completion:?}"
             );
         }
+
         for (ticket, body, _) in &self.submitted {
             let executions = self
                 .server
@@ -247,6 +259,7 @@ impl Pair {
                 Some(outcome) => panic!("{outcome:?}"),
             }
         }
+
         assert_eq!(self.done.len(), self.submitted.len());
         self.check_fencing();
         assert_eq!(
@@ -257,13 +270,13 @@ impl Pair {
             ),
             (0, 0, 0)
         );
-        // Without operations, the invariants permit no timer and no session but the open one.
+
+        // With nothing outstanding, the invariants rule out timers and old sessions.
         assert_eq!(
             (self.client.sender.requests().len(), self.client.check()),
             (0, Ok(()))
         );
-        // Giving up advances first-unacknowledged like completing does. Without outstanding
-        // operations it equals the next seq.
+        // Abandoned operations advance `first_unacked` too, so it now equals the next seq.
         if let Some(session) = self
             .client
             .session()
@@ -275,8 +288,7 @@ impl Pair {
 }
 
 impl Pair {
-    /// Within one session, an operation that was given up before another was submitted is never
-    /// executed after it.
+    /// Within a session, an operation never executes after one that was submitted after it ended.
     fn check_fencing(&self) {
         let executions: BTreeMap<&Bytes, (usize, u64)> = self
             .server
@@ -304,8 +316,7 @@ impl Pair {
     }
 }
 
-/// A minimal server that executes each (session, seq) once, and ignores seqs below
-/// first-unacknowledged.
+/// A minimal server that executes each seq once, and ignores those below `first_unacked`.
 struct Server {
     seq_window: u64,
     endpoint: server::Server,
@@ -352,13 +363,15 @@ impl Server {
                 .into_iter()
                 .collect();
         };
-        // This server keeps no response for pulls, so its client has to retransmit the request.
+
+        // Pulls aren't supported, so the client has to retransmit the request.
         if request.extensions.entry_index.is_some() {
             return Vec::new();
         }
         if refuse {
             return vec![control_packet(MessageType::Drop, request.rid, b"DROP")];
         }
+
         let asked = request.extensions.session.unwrap();
         let mut head = MessageHead {
             kind: MessageType::Response,
@@ -370,6 +383,7 @@ impl Server {
                 ..Extensions::default()
             },
         };
+
         if asked.client == 0 {
             let index = self.order();
             self.sessions.insert(
@@ -386,11 +400,13 @@ impl Server {
             head.extensions.entry_index = Some(index);
             return packets_of(&head, b"");
         }
+
         let index = self.next_index;
         let Some(table) = self.sessions.get_mut(&asked.client) else {
             head.extensions.status = Some(ReplyStatus::Expired);
             return packets_of(&head, b"");
         };
+
         assert!(asked.first_unacked <= asked.seq);
         table.first_unacked = table.first_unacked.max(asked.first_unacked);
         table.replies = table.replies.split_off(&table.first_unacked);
@@ -401,6 +417,7 @@ impl Server {
             asked.seq < asked.first_unacked + self.seq_window,
             "beyond the window: {asked:?}"
         );
+
         let (index, reply) = table.replies.entry(asked.seq).or_insert_with(|| {
             self.executed
                 .push(((asked.client, asked.seq), request.body.clone()));

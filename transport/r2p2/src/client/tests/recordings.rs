@@ -1,4 +1,4 @@
-//! A client with sealed packets accepts only what names its request.
+//! A sealed client ignores replayed packets that don't identify its request.
 
 use super::*;
 use crate::wire::{ClientKey, write_ack_for, write_drop_for};
@@ -18,7 +18,8 @@ fn opened(request: &Sent) -> Extensions {
     }
 }
 
-/// The first packet of two clients with the same seed. The first client has ended.
+/// Returns an earlier client's first packet, and a new client with the same seed along with its
+/// first packet.
 fn before_and_after_a_restart(sessions: bool, submit: impl Fn(&mut World)) -> (Sent, World, Sent) {
     let [(_, recorded), (world, request)] = [1 << 40, 2 << 40].map(|nonce_seed| {
         let mut world = World::new(ClientConfig {
@@ -57,6 +58,7 @@ fn answers_to_an_earlier_client_with_the_same_seed_complete_nothing() {
         world.receive_message(NODES[0], &answer(&request), b"new");
         assert_eq!(world.only_done().outcome, Outcome::Ok("new".into()));
     }
+
     let (recorded, mut world, _) = before_and_after_a_restart(true, plain);
     world.receive_message(NODES[0], &open_reply(&recorded, SESSION), b"");
     assert_eq!(world.client.session(), None);
@@ -75,6 +77,7 @@ fn a_recorded_ack_does_not_divert_a_long_request() {
         &write_ack_for(recorded.head.rid, &opened(&recorded)),
     );
     assert!(world.sent().is_empty());
+
     world.receive(
         NODES[0],
         &write_ack_for(request.head.rid, &opened(&request)),
@@ -125,6 +128,7 @@ fn answers_and_events_must_name_the_cluster() {
             extensions,
         };
         world.receive_message(NODES[0], &event, b"event");
+
         let extensions = Extensions {
             cluster,
             ..reply(&request).extensions

@@ -18,15 +18,16 @@ fn a_copy_keeps_rid_and_seq_but_updates_first_unacked() {
     assert_eq!(world.done().last().unwrap().attempts, 2);
 }
 
-/// Sends four requests, and lets their first timeouts pass. Returns the first copies, and the seqs
-/// of the retransmissions.
+/// Lets four requests time out once. Returns them and the seqs that were retransmitted.
 fn stall(world: &mut World) -> (Vec<Sent>, Vec<u64>) {
-    (0..4).for_each(|_| _ = world.submit("a"));
+    for _ in 0..4 {
+        world.submit("a");
+    }
     let flight = world.sent();
     (flight, seqs_after(world, config().retransmit_min * 5 / 4))
 }
 
-/// Returns the sorted seqs of the requests that the client sends to the group after this time.
+/// Advances by `time` and returns the sorted seqs that are then sent to the group.
 fn seqs_after(world: &mut World, time: Duration) -> Vec<u64> {
     world.pass(time);
     world.client.handle_timeout(world.now);
@@ -44,9 +45,10 @@ fn a_stall_costs_one_copy() {
     let mut world = World::open(config());
     let (flight, copies) = stall(&mut world);
     assert_eq!(copies, [1]);
+
     world.pass(ms(1));
     for request in &flight {
-        // The node has held the first copy all the time.
+        // The node held the first transmission all along.
         let mut head = reply(request);
         head.extensions.timing = Some(Timing {
             micros: 7250,
@@ -71,7 +73,7 @@ fn the_reply_to_a_later_copy_releases_the_overtaken_requests_at_once() {
         assert_eq!(
             world.client.counters().timeouts,
             4,
-            "a released copy is no second timeout"
+            "a released copy does not count as another timeout"
         );
     }
 }
@@ -95,6 +97,7 @@ fn no_copy_waits_for_an_oldest_request_that_has_timed_out_twice() {
         world.fire("retransmit request");
         world.sent();
     }
+
     let wait = world.client.retransmit_timeout();
     world.submit("b");
     world.sent();
@@ -117,6 +120,7 @@ fn a_reply_that_has_needed_a_single_node_sends_the_withheld_copies_to_single_nod
         );
     }
     assert!(to_nodes.len() < 4, "some copy is still withheld");
+
     world.answer(&flight[0], NODES[0], b"");
     world.client.handle_timeout(world.now);
     to_nodes.extend(
@@ -195,6 +199,7 @@ fn after_two_timeouts_copies_also_go_to_the_nodes_in_turn() {
     assert_eq!(world.targets(), [Target::Group]);
     world.fire("retransmit request");
     assert_eq!(world.targets(), [Target::Group]);
+
     let mut nodes = Vec::new();
     for _ in 0..3 {
         world.fire("retransmit request");
@@ -229,6 +234,7 @@ fn a_dropped_operation_is_retried_later_with_the_same_seq() {
     world.submit("a");
     let first = world.only_sent();
     let before = world.client.retransmit_timeout();
+
     world.drop_packet(&first);
     world.drop_packet(&first);
     assert_eq!(
@@ -238,12 +244,14 @@ fn a_dropped_operation_is_retried_later_with_the_same_seq() {
         ),
         (1, 1)
     );
+
     let (at, why) = world.timeout();
     assert_eq!(why, "retry after refusal");
     assert!(
         at >= world.now + before * 2,
         "the wait is twice the timeout"
     );
+
     world.fire("retry after refusal");
     let second = world.only_sent();
     assert_eq!(
@@ -255,6 +263,7 @@ fn a_dropped_operation_is_retried_later_with_the_same_seq() {
         0,
         "a DROP is not a timeout"
     );
+
     world.answer(&second, NODES[0], b"A");
     assert_eq!(world.only_done().outcome, Outcome::Ok("A".into()));
 }
@@ -288,6 +297,7 @@ fn multi_packet_requests_with_a_session_need_no_ack() {
         .unwrap();
     let sent = world.sent();
     assert_eq!(sent.len(), 3);
+
     let expected = digest(&crate::DigestKey::default(), Some((SESSION, 1)), &body);
     assert!(sent[0].head.extensions.no_handshake);
     assert_eq!(sent[0].head.extensions.digest, Some(expected));
@@ -310,7 +320,7 @@ fn multi_packet_requests_with_a_session_need_no_ack() {
         .collect();
     assert_eq!(joined, body);
 
-    // The ACK of a handshake has no effect here, and a timeout causes only an inquiry.
+    // A handshake ACK has no effect here, and a timeout triggers only an inquiry.
     world.receive(NODES[0], &ack_of(&sent[0]));
     assert_eq!(world.sent().len(), 0);
     world.fire("retransmit request");

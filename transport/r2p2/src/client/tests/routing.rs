@@ -29,6 +29,7 @@ fn direct_reads_go_to_single_nodes_and_after_a_timeout_to_the_group() {
         world.answer(&sent, node, b"");
         seen.push(node);
     }
+
     seen.sort_unstable();
     assert!(
         seen.iter().eq(NODES.iter().flat_map(|node| [node; 2])),
@@ -41,6 +42,7 @@ fn direct_reads_go_to_single_nodes_and_after_a_timeout_to_the_group() {
         direct_reads: true,
         ..config()
     });
+
     world.read("r");
     let Target::Address(silent) = world.only_sent().target else {
         panic!()
@@ -51,6 +53,7 @@ fn direct_reads_go_to_single_nodes_and_after_a_timeout_to_the_group() {
         (again.target, again.head.policy),
         (Target::Group, Policy::ReplicatedNoSideEffects)
     );
+
     for _ in 0..6 {
         world.read("r");
         assert_ne!(
@@ -91,13 +94,15 @@ fn a_single_read_goes_to_the_group_unless_the_servers_have_a_queue() {
         ..config()
     });
     world.read("r");
-    let lone = world.only_sent();
+    let single = world.only_sent();
     world.read("s");
     let second = world.only_sent();
-    assert!(lone.target == Target::Group && second.target != Target::Group);
-    world.drop_packet(&lone);
-    world.answer(&lone, NODES[0], b"");
+    assert!(single.target == Target::Group && second.target != Target::Group);
+
+    world.drop_packet(&single);
+    world.answer(&single, NODES[0], b"");
     world.answer(&second, NODES[0], b"");
+
     for (pause, is_direct) in [(ms(500), true), (ms(501), false)] {
         world.pass(pause);
         world.read("t");
@@ -164,6 +169,7 @@ fn after_not_leader_the_group_gets_the_operation_with_the_same_seq() {
     assert_eq!(world.done().len(), 0);
     let (at, _) = world.timeout();
     assert!(at.since(world.now) <= config().retransmit_min * 5 / 4);
+
     world.fire("retry after refusal");
     let second = world.only_sent();
     assert_eq!(second.target, Target::Group);
@@ -172,11 +178,11 @@ fn after_not_leader_the_group_gets_the_operation_with_the_same_seq() {
         (first.head.rid, first.session())
     );
 
-    // This copy went to the group, so the leader has it too, and a follower's NOT LEADER has no
-    // effect.
+    // The leader has this copy too, so a follower's NOT LEADER is ignored.
     let timeout = world.timeout();
     world.answer_status(&second, NODES[1], ReplyStatus::NotLeader, b"");
     assert_eq!(world.timeout(), timeout);
+
     world.answer(&second, NODES[2], b"A");
     assert_eq!(world.only_done().outcome, Outcome::Ok("A".into()));
     let counters = world.client.counters();
@@ -192,7 +198,7 @@ fn admin_requests_go_only_to_their_node() {
         .client
         .submit_admin(world.now, NODES[2], "status".into())
         .unwrap();
-    // The nonces follow the seed.
+    // Nonces count up from the seed.
     let nonce = 8;
     for _ in 0..4 {
         let sent = world.only_sent();
@@ -209,6 +215,7 @@ fn admin_requests_go_only_to_their_node() {
         );
         world.fire("retransmit request");
     }
+
     let sent = world.only_sent();
     for entry_index in [Some(!nonce), None] {
         let extensions = Extensions {
@@ -225,6 +232,7 @@ fn admin_requests_go_only_to_their_node() {
             b"recorded answer",
         );
     }
+
     world.answer_with(
         &sent,
         NODES[2],
@@ -239,6 +247,7 @@ fn admin_requests_go_only_to_their_node() {
         (done.ticket, done.outcome),
         (ticket, Outcome::Ok("fine".into()))
     );
+
     assert_eq!(world.client.sender.routing_mut().sticky(), None);
     let settled = world.client.retransmit_timeout();
     assert_eq!(
@@ -258,6 +267,7 @@ fn admin_requests_are_bounded() {
     let now = world.now;
     let long = world.client.submit_admin(now, NODES[0], vec![0; 11].into());
     assert_eq!(long, Err(SubmitError::TooLarge { len: 11, limit: 10 }));
+
     let ticket = world
         .client
         .submit_admin(now, NODES[0], Bytes::new())
@@ -270,6 +280,7 @@ fn admin_requests_are_bounded() {
         world.client.submit_admin(now, NODES[0], Bytes::new()),
         Err(SubmitError::Full { limit: 2 })
     );
+
     world.client.cancel(now, ticket);
     assert!(
         world

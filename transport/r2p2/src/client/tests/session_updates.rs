@@ -1,4 +1,4 @@
-//! Messages of the service, and updates of the session.
+//! Events and session updates.
 
 use super::*;
 
@@ -26,7 +26,7 @@ fn message(number: u64, body: &'static str) -> Event {
     }
 }
 
-/// Number of the last message taken in an update, and whether the session ends.
+/// Parses an update into the acknowledged message number and the session's fate.
 fn update(sent: &Sent) -> (u64, u8) {
     assert_eq!((sent.session().client, sent.session().seq), (SESSION, 0));
     let (taken, closes) = sent.payload.split_at(8);
@@ -40,6 +40,7 @@ fn a_session_is_kept_alive_acknowledged_and_closed_by_updates() {
         ..config()
     });
     assert_eq!(world.client.session_until(), Some(world.now + ms(1996)));
+
     let opened = world.now;
     world.fire("keep the session alive");
     assert_eq!(world.now, opened + ms(500));
@@ -66,6 +67,7 @@ fn a_session_is_kept_alive_acknowledged_and_closed_by_updates() {
     );
     let taken = world.only_sent();
     assert_eq!(update(&taken), (2, 0));
+
     world.receive(NODES[2], &event(SESSION, 0, 2, &[0, 0, 0, 0, 0, 0, 0, 2]));
     world.answer(&taken, NODES[0], b"");
     let again = world.only_sent();
@@ -106,7 +108,8 @@ fn the_application_learns_that_its_session_has_expired() {
         (world.client.session(), world.client.session_until()),
         (None, None)
     );
-    // Messages of the next session begin with 1 again.
+
+    // The next session numbers its messages from 1 again.
     world.submit("x");
     let open = world.only_sent();
     assert_eq!(
@@ -144,7 +147,7 @@ fn the_next_session_is_opened_after_the_last_one_has_ended() {
     assert_eq!(world.only_sent().session().client, 0);
 }
 
-/// Lets the client run without replies until it has an event, and returns the time that took.
+/// Runs the client without replies until it has an event, and returns the elapsed time.
 fn wait_for_event(world: &mut World) -> Duration {
     let start = world.now;
     while !world.client.has_event() {
@@ -211,6 +214,7 @@ fn a_refused_key_ends_the_session_and_only_unsent_operations_for_certain() {
     let sent = world.submit("a");
     let held = world.submit("b");
     world.sent();
+
     world.client.refuse_key(KeyRefusal::Revoked);
     let outcomes: Vec<_> = world
         .done()
@@ -228,6 +232,7 @@ fn a_refused_key_ends_the_session_and_only_unsent_operations_for_certain() {
         ]
     );
     assert_eq!(world.client.poll_event(), Some(Event::SessionEnded));
+
     world.submit("c");
     let open = world.only_sent();
     assert_eq!(world.client.key_refusal(), Some(KeyRefusal::Revoked));
@@ -263,11 +268,13 @@ fn a_renewal_counts_when_the_servers_have_answered_a_later_update() {
     world.client.renew(world.now);
     let first = world.only_sent();
     let asked = world.now;
+
     world.pass(ms(1));
     world.client.renew(world.now);
     assert!(world.sent().is_empty() && world.client.session_used() < Some(asked));
     world.answer(&first, NODES[0], b"");
     assert_eq!(world.client.session_used(), Some(asked));
+
     let second = world.only_sent();
     world.answer(&second, NODES[0], b"");
     assert_eq!(

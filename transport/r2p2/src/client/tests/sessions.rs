@@ -55,6 +55,7 @@ fn the_reply_to_a_client_hello_completes_the_reason_of_a_refusal() {
     world.submit("b");
     let request = world.only_sent();
     assert_eq!(&request.payload[..], b"I am kv");
+
     world.answer_with(
         &request,
         NODES[0],
@@ -82,8 +83,9 @@ fn a_session_request_keeps_its_nonce_when_retransmitted() {
     let second = world.only_sent();
     assert_eq!(first.session(), second.session());
     assert_eq!(first.head.rid, second.head.rid);
+
     world.answer_with(&second, NODES[0], open_reply(&second, 5), b"");
-    // The first copy opened another session, which the client ignores.
+    // The first copy opened a second session, which the client ignores.
     let operation = world.only_sent();
     world.answer_with(&first, NODES[0], open_reply(&first, 6), b"");
     assert_eq!(operation.session(), session(5, 1, 1));
@@ -149,7 +151,7 @@ fn an_unused_session_is_replaced_before_the_next_operation() {
     world.pass(idle / 2);
     world.client_has_reply(&sent, b"ok");
 
-    // The servers last ordered an operation of this session when that one was sent.
+    // The session counts as last used when that operation was sent, not answered.
     world.pass(idle / 2 + ms(1));
     world.submit("late");
     let request = world.only_sent();
@@ -212,6 +214,7 @@ fn a_late_expired_reply_does_not_close_the_new_session() {
     world.submit("c");
     let request = world.only_sent();
     world.answer_with(&request, NODES[0], open_reply(&request, 200), b"");
+
     world.answer_status(&sent[1], NODES[0], ReplyStatus::Expired, b"");
     assert_eq!(world.client.session(), Some(200));
     assert_eq!(world.done().len(), 2);

@@ -74,8 +74,9 @@ fn later_packets_go_to_the_server_that_acknowledges() {
             .all(|packet| packet.target == Target::Address(NODES[1]))
     );
     let mut joined = first.payload.to_vec();
-    rest.iter()
-        .for_each(|packet| joined.extend_from_slice(&packet.payload));
+    for packet in &rest {
+        joined.extend_from_slice(&packet.payload);
+    }
     assert_eq!(joined, body);
 
     world.receive(NODES[2], &ack_of(&first));
