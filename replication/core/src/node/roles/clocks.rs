@@ -1,5 +1,6 @@
-//! Decides which clocks the agreed time of day follows, and which jumps it refuses
-//! (docs/internals/protocol/clusters.md#time-of-day).
+//! Derives the cluster's agreed time of day from the members' wall clocks.
+//!
+//! See docs/internals/protocol/clusters.md#time-of-day.
 
 use std::time::Duration;
 
@@ -7,174 +8,159 @@ use r2p2::Instant;
 
 use crate::service::{AgreedClock, UnixTime};
 
-/// Longest jump of the time of day that needs no confirmation by an operator. A wrong jump of this
-/// length makes the cluster's agreed time stand still for equally long.
+/// Largest clock jump accepted without an operator's confirmation.
+///
+/// An erroneous jump of this size freezes the agreed time for just as long.
 pub const CLOCK_JUMP_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum tolerated difference between the cluster's agreed time of day and the median of the
-/// members' clocks. The leader corrects a larger difference.
+/// How far the agreed time may drift from the median clock before the leader corrects it.
 const CLOCK_ERROR_MAX: Duration = Duration::from_millis(100);
 
-/// The wall clock of this node's machine, corrected for the sudden jumps that the node has detected
-/// and does not trust.
+/// The local wall clock, with untrusted jumps filtered out.
 #[derive(Debug, Default)]
 pub(crate) struct OwnClock {
-    /// The trusted time of day at [`Instant::ZERO`] of the node's monotonic clock.
+    /// Trusted time of day at monotonic [`Instant::ZERO`].
     zero: UnixTime,
     last: Option<Sample>,
 }
 
-/// One reading of the machine's clocks.
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     now: Instant,
     uptime: Duration,
-    /// The time of day that the machine's clock showed.
-    shown: UnixTime,
-    /// The wall-clock time that the node uses. It equals `shown`, the reading of the machine's
-    /// clock, unless that clock has jumped and the node ignores the jump.
+    system: UnixTime,
+    /// Equal to `system`, unless a jump is being ignored.
     trusted: UnixTime,
 }
 
 impl OwnClock {
-    /// Records `shown`, a reading of the machine's wall clock. If that clock has jumped far
-    /// relative to `uptime`, the node ignores the jump and extrapolates from its previous reading.
-    /// A jump is accepted if it ends close to `agreed`, the cluster's replicated wall-clock time.
+    /// Records a reading of the system clock.
+    ///
+    /// A large jump relative to `uptime` is ignored in favor of extrapolating from the previous
+    /// reading, unless it lands close to the cluster's `agreed` time.
     pub(crate) fn read(
         &mut self,
         now: Instant,
         uptime: Duration,
-        shown: UnixTime,
+        system: UnixTime,
         agreed: Option<UnixTime>,
     ) {
-        let expected = self.last.map_or(shown, |last| {
+        let expected = self.last.map_or(system, |last| {
             last.trusted + uptime.saturating_sub(last.uptime)
         });
-        let is_repair = agreed.is_some_and(|agreed| !is_far(agreed, shown));
-        let is_refused = is_far(expected, shown) && !is_repair;
-        self.keep(Sample {
+        let is_repair = agreed.is_some_and(|agreed| !is_far(agreed, system));
+        let is_refused = is_far(expected, system) && !is_repair;
+
+        self.store(Sample {
             now,
             uptime,
-            shown,
-            trusted: if is_refused { expected } else { shown },
+            system,
+            trusted: if is_refused { expected } else { system },
         });
     }
 
-    /// Trusts the latest reading of the system clock, even if the node had rejected that reading
-    /// because the clock had jumped too far.
+    /// Trusts the latest system clock reading, even if it was refused as a jump.
     pub(crate) fn confirm(&mut self) {
         if let Some(last) = self.last {
-            self.keep(Sample {
-                trusted: last.shown,
+            self.store(Sample {
+                trusted: last.system,
                 ..last
             });
         }
     }
 
-    fn keep(&mut self, sample: Sample) {
+    fn store(&mut self, sample: Sample) {
         self.zero = at_zero(sample.trusted, sample.now);
         self.last = Some(sample);
     }
 
-    /// If the system clock has jumped and the node does not trust the new time, returns the size of
-    /// the jump in seconds. It is negative for a backward jump. Otherwise returns `None`.
+    /// Size in seconds of the jump being ignored, if any. Negative for a backward jump.
     pub(crate) fn refused_s(&self) -> Option<i64> {
         self.last
-            .filter(|last| last.shown != last.trusted)
-            .map(|last| seconds_ahead(last.shown, last.trusted))
+            .filter(|last| last.system != last.trusted)
+            .map(|last| seconds_ahead(last.system, last.trusted))
     }
 
-    /// Returns the time of day by this node's clock, leaving out any jumps of the system clock that
-    /// the node has not accepted.
     pub(crate) fn time(&self, now: Instant) -> UnixTime {
         self.zero + now.since(Instant::ZERO)
     }
 
-    /// Encodes this node's time of day in nanoseconds, for an acknowledgement to the leader. The
-    /// lowest bit says whether the system clock has jumped and the node refuses to follow that
-    /// jump.
-    pub(crate) fn stated(&self, now: Instant) -> u64 {
+    /// Encodes the time of day for an acknowledgement: nanoseconds, with the lowest bit set if a
+    /// jump is being ignored.
+    pub(crate) fn encode(&self, now: Instant) -> u64 {
         self.time(now).as_nanos() & !1 | u64::from(self.refused_s().is_some())
     }
 }
 
-/// The wall-clock time of a member, as the leader knows it.
+/// A member's wall clock, as seen by the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Reading {
-    /// The time of day that corresponds to log timestamp 0, according to the member's clock. Adding
-    /// a log entry's timestamp gives the member's time of day at that entry.
+    /// The member's time of day at log time zero.
     zero: UnixTime,
-    /// Whether the member's system clock has jumped, and the member ignores that jump.
+    /// Whether the member is ignoring a jump of its system clock.
     refuses: bool,
 }
 
 impl Reading {
-    /// Decodes a member's reading of its wall clock, as encoded by [`OwnClock::stated`]. `time` is
-    /// when the reading arrived, on the monotonic clock that leaders use to timestamp log entries.
-    pub(crate) fn new(stated: u64, time: Instant) -> Self {
-        // A tick entry has 63 bits for a time.
-        let date = UnixTime::from_nanos((stated & !1).min(i64::MAX as u64));
+    /// Decodes a value from [`OwnClock::encode`] that arrived at log time `time`.
+    pub(crate) fn new(encoded: u64, time: Instant) -> Self {
+        // Tick entries store times in 63 bits.
+        let date = UnixTime::from_nanos((encoded & !1).min(i64::MAX as u64));
         Self {
             zero: at_zero(date, time),
-            refuses: stated & 1 == 1,
+            refuses: encoded & 1 == 1,
         }
     }
 
-    /// Returns this report of a member's clock, adjusted for a member that has become silent. The
-    /// flag that the member refuses a jump in the time of day is cleared, because the member may
-    /// have stopped.
-    pub(crate) fn of_silent_member(self) -> Self {
+    /// Clears the refusal flag, since a silent member may no longer be running.
+    pub(crate) fn without_refusal(self) -> Self {
         Self {
             refuses: false,
             ..self
         }
     }
 
-    /// Whether this clock is within `CLOCK_ERROR_MAX` of the cluster's `agreed` time of day, so
-    /// that it calls for no correction.
+    /// Whether this clock is within `CLOCK_ERROR_MAX` of the agreed time.
     pub(crate) fn confirms(self, agreed: AgreedClock) -> bool {
         agreed.is_set() && distance(agreed.zero, self.zero) <= CLOCK_ERROR_MAX
     }
 }
 
-/// The leader's decision on whether to adjust the cluster's replicated wall clock. That clock is a
-/// log entry's monotonic timestamp plus an offset. The `UnixTime` in a variant is the new offset.
+/// How the leader adjusts the agreed time of day.
+///
+/// The agreed time is log time plus an offset; a `UnixTime` payload is the new offset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
-    /// The agreed time of day matches the members' clocks, and stays unchanged.
     Keep,
-    /// Correct the cluster's replicated wall clock to match the members' clocks. If their clocks
-    /// are behind, the replicated clock does not go back, but stands still until they catch up.
+    /// Follow the members' clocks. If they are behind, the agreed time stalls until they catch up.
     Correct(UnixTime),
-    /// Set the cluster's replicated wall clock back to match the members' clocks, because an
-    /// operator has requested it.
+    /// Move the agreed time backwards, at an operator's request.
     GoBack(UnixTime),
-    /// The leader refuses to adjust the cluster's agreed time of day to the members' clocks. The
-    /// value is the number of seconds by which those clocks are ahead; it is negative if they are
-    /// behind.
+    /// Ignore the members' clocks, which are this many seconds ahead (behind, if negative).
     Refuse(i64),
 }
 
-/// The wall-clock readings of a quorum of voters, all converted to the same instant so that they
-/// can be compared.
+/// Wall-clock readings from a quorum of voters, compared at the same log time.
 #[derive(Debug)]
 pub(crate) struct Readings {
-    /// The voters' readings of their wall clocks, in ascending order; never empty.
+    /// Sorted in ascending order, and never empty.
     all: Vec<Reading>,
     time: Instant,
 }
 
 impl Readings {
-    /// Collects and sorts the voters' wall-clock readings, to compare them at `time` in log time
-    /// (the clock that leaders write into entries). `None` if there are none.
+    /// Returns `None` if there are no readings.
     pub(crate) fn new(readings: impl Iterator<Item = Reading>, time: Instant) -> Option<Self> {
         let mut all: Vec<Reading> = readings.collect();
+        if all.is_empty() {
+            return None;
+        }
+
         all.sort_unstable_by_key(|reading| reading.zero);
-        (!all.is_empty()).then_some(Self { all, time })
+        Some(Self { all, time })
     }
 
-    /// The two median readings of the members' wall clocks, the earlier one first. They are the
-    /// same if the number of readings is odd.
+    /// The lower and upper median, which coincide for an odd number of readings.
     fn middle(&self) -> [Reading; 2] {
         [
             self.all[(self.all.len() - 1) / 2],
@@ -186,33 +172,34 @@ impl Readings {
         reading.zero + self.time.since(Instant::ZERO)
     }
 
-    /// The median of the clocks.
     pub(crate) fn median(&self) -> UnixTime {
         self.date(self.middle()[0])
     }
 
-    /// Whether the members' wall clocks split into two equally large groups whose times are more
-    /// than `CLOCK_JUMP_MAX` apart.
+    /// Whether the clocks split into two equal halves more than `CLOCK_JUMP_MAX` apart.
     pub(crate) fn is_tied(&self) -> bool {
         let [early, late] = self.middle();
         is_far(early.zero, late.zero)
     }
 
-    /// Compares the members' clocks with the `agreed` time of day, and decides whether to correct
-    /// it. If an operator has confirmed the clocks (`is_confirmed`), no jump is refused.
+    /// Decides whether to correct the agreed time. No jump is refused if an operator has confirmed
+    /// the clocks.
     pub(crate) fn judge(&self, agreed: AgreedClock, is_confirmed: bool) -> Verdict {
-        let present = agreed.at(self.time);
+        let current = agreed.at(self.time);
         let [early, late] = self.middle();
         if !agreed.is_set() {
             return Verdict::Correct(early.zero);
         }
-        let is_far_behind = |reading| present.since(self.date(reading)) > CLOCK_JUMP_MAX;
+
+        let is_far_behind = |reading| current.since(self.date(reading)) > CLOCK_JUMP_MAX;
         let median = if is_far_behind(early) { late } else { early };
-        let refusal = Verdict::Refuse(seconds_ahead(self.date(median), present));
-        // Log time does not count the time during which the cluster was down, so clocks far ahead
-        // are normal. But a member that has seen the jump proves that the cluster was running.
-        let objects = |reading: &Reading| reading.refuses && !is_far(self.date(*reading), present);
-        let is_disputed = is_far(self.date(median), present) && self.all.iter().any(objects);
+        let refusal = Verdict::Refuse(seconds_ahead(self.date(median), current));
+
+        // Log time stops while the cluster is down, so it's normal for clocks to be far ahead. But
+        // if a member witnessed the jump, the cluster must have been running.
+        let objects = |reading: &Reading| reading.refuses && !is_far(self.date(*reading), current);
+        let is_disputed = is_far(self.date(median), current) && self.all.iter().any(objects);
+
         if is_far_behind(median) {
             if is_confirmed {
                 Verdict::GoBack(median.zero)
@@ -229,8 +216,7 @@ impl Readings {
     }
 }
 
-/// Returns the wall-clock time at which the monotonic clock read zero, given that the wall clock
-/// reads `date` when the monotonic clock reads `time`.
+/// Wall-clock time at monotonic zero, given that it is `date` at monotonic `time`.
 fn at_zero(date: UnixTime, time: Instant) -> UnixTime {
     UnixTime::from_nanos(date.as_nanos().saturating_sub(time.as_nanos()))
 }
@@ -243,7 +229,7 @@ fn is_far(a: UnixTime, b: UnixTime) -> bool {
     distance(a, b) > CLOCK_JUMP_MAX
 }
 
-/// Seconds by which `a` is ahead of `b`, rounded; negative if it is behind.
+/// Returns `a - b`, rounded to seconds.
 pub(crate) fn seconds_ahead(a: UnixTime, b: UnixTime) -> i64 {
     let seconds = (distance(a, b) + Duration::from_millis(500)).as_secs() as i64;
     if a < b { -seconds } else { seconds }
@@ -259,7 +245,7 @@ mod tests {
         UnixTime::from_nanos((1_800_000_000 + secs) as u64 * 1_000_000_000)
     }
 
-    /// Reads a clock whose machine has run for `secs` and shows `shown`.
+    /// Feeds `clock` the system time `shown` after `secs` of uptime.
     fn read(
         clock: &mut OwnClock,
         secs: u64,

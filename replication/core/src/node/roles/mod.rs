@@ -1,14 +1,14 @@
-//! What a node does as a candidate, as the leader and as a follower.
+//! The candidate, leader and follower roles.
 //!
-//! | Part | Owns |
+//! | Module | Responsibility |
 //! |---|---|
-//! | [`election`] | suspicion of the leader, and turns to campaign |
-//! | [`clocks`] | readings of the members' wall clocks, and their jumps |
-//! | [`leader`] | ordering, replication, the aggregator; exists only while the node leads |
-//! | [`time`] | log time, the time of day, timers, session updates |
-//! | [`follower`] | Appends that wait, acknowledgements, commit notices, ForwardIds |
+//! | [`election`] | Leader failure detection and campaign scheduling |
+//! | [`clocks`] | Wall-clock readings of the members, and clock jumps |
+//! | [`leader`] | Ordering, replication and the aggregator (only while the node leads) |
+//! | [`time`] | Log time, time of day, timers and session updates |
+//! | [`follower`] | Pending Appends, acknowledgements, commit notices and ForwardIds |
 //!
-//! A part uses only those above it.
+//! Each module depends only on those listed before it.
 
 pub(super) mod clocks;
 pub(super) mod election;

@@ -1,10 +1,11 @@
-//! Elections: when a node suspects its leader, and when it campaigns
-//! (docs/internals/protocol/elections.md#leader-dies).
+//! Leader failure detection and campaign scheduling.
 //!
-//! A suspicion does no harm: the node only becomes willing to vote, and asks the other voters for
-//! pre-votes. Nodes campaign at staggered times, in the order of their ids. If two nodes ask each
-//! other, the one with the shorter log yields, or else the one with the higher id. A node that is
-//! asked by a candidate with a shorter log than its own campaigns at once.
+//! Suspecting the leader is harmless: the node merely becomes willing to vote, and requests
+//! pre-votes. Campaigns are staggered by node id. If two collide, the node with the shorter log
+//! yields, or on a tie the one with the higher id. A node that hears from a candidate with a
+//! shorter log campaigns immediately.
+//!
+//! See docs/internals/protocol/elections.md#leader-dies.
 
 mod failure_detector;
 mod transfer_pause;
@@ -27,20 +28,18 @@ use crate::node::output::Outbox;
 use crate::node::output::status::ElectionStatus;
 use crate::node::replica::Replica;
 
-/// Reason why a node suspects that its leader has failed.
+/// Why a node suspects its leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SuspicionReason {
-    /// The operating system of the leader's machine has reported the end of its process.
+    /// The leader's operating system reported that its process exited.
     ConnectionEnded,
-    /// The leader was silent for too long.
     Silence,
-    /// The leader has asked this node to take over.
+    /// The leader asked this node to take over.
     AskedTo,
 }
 
 impl SuspicionReason {
-    /// Returns the text by which [`ElectionStatus::suspected_because`] reports this reason for
-    /// suspecting that the leader has failed.
+    /// The value reported in [`ElectionStatus::suspected_because`].
     fn name(self) -> &'static str {
         match self {
             Self::ConnectionEnded => "connection ended",
@@ -50,72 +49,73 @@ impl SuspicionReason {
     }
 }
 
-/// How a node treats another candidate's request for a vote, given that it may be collecting
-/// pre-votes for itself at the same time.
+/// How to treat a vote request that may compete with our own pre-vote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Rivalry {
-    /// Raft answers the vote request as usual, without special treatment of a rival candidate.
+    /// Let Raft answer as usual.
     Answer,
-    /// This node yields to the rival candidate: it stops collecting pre-votes for itself, and then
-    /// answers the rival's request. This applies if the rival has a more up-to-date log, or an
-    /// equal log and a lower id.
+    /// Abandon our pre-vote and then answer, because the rival would win.
     GiveWay,
-    /// Do not reply to the rival candidate, which will yield when this node's own pre-vote request
-    /// reaches it. This applies if this node has only just sent that request, and would win. Its
-    /// log is then more up to date, or equal while its id is lower.
+    /// Don't reply. We would win, and the rival will yield once the request we just sent arrives.
     Withhold,
 }
 
-/// A node's view of the last and the next election.
+/// A node's view of the previous and the upcoming election.
 #[derive(Debug)]
 pub(crate) struct Election {
     config: Arc<NodeConfig>,
-    /// The leader that was heard last, and its term.
+    /// The most recently heard leader, and its term.
     leader: Option<(Term, MemberId)>,
     failure_detector: FailureDetector,
-    /// When the last packet of the leader came.
+    /// When the leader's last packet arrived.
     heard_at: Instant,
-    /// Exact deadline at which this follower suspects a silent leader, under the shortened timeout
-    /// used while a client request waits for a log entry. It is set once enough Raft ticks have
-    /// passed. Counting ticks alone could fire the timeout up to one tick early.
+    /// Exact expiry of the failure detector's short limit, set once it is less than a tick away.
+    /// Counting ticks alone could fire up to a tick early.
     overdue_at: Option<Instant>,
-    /// On the leader: the followers that have sent packets other than acknowledgements since a
-    /// quorum was last heard.
+    /// Leader only: followers that sent something other than an acknowledgement since a quorum was
+    /// last heard.
     alive: BTreeSet<MemberId>,
-    /// When and why this node last suspected that its leader had failed.
-    suspected: Option<(Instant, SuspicionReason)>,
-    /// Whether this node suspects that the leader has failed. Cleared when it hears from a leader
-    /// again.
+    last_suspicion: Option<Suspicion>,
+    /// Cleared as soon as a leader is heard again.
     is_suspected: bool,
-    /// Time at which this node starts an election, unless it first hears from a leader or another
-    /// candidate.
+    /// When to campaign, unless a leader or another candidate is heard first.
     campaign_at: Option<Instant>,
-    /// Requests for pre-votes that came while this node still followed a leader.
-    early: BTreeMap<MemberId, (Instant, Term, Vote)>,
-    /// The election for which this node campaigns.
+    /// Pre-vote requests received while this node still had a leader.
+    early_pre_votes: BTreeMap<MemberId, EarlyPreVote>,
     campaign: Option<Campaign>,
-    /// When this node was elected, if it leads the current term.
+    /// When this node won the current term.
     elected: Option<Instant>,
-    /// When this node, as the leader, committed the first entry of its term.
+    /// When this node committed its first entry as leader.
     committed: Option<Instant>,
     transfer_pause: TransferPause,
 }
 
-/// An election for which this node campaigns.
+#[derive(Clone, Copy, Debug)]
+struct Suspicion {
+    at: Instant,
+    reason: SuspicionReason,
+}
+
+#[derive(Debug)]
+struct EarlyPreVote {
+    received_at: Instant,
+    term: Term,
+    vote: Vote,
+}
+
+/// An election in which this node is a candidate.
 #[derive(Clone, Copy, Debug)]
 struct Campaign {
     since: Instant,
-    /// When to retransmit the requests for votes.
-    again_at: Instant,
-    /// The current retransmission timeout of the vote requests, which ends at `again_at`.
+    retransmit_at: Instant,
+    /// Current retransmission timeout for the vote requests.
     wait: Duration,
-    /// Whether the previous leader has asked for this election (a leader transfer).
+    /// Whether the previous leader requested this election.
     is_transfer: bool,
 }
 
-/// Methods that decide when this node suspects that the leader has failed.
+/// Failure detection.
 impl Election {
-    /// Creates the state of a node that has not heard a leader yet.
     pub(crate) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
             config: Arc::clone(config),
@@ -124,10 +124,10 @@ impl Election {
             heard_at: Instant::ZERO,
             overdue_at: None,
             alive: BTreeSet::new(),
-            suspected: None,
+            last_suspicion: None,
             is_suspected: false,
             campaign_at: None,
-            early: BTreeMap::new(),
+            early_pre_votes: BTreeMap::new(),
             campaign: None,
             elected: None,
             committed: None,
@@ -135,12 +135,10 @@ impl Election {
         }
     }
 
-    /// Whether to handle a message from `from`, the leader of `term`, because that leader may still
-    /// be alive.
+    /// Whether to handle a message from `from`, the leader of `term`.
     ///
-    /// Returns false for one tick after the leader's process was reported dead. A message that
-    /// arrives then was sent before the process died, so it must not end this node's suspicion of
-    /// the leader. Such messages are only counted, in `out`.
+    /// Messages are dropped for one tick after the leader's process is reported dead. They were
+    /// sent before it died, so they must not clear the suspicion.
     pub(crate) fn may_be_alive(
         &self,
         now: Instant,
@@ -148,23 +146,19 @@ impl Election {
         term: Term,
         out: &mut Outbox,
     ) -> bool {
-        let Self {
-            leader,
-            suspected,
-            is_suspected,
-            ..
-        } = self;
-        let has_just_ended = |(at, reason): (Instant, SuspicionReason)| {
-            reason == SuspicionReason::ConnectionEnded && now.since(at) < self.config.timing.tick
-        };
-        let is_dead =
-            *is_suspected && *leader == Some((term, from)) && suspected.is_some_and(has_just_ended);
-        out.counters_mut().peer_messages_ignored_process_ended += u64::from(is_dead);
-        !is_dead
+        let has_just_exited = self.last_suspicion.is_some_and(|suspicion| {
+            suspicion.reason == SuspicionReason::ConnectionEnded
+                && now.since(suspicion.at) < self.config.timing.tick
+        });
+        if self.is_suspected && self.leader == Some((term, from)) && has_just_exited {
+            out.counters_mut().peer_messages_ignored_process_ended += 1;
+            return false;
+        }
+
+        true
     }
 
-    /// Notes that `from` leads the current `term` and is alive. If it was suspected in the same
-    /// term, that was a false alarm.
+    /// Records that `from` leads the current `term`, and withdraws any suspicion.
     pub(crate) fn note_leader_alive(
         &mut self,
         now: Instant,
@@ -174,106 +168,108 @@ impl Election {
     ) {
         let heard = Some((term, from));
         if self.leader == heard {
-            self.failure_detector.confirmed(now.since(self.heard_at));
+            self.failure_detector
+                .record_heartbeat(now.since(self.heard_at));
             if self.is_suspected {
                 out.counters_mut().leader_suspicions_withdrawn += 1;
             }
         } else {
-            self.failure_detector.begin();
+            self.failure_detector.restart();
             self.leader = heard;
         }
+
         self.is_suspected = false;
-        (self.heard_at, self.overdue_at, self.campaign_at) = (now, None, None);
+        self.heard_at = now;
+        self.overdue_at = None;
+        self.campaign_at = None;
     }
 
-    /// Records a packet that shows only that the member `from` is alive. A congested link may drop
-    /// or delay all heartbeats, or all acknowledgements, while such packets arrive.
+    /// Records a packet that proves only that `from` is alive.
+    ///
+    /// A congested link can drop or delay every heartbeat or acknowledgement while other packets
+    /// still get through.
     pub(crate) fn note_packet(&mut self, now: Instant, from: MemberId, replica: &mut Replica) {
         if replica.raft().is_leader() {
             self.alive.insert(from);
         } else if replica.raft().leader() == Some(from) {
-            self.failure_detector.heard(now.since(self.heard_at));
-            (self.heard_at, self.overdue_at) = (now, None);
+            self.failure_detector
+                .record_packet(now.since(self.heard_at));
+            self.heard_at = now;
+            self.overdue_at = None;
             replica.exempt_leader();
         }
     }
 
-    /// Notes that this follower has received a request which its leader has not ordered yet.
+    /// Records the arrival of a request that the leader hasn't ordered yet.
     pub(crate) fn note_request(&mut self) {
         self.failure_detector.await_append();
     }
 
-    /// Notes that this node has missed a tick, because it did not run.
+    /// Records a tick missed because this node wasn't running.
     pub(crate) fn note_missed_tick(&mut self) {
         self.failure_detector.missed_tick();
     }
 
-    /// Records that this node's tick was late by `stalled` while it was the leader.
+    /// Records that a tick ran late by `stalled` while this node was the leader.
     pub(crate) fn note_stall_as_leader(&mut self, stalled: Duration) {
         self.failure_detector.stalled_as_leader(stalled);
     }
 
-    /// Advances a follower's failure detector by one tick. Returns whether the leader has been
-    /// silent for the usual timeout (the one that applies even if no request waits).
+    /// Ticks a follower's failure detector, and returns whether the usual limit has been reached.
     pub(crate) fn is_leader_silent(&mut self, raft: &Consensus) -> bool {
         let is_too_long = self.failure_detector.tick();
         let has_leader = raft.leader().is_some();
-        // A learner cannot hasten an election. It only forgets a silent leader, so as not to report
+
+        // A learner can't speed up an election. It forgets a silent leader only to stop reporting
         // it.
-        let short_limit = self
-            .failure_detector
-            .reached_short_limit()
-            .filter(|_| has_leader && raft.is_voter());
-        self.overdue_at = short_limit.map(|limit| self.heard_at + limit);
+        self.overdue_at = match self.failure_detector.reached_short_limit() {
+            Some(limit) if has_leader && raft.is_voter() => Some(self.heard_at + limit),
+            _ => None,
+        };
+
         is_too_long && has_leader
     }
 
-    /// Returns whether the leader has missed the shortened timeout that applies while a client
-    /// request is waiting for a log entry. Returning true clears the deadline, so each miss is
-    /// reported only once.
+    /// Returns `true`, once, when the leader has exceeded the short limit.
     pub(crate) fn take_overdue(&mut self, now: Instant) -> bool {
         self.overdue_at.take_if(|at| now >= *at).is_some()
     }
 
-    /// Returns whether this leader has gone too long without hearing from a quorum. It is called at
-    /// every tick, and counts the ticks of silence. `has_acknowledged` says whether a voter has
-    /// sent an acknowledgement since a full quorum last did.
+    /// Ticks a leader's failure detector, and returns whether it has lost contact with a quorum.
     ///
-    /// Like a follower, the leader measures the silence in its own ticks. It tolerates the same
-    /// number, but at least the minimum election timeout. On an overloaded machine, a node is often
-    /// descheduled for longer than an election timeout. If the leader measured elapsed time, it
-    /// would then stop its heartbeats, although the followers would still answer them.
+    /// `has_acknowledged` reports whether a voter has acknowledged since a full quorum last did.
+    ///
+    /// The limit is the same as a follower's, but at least the minimum election timeout. It is
+    /// counted in ticks because an overloaded machine often deschedules a node for longer than
+    /// that. Going by elapsed time would stop heartbeats that the followers would still answer.
     pub(crate) fn is_quorum_silent(
         &mut self,
         has_acknowledged: impl Fn(MemberId) -> bool,
         replica: &mut Replica,
     ) -> bool {
-        let Self {
-            failure_detector,
-            alive,
-            ..
-        } = self;
+        let detector = &mut self.failure_detector;
         let membership = replica.raft().membership();
         if membership.is_quorum(&has_acknowledged) {
-            failure_detector.confirmed(Duration::MAX);
-            alive.clear();
-        } else if membership.is_quorum(|id| has_acknowledged(id) || alive.contains(&id)) {
-            failure_detector.heard(Duration::MAX);
-            alive.clear();
+            detector.record_heartbeat(Duration::MAX);
+            self.alive.clear();
+        } else if membership.is_quorum(|id| has_acknowledged(id) || self.alive.contains(&id)) {
+            detector.record_packet(Duration::MAX);
+            self.alive.clear();
         }
-        let is_too_long = failure_detector.tick()
-            && failure_detector.silent() >= Timing::ELECTION_TICKS as u32
-            || failure_detector.is_exhausted();
-        // The `raft` crate deposes a leader that has not heard a quorum in an election timeout. But
-        // followers that do not run cannot elect another leader, and will answer the heartbeats
-        // that wait in their sockets.
-        if !failure_detector.is_exhausted() {
-            replica.exempt_followers();
+
+        let timed_out = detector.tick() && detector.silent() >= Timing::ELECTION_TICKS as u32;
+        if detector.is_exhausted() {
+            return true;
         }
-        is_too_long
+
+        // The `raft` crate deposes a leader after an election timeout without a quorum. But
+        // descheduled followers can't elect anyone else, and will answer the heartbeats queued in
+        // their sockets.
+        replica.exempt_followers();
+        timed_out
     }
 
-    /// Counts a suspicion of the leader, and keeps its time and reason for the status report.
+    /// Records a suspicion in the metrics and the status report.
     pub(crate) fn note_suspicion(
         &mut self,
         now: Instant,
@@ -281,17 +277,17 @@ impl Election {
         out: &mut Outbox,
     ) {
         let counters = out.counters_mut();
-        *match reason {
-            SuspicionReason::ConnectionEnded => &mut counters.leader_suspected_process_ended,
-            SuspicionReason::Silence => &mut counters.leader_suspected_silent,
-            SuspicionReason::AskedTo => &mut counters.leader_suspected_transfer,
-        } += 1;
-        self.suspected = Some((now, reason));
+        match reason {
+            SuspicionReason::ConnectionEnded => counters.leader_suspected_process_ended += 1,
+            SuspicionReason::Silence => counters.leader_suspected_silent += 1,
+            SuspicionReason::AskedTo => counters.leader_suspected_transfer += 1,
+        }
+        self.last_suspicion = Some(Suspicion { at: now, reason });
     }
 
-    /// Marks the leader as suspected, and schedules this node's campaign, staggered by node id.
-    /// Returns the recent pre-vote requests that this node refused because it still had a leader,
-    /// as (candidate, term, request).
+    /// Marks the leader as suspected and schedules a campaign, staggered by node id.
+    ///
+    /// Returns the pre-vote requests recently refused because this node still had a leader.
     #[must_use]
     pub(crate) fn suspect(
         &mut self,
@@ -301,50 +297,57 @@ impl Election {
         out: &mut Outbox,
     ) -> Vec<(MemberId, Term, Vote)> {
         self.note_suspicion(now, reason, out);
-        tracing::info!(node = %self.config.me.node(), reason = reason.name(), "the leader is suspected");
+        tracing::info!(
+            node = %self.config.me.node(),
+            reason = reason.name(),
+            "the leader is suspected"
+        );
+
         let leader = replica.raft().leader();
         replica.doubt_leader();
-        (self.is_suspected, self.overdue_at) = (true, None);
+        self.is_suspected = true;
+        self.overdue_at = None;
+
         let is_earlier = |id: &MemberId| *id < self.config.me && Some(*id) != leader;
-        let turns = replica
+        let rank = replica
             .raft()
             .membership()
             .incoming()
             .filter(is_earlier)
             .count() as u32;
-        self.campaign_at = Some(now + turn(&self.config.timing) * turns);
-        let is_recent = |at| now.since(at) <= self.config.timing.append_retry_max;
-        let early = std::mem::take(&mut self.early).into_iter();
-        early
-            .filter_map(|(from, (at, term, vote))| is_recent(at).then_some((from, term, vote)))
+        self.campaign_at = Some(now + campaign_stagger(&self.config.timing) * rank);
+
+        let age_max = self.config.timing.append_retry_max;
+        std::mem::take(&mut self.early_pre_votes)
+            .into_iter()
+            .filter(|(_, early)| now.since(early.received_at) <= age_max)
+            .map(|(from, early)| (from, early.term, early.vote))
             .collect()
     }
 
-    /// The last leader, if it is suspected and has not been heard again.
     pub(crate) fn suspected_leader(&self) -> Option<MemberId> {
-        self.leader
-            .filter(|_| self.is_suspected)
-            .map(|(_, leader)| leader)
+        match self.leader {
+            Some((_, leader)) if self.is_suspected => Some(leader),
+            _ => None,
+        }
     }
 
-    /// Records that another leader has transferred leadership because it did not receive the
-    /// clients' requests. `count` is the number of such transfers in a row.
+    /// Records another leader's transfer for deafness, the `count`th in a row.
     pub(crate) fn note_deaf_leader(&mut self, now: Instant, count: u8) {
         self.transfer_pause
-            .note(now, self.config.timing.deaf_window, count);
+            .record(now, self.config.timing.deaf_window, count);
     }
 
-    /// The backoff between leader transfers that happen because the leader does not receive the
-    /// clients' requests.
     pub(crate) fn transfer_pause(&mut self) -> &mut TransferPause {
         &mut self.transfer_pause
     }
 }
 
-/// Vote requests, and the scheduling of this node's campaign.
+/// Votes and campaigns.
 impl Election {
-    /// Decides whether this node gives way to the candidate `from`, if both collect pre-votes for
-    /// the same term. The more up-to-date log wins, and then the lower id.
+    /// Breaks the tie if this node and `from` are both collecting pre-votes for the same term.
+    ///
+    /// The more up-to-date log wins, then the lower id.
     pub(crate) fn rivalry(
         &self,
         now: Instant,
@@ -353,28 +356,28 @@ impl Election {
         vote: &Vote,
         raft: &Consensus,
     ) -> Rivalry {
-        if !is_question(term, vote, raft) || !raft.is_asking() {
-            Rivalry::Answer
-        } else if (raft.last(), Reverse(self.config.me))
-            < ((vote.last_term, vote.last), Reverse(from))
-        {
-            Rivalry::GiveWay
-        } else if self
-            .campaign
-            .is_some_and(|campaign| now.since(campaign.since) < self.config.timing.tick)
-        {
-            Rivalry::Withhold
-        } else {
-            Rivalry::Answer
+        if !is_next_pre_vote(term, vote, raft) || !raft.is_asking() {
+            return Rivalry::Answer;
+        }
+
+        let our_rank = (raft.last(), Reverse(self.config.me));
+        let their_rank = ((vote.last_term, vote.last), Reverse(from));
+        if our_rank < their_rank {
+            return Rivalry::GiveWay;
+        }
+
+        match self.campaign {
+            Some(campaign) if now.since(campaign.since) < self.config.timing.tick => {
+                Rivalry::Withhold
+            }
+            _ => Rivalry::Answer,
         }
     }
 
-    /// Reschedules this node's own election campaign after Raft has answered the vote request
-    /// `vote` of the candidate `from`.
+    /// Reschedules this node's campaign after Raft has answered a vote request.
     ///
-    /// If this node still follows a leader and the request is for a pre-vote, the request is saved.
-    /// If this node suspects a moment later that the leader has failed, [`Self::suspect`] returns
-    /// the saved request. The candidate then need not retransmit it.
+    /// A pre-vote request that arrives while there is still a leader is saved for [`Self::suspect`]
+    /// to return, so that the candidate doesn't have to retransmit it.
     pub(crate) fn note_vote(
         &mut self,
         now: Instant,
@@ -383,44 +386,55 @@ impl Election {
         vote: &Vote,
         raft: &Consensus,
     ) {
-        let is_question = is_question(term, vote, raft);
+        let is_pre_vote = is_next_pre_vote(term, vote, raft);
         if raft.leader().is_some() {
-            if is_question && !raft.is_leader() {
-                let early = &mut self.early;
-                early.retain(|_, (at, ..)| now.since(*at) <= self.config.timing.append_retry_max);
-                early.insert(from, (now, term, *vote));
+            if is_pre_vote && !raft.is_leader() {
+                let age_max = self.config.timing.append_retry_max;
+                self.early_pre_votes
+                    .retain(|_, early| now.since(early.received_at) <= age_max);
+                self.early_pre_votes.insert(
+                    from,
+                    EarlyPreVote {
+                        received_at: now,
+                        term,
+                        vote: *vote,
+                    },
+                );
             }
             return;
         }
-        // A node with a shorter log cannot get this node's vote. Waiting until it has found that
-        // out would only cost time.
+
+        // A candidate with a shorter log can't get our vote, so don't wait for it to find out.
         if raft.last() > (vote.last_term, vote.last) {
             self.campaign_at = Some(now);
-        } else if is_question && self.is_suspected {
+        } else if is_pre_vote && self.is_suspected {
             self.campaign_at = Some(now + self.config.timing.tick);
         }
     }
 
-    /// Returns whether a vote reply is addressed to this node's current process, and not to one
-    /// from before a restart. Any other reply is counted and must be ignored. An earlier process of
-    /// this node may already have used that vote to lead the same term
-    /// (docs/internals/protocol/restart.md).
+    /// Whether a vote reply is addressed to this process rather than one from before a restart.
+    ///
+    /// The earlier process may already have used that vote to lead the same term. See
+    /// docs/internals/protocol/restart.md.
     pub(crate) fn accepts_vote(&self, reply: &VoteReply, out: &mut Outbox) -> bool {
-        let is_mine =
-            (reply.boot_id, reply.process) == (self.config.boot_id, self.config.process());
-        out.counters_mut().peer_messages_ignored_process_ended += u64::from(!is_mine);
-        !guard!("vote-for-earlier-process", !is_mine)
+        let is_ours =
+            reply.boot_id == self.config.boot_id && reply.process == self.config.process();
+        if guard!("vote-for-earlier-process", !is_ours) {
+            out.counters_mut().peer_messages_ignored_process_ended += 1;
+            return false;
+        }
+
+        true
     }
 
-    /// Whether this node should campaign now: its scheduled time has come, and it knows no leader.
-    /// Returns true only once for each scheduled time.
+    /// Returns `true`, once, when the scheduled campaign is due and there is still no leader.
     pub(crate) fn take_turn(&mut self, now: Instant, raft: &Consensus) -> bool {
         self.campaign_at.take_if(|at| now >= *at).is_some()
             && raft.role() == Role::Follower
             && raft.leader().is_none()
     }
 
-    /// Retransmits the requests for votes, if they may have been lost.
+    /// Retransmits the vote requests with exponential backoff.
     pub(crate) fn retransmit_requests(
         &mut self,
         now: Instant,
@@ -429,94 +443,97 @@ impl Election {
     ) {
         let raft = replica.raft();
         let timing = self.config.timing;
-        let Some(campaign) = self
-            .campaign
-            .as_mut()
-            .filter(|campaign| now >= campaign.again_at)
-        else {
+        let Some(campaign) = &mut self.campaign else {
             return;
         };
+        if now < campaign.retransmit_at {
+            return;
+        }
+
         campaign.wait = (campaign.wait * 2).min(timing.append_retry_max);
-        campaign.again_at = now + campaign.wait;
-        let is_transfer = campaign.is_transfer;
-        // The first requests wait until the term is persisted, and have not been sent yet.
+        campaign.retransmit_at = now + campaign.wait;
+
+        // The original requests are still waiting for the term to be persisted.
         if !replica.is_term_safe() {
             guard!("vote-request-again-before-disk");
             return;
         }
-        let Some((term, vote)) = raft.request_for_votes(is_transfer) else {
+
+        let Some((term, vote)) = raft.request_for_votes(campaign.is_transfer) else {
             return;
         };
-        for voter in raft
-            .membership()
-            .voters()
-            .filter(|voter| *voter != self.config.me)
-        {
-            out.send(voter.node(), term, &Message::Vote(vote));
+        for voter in raft.membership().voters() {
+            if voter != self.config.me {
+                out.send(voter.node(), term, &Message::Vote(vote));
+            }
         }
     }
 
-    /// Time at which this node suspects its leader, campaigns, or retransmits its requests for
-    /// votes.
+    /// The next deadline for suspecting the leader, campaigning or retransmitting vote requests.
     pub(crate) fn next_due(&self) -> Option<Instant> {
-        let again = self.campaign.map(|campaign| campaign.again_at);
+        let retransmit_at = self.campaign.map(|campaign| campaign.retransmit_at);
         self.campaign_at
             .into_iter()
-            .chain(again)
+            .chain(retransmit_at)
             .chain(self.overdue_at)
             .min()
     }
 
-    /// Updates the election state after this node's term or role has changed. `before` is the
-    /// former term and role.
+    /// Updates the election state after a change from the term and role in `before`.
     pub(crate) fn follow_role(&mut self, before: (Term, Role), cx: &mut Context<'_>) {
+        let (old_term, old_role) = before;
         let now = cx.now;
-        let term = cx.raft.term();
         let role = cx.raft.role();
-        let wait = self.config.timing.tick;
-        // A candidate that has not asked first whether it could win was told to campaign by the
-        // leader.
-        let is_transfer = before.1 == Role::Follower && term > before.0;
-        self.campaign = (role == Role::Candidate).then_some(Campaign {
-            since: now,
-            again_at: now + wait,
-            wait,
-            is_transfer,
-        });
-        self.elected = (role == Role::Leader).then_some(now);
-        (self.committed, self.overdue_at) = (None, None);
+        let is_new_term = cx.raft.term() > old_term;
+
+        self.campaign = None;
+        self.elected = None;
+        self.committed = None;
+        self.overdue_at = None;
         self.alive.clear();
-        if role != Role::Follower || term > before.0 {
+
+        if role == Role::Candidate {
+            let wait = self.config.timing.tick;
+            self.campaign = Some(Campaign {
+                since: now,
+                retransmit_at: now + wait,
+                wait,
+                // A candidate skips the pre-vote only if the leader told it to campaign.
+                is_transfer: old_role == Role::Follower && is_new_term,
+            });
+        } else if role == Role::Leader {
+            self.elected = Some(now);
+            self.failure_detector.restart();
+        }
+
+        if role != Role::Follower || is_new_term {
             self.campaign_at = None;
         }
-        if role == Role::Leader {
-            self.failure_detector.begin();
+        if role != Role::Follower && is_new_term {
+            cx.counters().elections_started += 1;
         }
-        cx.counters().elections_started += u64::from(role != Role::Follower && term > before.0);
     }
 
-    /// Records `now` as the time at which the new leader's first entry was committed, if that has
-    /// happened and no time is recorded yet.
+    /// Records when a new leader first commits an entry of its term.
     pub(crate) fn note_first_commit(&mut self, now: Instant, raft: &Consensus) {
         if self.committed.is_none() && raft.commit_is_current() {
             self.committed = Some(now);
         }
     }
 
-    /// The last change of leaders, as this node saw it.
+    /// Describes the last leader change, as seen by this node.
     pub(crate) fn status(&self, now: Instant) -> ElectionStatus {
         let ago = |at: Instant| now.since(at).as_nanos() as u64;
         ElectionStatus {
-            suspected_ns_ago: self.suspected.map(|(at, _)| ago(at)),
+            suspected_ns_ago: self.last_suspicion.map(|suspicion| ago(suspicion.at)),
             suspected_because: self
-                .suspected
-                .map_or_else(String::new, |(_, reason)| reason.name().to_owned()),
+                .last_suspicion
+                .map_or_else(String::new, |suspicion| suspicion.reason.name().to_owned()),
             elected_ns_ago: self.elected.map(ago),
             committed_ns_ago: self.committed.map(ago),
         }
     }
 
-    /// Checks that the election state is consistent with the node's Raft role.
     pub(crate) fn check(&self, raft: &Consensus) -> Result<(), String> {
         let role = raft.role();
         invariant!(
@@ -534,20 +551,20 @@ impl Election {
             "a {role:?} has committed its own first entry"
         );
         invariant!(
-            !self.is_suspected || self.suspected.is_some(),
+            !self.is_suspected || self.last_suspicion.is_some(),
             "the leader is suspected without a reason"
         );
         Ok(())
     }
 }
 
-/// Whether `vote` is a pre-vote request, and its `term` is this node's term plus one.
-fn is_question(term: Term, vote: &Vote, raft: &Consensus) -> bool {
+/// Whether `vote` is a pre-vote request for the term after ours.
+fn is_next_pre_vote(term: Term, vote: &Vote, raft: &Consensus) -> bool {
     vote.pre && term == raft.term() + 1
 }
 
-/// Delay between the staggered campaign times of two consecutive voters.
-fn turn(timing: &Timing) -> Duration {
+/// Delay between the campaigns of consecutive voters.
+fn campaign_stagger(timing: &Timing) -> Duration {
     timing.tick / 8
 }
 
@@ -557,7 +574,7 @@ mod tests {
     use crate::node::context::context;
     use crate::node::fixture::*;
 
-    /// The member `me` after the process of its leader, member 2, has ended.
+    /// Member `me`, just after its leader (member 2) has exited.
     fn suspecting(me: u16) -> (Parts, Election) {
         let mut parts = Parts::following(|config| config.me = member(me));
         let mut election = Election::new(&parts.config);
@@ -578,7 +595,7 @@ mod tests {
     fn voters_campaign_in_the_order_of_their_ids_and_the_leader_has_no_turn() {
         assert_eq!(suspecting(1).1.next_due(), Some(START));
         let (parts, mut election) = suspecting(3);
-        let second = START + turn(&parts.config.timing);
+        let second = START + campaign_stagger(&parts.config.timing);
         assert_eq!(
             [START, second, second].map(|now| election.take_turn(now, parts.replica.raft())),
             [false, true, false]
@@ -625,17 +642,13 @@ mod tests {
             let mut parts = Parts::following(|_| {});
             let mut election = Election::new(&parts.config);
             election.note_vote(START, member(3), 2, &vote(true), parts.replica.raft());
-            assert_eq!(
-                election
-                    .suspect(
-                        at(millis),
-                        SuspicionReason::Silence,
-                        &mut parts.replica,
-                        &mut parts.out
-                    )
-                    .len(),
-                count
+            let refused = election.suspect(
+                at(millis),
+                SuspicionReason::Silence,
+                &mut parts.replica,
+                &mut parts.out,
             );
+            assert_eq!(refused.len(), count);
         }
     }
 

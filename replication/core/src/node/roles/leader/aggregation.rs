@@ -1,30 +1,27 @@
-//! Mode `hovercraft++`: followers acknowledge to the aggregator, which answers with one message for
-//! the whole group (docs/internals/protocol/aggregator.md). [`hovercraft_multicast::aggregator`] is
-//! the other side.
+//! The leader's side of `hovercraft++` mode.
+//!
+//! Followers acknowledge to the aggregator ([`hovercraft_multicast::aggregator`]), which answers
+//! with one [`AggCommit`] for the whole group. See docs/internals/protocol/aggregator.md.
 //!
 //! # The leader
-//! The leader arms the aggregator after its election, and again whenever it may and the aggregator
-//! is not armed. It never does so while the membership changes. While the aggregator is armed,
-//! *new* entries go out with the arm id. Retransmitted entries go out without it and are
-//! acknowledged directly, so nothing ever depends on the aggregator. If no [`AggCommit`] covers an
-//! armed Append in time, new entries go out without an arm id too. The leader then arms again
-//! later, and more and more rarely while that fails.
+//! The leader arms the aggregator whenever it is disarmed, except during a membership change. Only
+//! *new* entries carry the arm id. Retransmissions are acknowledged directly, so progress never
+//! depends on the aggregator. If an AggCommit is late, the leader disarms and retries with
+//! exponential backoff.
 //!
-//! The leader accepts an AggCommit only with its own arm id, term and epoch. Of each member it uses
-//! only numbers that are new and within its own log. It never adopts the commit index of the
-//! aggregator: the numbers count as acknowledgements, and Raft decides.
+//! An AggCommit must match the leader's arm id, term and epoch. The leader never adopts its commit
+//! index. It only passes the members' indexes to Raft as acknowledgements, provided that they are
+//! new and within the log.
 //!
 //! # Followers
-//! Without multicast, armed Appends come through the aggregator and count as if the leader had sent
-//! them. After an armed Append, a follower acknowledges to the aggregator until it takes an Append
-//! without an arm id. Replies to heartbeats and rejections go to the leader directly. So do all
-//! acknowledgements during a change of the membership, and until the leader has accepted the
-//! process. An AggCommit of the current term and of the epoch in the node's own log counts as a
-//! *notice*: it commits only what was verified
-//! (docs/internals/protocol/invariants.md#notices-commit-only-verified-entries).
+//! A follower acknowledges to the aggregator from an armed Append until the next unarmed one.
+//! Without multicast, the aggregator also relays armed Appends. Heartbeat replies and rejections go
+//! directly to the leader, as do all acknowledgements during a membership change or before the
+//! leader has accepted the process. An AggCommit for the current term and epoch acts as a commit
+//! notice, so it commits only verified entries (see
+//! docs/internals/protocol/invariants.md#notices-commit-only-verified-entries).
 //!
-//! Messages of the aggregator do not show that any node is alive. Only heartbeats and the replies
-//! to them do.
+//! Messages from the aggregator are no evidence that any node is alive.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +29,7 @@ use std::time::Duration;
 
 use r2p2::{Instant, RttEstimator};
 
-use crate::config::{NodeConfig, Timing};
+use crate::config::NodeConfig;
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::membership::MemberRole;
@@ -40,121 +37,99 @@ use crate::message::{AggCommit, AppendAck, Arm, ArmMember, Armed, Figures, Messa
 use crate::node::context::Context;
 use crate::node::peers::Peers;
 
-/// Time without a late commit message (AggCommit) from the aggregator after which the leader halves
-/// `leniency`, its minimum timeout for these messages.
+/// Time without a late AggCommit after which `leniency` is halved.
 const LENIENT_FOR: Duration = Duration::from_secs(1);
 
-/// Number of times that the leader sets up (arms) the aggregator without getting any commit index
-/// from it, before it suspects that multicast is broken.
+/// Armings without any commit after which multicast is assumed to be broken.
 const FRUITLESS_MAX: u32 = 3;
 
-/// Limit on how many times in a row the leader may stop waiting for the aggregator, the process
-/// that merges the followers' acknowledgements. The leader stops waiting for its commit message
-/// when a later Append is acknowledged directly to the leader. At this limit, the leader sets up
-/// the aggregator again. Without the limit, a leader that serves many reads would never notice that
-/// the aggregator has failed.
-const EXEMPT_MAX: u32 = 4;
+/// Consecutive times that a direct Append may cancel the wait for an AggCommit before the leader
+/// rearms. Without this limit, a read-heavy leader would never notice a failed aggregator.
+const CANCELLED_WAITS_MAX: u32 = 4;
 
-/// Time for which the aggregator, which merges the followers' acknowledgements, is told to use
-/// unicast after multicast has failed. The leader then tries multicast again. A failed attempt
-/// delays one Append.
+/// How long to fall back to unicast before retrying multicast. A failed retry delays one Append.
 const UNICAST_FOR: Duration = Duration::from_secs(5);
 
-/// The leader's knowledge, during one term, of the aggregator: the process that merges the
-/// followers' acknowledgements.
+/// The leader's view of the aggregator.
 #[derive(Debug)]
 pub(crate) struct Aggregation {
     config: Arc<NodeConfig>,
     /// Index of the first entry of the term.
     first: LogIndex,
     state: State,
-    /// Sequence number of the last Arm message, with which the leader sets up the aggregator.
+    /// Sequence number of the last Arm.
     request: u64,
-    /// Membership epoch (the count of membership changes) in the last Arm message, with which the
-    /// leader sets up the aggregator.
+    /// Membership epoch in the last Arm.
     epoch: u64,
-    /// Number of members that the leader had heard from when it last sent the aggregator its setup
-    /// message (Arm). If the number changes, the leader sets up the aggregator again.
-    heard: usize,
-    /// Time to wait before the next attempt to set up (arm) the aggregator.
+    /// Number of boot ids known when the last Arm was sent. A change triggers rearming.
+    boot_ids: usize,
+    /// Delay before the next arming attempt.
     backoff: Duration,
-    /// The oldest Append for which the leader still awaits an AggCommit, the aggregator's summary
-    /// of the followers' acknowledgements. Holds the index of the Append's last entry, and its send
-    /// time.
-    awaited: Option<(LogIndex, Instant)>,
+    awaited: Option<AwaitedAppend>,
     lateness: Lateness,
-    /// Minimum time for which the leader waits for an AggCommit, the aggregator's summary of the
-    /// followers' acknowledgements. It doubles whenever an AggCommit is late, and halves after a
-    /// period in which none was late.
+    /// Lower bound on the AggCommit timeout. Doubles when one is late, and halves after a period in
+    /// which none was.
     leniency: Duration,
-    /// When the minimum wait for the aggregator's commit message (`leniency`) last changed.
+    /// When `leniency` last changed.
     lenient_since: Instant,
-    /// Estimate of the time from sending an Append until the aggregator reports it as acknowledged,
-    /// in an AggCommit message.
+    /// Time from an Append to the AggCommit that covers it.
     rtt: RttEstimator,
-    /// Last log index that the leader has sent in an Append whose acknowledgements go to the
-    /// aggregator. It restarts at 0 whenever the leader sets up the aggregator.
+    /// Last index sent under the current arm id, or 0.
     sent: LogIndex,
-    /// Highest persisted index of this leader that it has reported to the aggregator.
-    persisted_told: LogIndex,
-    /// Highest commit index that the aggregator has announced since it was last set up (armed).
+    /// Highest persisted index reported to the aggregator.
+    reported_persisted: LogIndex,
+    /// Highest commit index announced under the current arm id.
     announced: LogIndex,
-    /// Match index and applied index of each member, as the aggregator has reported them in its
-    /// AggCommit messages so far.
-    figures: BTreeMap<MemberId, (LogIndex, LogIndex)>,
-    /// Whether the leader, when it last set up the aggregator, asked it to reach the members by
-    /// unicast instead of multicast.
+    figures: BTreeMap<MemberId, MemberIndexes>,
+    /// Whether the last Arm asked for unicast instead of multicast.
     unicast: bool,
-    /// Number of consecutive failed attempts to use the aggregator (the process that merges
-    /// acknowledgements) over multicast. An attempt fails if the leader sets the aggregator up, but
-    /// gets no commit index from it.
+    /// Consecutive multicast armings that yielded no commit.
     fruitless: u32,
-    /// Time until which the leader asks the aggregator (which merges the followers'
-    /// acknowledgements) to use unicast, because multicast to or from it seems broken.
+    /// End of the current fallback to unicast.
     unicast_until: Option<Instant>,
-    /// Time until which the group counts as busy. Until then, followers send even the
-    /// acknowledgements of single entries to the aggregator, the process that merges them for the
-    /// leader.
+    /// Until then the group counts as busy, and even single entries go through the aggregator.
     busy_until: Instant,
-    /// Number of times that the leader stopped waiting for an AggCommit, the aggregator's summary
-    /// of the followers' acknowledgements. It stops waiting when followers acknowledge a later
-    /// Append directly to the leader. Each AggCommit resets the count to 0.
-    exempt: u32,
+    /// Waits cancelled by a direct Append since the last AggCommit.
+    cancelled_waits: u32,
 }
 
-/// How late the AggCommit is that the leader waits for. An AggCommit is the message in which the
-/// aggregator merges the followers' acknowledgements.
+/// The oldest armed Append that no AggCommit has covered yet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct AwaitedAppend {
+    last: LogIndex,
+    sent_at: Instant,
+}
+
+/// The highest indexes that the aggregator has reported for a member.
+#[derive(Debug, Default)]
+struct MemberIndexes {
+    matched: LogIndex,
+    applied: LogIndex,
+}
+
+/// How late the awaited AggCommit is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Lateness {
     InTime,
-    /// The aggregator's commit notice (AggCommit) is overdue. It may still be waiting in a socket,
-    /// because this node's thread has not run.
+    /// Overdue, but possibly still queued in a socket because this thread hasn't run.
     Due,
-    /// The message in which the aggregator merges the followers' acknowledgements (AggCommit) has
-    /// missed its deadline. The leader has read its sockets since then, and has still not received
-    /// it.
+    /// Still missing after the sockets were drained.
     Missed,
 }
 
-/// Whether the aggregator is armed: set up by this leader to merge the followers' acknowledgements.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
-    /// Followers acknowledge to the leader. The leader tries to set up (arm) the aggregator at
-    /// `ask_at`.
+    /// Followers acknowledge directly, and the next Arm is sent at `ask_at`.
     Off { ask_at: Instant },
-    /// The leader has asked the aggregator, with an Arm message, to merge the followers'
-    /// acknowledgements. It repeats the request at `again_at` unless an answer arrives.
-    Asked { again_at: Instant },
-    /// The aggregator is set up for this leader, and followers send their acknowledgements to it.
-    /// `id` is the id that it gave this setup.
+    /// An Arm is awaiting its reply.
+    Asked { retry_at: Instant },
+    /// Followers acknowledge to the aggregator.
     Armed { id: u64 },
 }
 
-/// Arming: setting up the aggregator for this leader's term and membership.
+/// Arming.
 impl Aggregation {
-    /// Creates the state in which a newly elected leader tracks the aggregator, the process that
-    /// merges the followers' acknowledgements. A request to activate the aggregator is due at once.
-    /// `first` is the index of the first entry of the leader's term.
+    /// Creates the state for a term whose first entry is at `first`. An Arm is due immediately.
     pub(crate) fn new(now: Instant, config: &Arc<NodeConfig>, first: LogIndex) -> Self {
         let timing = &config.timing;
         let min = config.timing.aggregate_min;
@@ -164,7 +139,7 @@ impl Aggregation {
             state: State::Off { ask_at: now },
             request: 0,
             epoch: 0,
-            heard: 0,
+            boot_ids: 0,
             backoff: timing.arm_retry_min,
             awaited: None,
             lateness: Lateness::InTime,
@@ -172,19 +147,18 @@ impl Aggregation {
             lenient_since: now,
             rtt: RttEstimator::new(min * 4, min, timing.append_retry_max),
             sent: 0,
-            persisted_told: 0,
+            reported_persisted: 0,
             announced: 0,
             figures: BTreeMap::new(),
             unicast: false,
             fruitless: 0,
             unicast_until: None,
             busy_until: Instant::ZERO,
-            exempt: 0,
+            cancelled_waits: 0,
         }
     }
 
-    /// The id under which the aggregator is currently set up (armed) for this leader; `None` if it
-    /// is not.
+    /// The current arm id, if the aggregator is armed.
     pub(crate) fn arm(&self) -> Option<u64> {
         match self.state {
             State::Armed { id } => Some(id),
@@ -192,18 +166,15 @@ impl Aggregation {
         }
     }
 
-    /// Whether the aggregator forwards the leader's Appends to the followers by unicast, because
-    /// multicast is switched off or does not work.
+    /// Whether the aggregator relays Appends by unicast, because multicast is disabled or broken.
     pub(crate) fn makes_copies(&self) -> bool {
         self.unicast
     }
 
-    /// Sets up the aggregator, the process that merges the followers' acknowledgements, or
-    /// continues without it if it does not answer. With `has_deaf_follower`, multicast does not
-    /// reach some follower, so the aggregator is asked to use unicast.
+    /// Arms, rearms or disarms the aggregator as needed.
     ///
-    /// Returns whether the leader must retransmit its unacknowledged entries now, so that followers
-    /// acknowledge them directly.
+    /// Returns whether to retransmit the unacknowledged entries now, so that they are acknowledged
+    /// directly.
     pub(crate) fn maintain(
         &mut self,
         has_deaf_follower: bool,
@@ -211,144 +182,138 @@ impl Aggregation {
         cx: &mut Context<'_>,
     ) -> bool {
         let now = cx.now;
-        let may_arm = may_arm(cx.raft);
-        let epoch = cx.raft.membership().epoch;
-        let heard = peers.boot_id_count();
-        let timing = self.config.timing;
         self.unicast_until.take_if(|until| now >= *until);
-        let unicast = self.config.unicast || has_deaf_follower || self.unicast_until.is_some();
-        let is_off = matches!(self.state, State::Off { .. });
-        if !may_arm {
-            if !is_off {
+
+        let was_active = !matches!(self.state, State::Off { .. });
+        if !may_arm(cx.raft) {
+            if was_active {
                 guard!("armed-during-change");
                 cx.counters().aggregator_disarmed_for_membership += 1;
                 self.disarm(now);
-                return true;
             }
-            return false;
+            return was_active;
         }
+
+        // A new member counts only once an Arm has told the aggregator its boot id.
+        let is_new_epoch = self.epoch != cx.raft.membership().epoch;
+        let has_new_boot_ids = self.boot_ids != peers.boot_id_count();
         guard!(
             "armed-for-earlier-epoch",
-            !is_off && self.epoch != epoch && self.heard == heard
+            was_active && is_new_epoch && !has_new_boot_ids
         );
-        if !is_off && (self.epoch, self.heard) != (epoch, heard) {
-            // The aggregator does not know the boot id of the new member, so that member counts
-            // only after the next arming.
+        if was_active && (is_new_epoch || has_new_boot_ids) {
             cx.counters().aggregator_disarmed_for_membership += 1;
             self.disarm(now);
         }
+
+        let unicast = self.config.unicast || has_deaf_follower || self.unicast_until.is_some();
         if self.unicast != unicast {
             self.unicast = unicast;
-            if !is_off {
+            if was_active {
                 self.disarm(now);
                 return true;
             }
         }
+
         match self.state {
             State::Armed { .. } if self.lateness == Lateness::Missed => {
                 cx.counters().agg_commits_missed += 1;
-                let wait = self.missed(now, &timing);
+                let wait = self.missed(now);
                 self.disarm(now + wait);
                 return true;
             }
-            State::Asked { again_at } if now >= again_at => {
+            State::Asked { retry_at } if now >= retry_at => {
                 cx.counters().aggregator_arms_unanswered += 1;
                 self.send_arm(peers, cx);
             }
             State::Off { ask_at } if now >= ask_at => self.send_arm(peers, cx),
             State::Armed { .. } | State::Asked { .. } | State::Off { .. } => {}
         }
+
         false
     }
 
-    /// Returns when the leader's next timer for the aggregator expires. The aggregator is the
-    /// process that merges the followers' acknowledgements. The timers cover the leader's next
-    /// setup request (Arm), an overdue commit announcement from the aggregator, and the end of a
-    /// fallback to unicast.
+    /// The next deadline for sending an Arm, receiving an AggCommit or ending the unicast fallback.
     pub(crate) fn next_due(&self, raft: &Consensus) -> Option<Instant> {
+        if !may_arm(raft) {
+            return None;
+        }
+
         match self.state {
-            _ if !may_arm(raft) => None,
             State::Off { ask_at } => Some(ask_at),
-            State::Asked { again_at } => Some(again_at),
+            State::Asked { retry_at } => Some(retry_at),
             State::Armed { .. } => self.deadline().into_iter().chain(self.unicast_until).min(),
         }
     }
 
     fn send_arm(&mut self, peers: &Peers, cx: &mut Context<'_>) {
-        let me = self.config.me;
-        let boot_id = self.config.boot_id;
-        let timing = self.config.timing;
         let membership = cx.raft.membership();
+        self.request += 1;
+        self.epoch = membership.epoch;
+        self.boot_ids = peers.boot_id_count();
+        self.state = State::Asked {
+            retry_at: cx.now + self.back_off(),
+        };
+
         let members = membership.members.iter().map(|(id, member)| ArmMember {
             id: *id,
             voter: !matches!(member.role, MemberRole::Learner { .. }),
-            boot_id: if *id == me {
-                boot_id
+            boot_id: if *id == self.config.me {
+                self.config.boot_id
             } else {
                 peers.boot_id(*id).unwrap_or(0)
             },
             address: member.addresses.peers,
         });
-        let members = members.collect();
-        let epoch = membership.epoch;
-        self.request += 1;
-        (self.epoch, self.heard) = (epoch, peers.boot_id_count());
-        let again_at = cx.now + self.back_off(&timing);
-        self.state = State::Asked { again_at };
         let arm = Arm {
             request: self.request,
-            epoch,
+            epoch: self.epoch,
             first: self.first,
             unicast: self.unicast,
-            members,
+            members: members.collect(),
         };
+
         cx.counters().aggregator_arms_sent += 1;
         cx.out
             .send_to_aggregator(cx.raft.term(), &Message::Arm(arm));
     }
 
-    /// Handles the aggregator's reply to an Arm message, which asks it to combine the followers'
-    /// acknowledgements. Only the reply to the last Arm of this term counts.
+    /// Handles the reply to an Arm. Only the latest request of this term counts.
     pub(crate) fn handle_armed(&mut self, term: Term, armed: Armed, cx: &mut Context<'_>) {
         let is_asked = matches!(self.state, State::Asked { .. });
         let is_reply = is_asked && armed.request == self.request;
-        guard!("armed-of-other-term", term != cx.raft.term() && is_reply);
-        guard!(
-            "armed-of-other-request",
-            term == cx.raft.term() && !is_reply
-        );
-        if (term != cx.raft.term() || !is_reply) && !mutated!(AnyArmedAccepted) {
+        let is_current_term = term == cx.raft.term();
+        guard!("armed-of-other-term", !is_current_term && is_reply);
+        guard!("armed-of-other-request", is_current_term && !is_reply);
+        if (!is_current_term || !is_reply) && !mutated!(AnyArmedAccepted) {
             cx.counters().aggregator_arms_confirmed_late += 1;
             return;
         }
+
         self.disarm(Instant::FAR_FUTURE);
         self.state = State::Armed { id: armed.arm };
-        (self.sent, self.persisted_told) = (0, 0);
+        self.sent = 0;
+        self.reported_persisted = 0;
         cx.counters().aggregator_arms_confirmed += 1;
     }
 
-    /// Makes the leader stop using the aggregator, the process that merges the followers'
-    /// acknowledgements. The leader tries to set it up again at `ask_at` at the earliest.
+    /// Stops using the aggregator until at least `ask_at`.
     fn disarm(&mut self, ask_at: Instant) {
         self.state = State::Off { ask_at };
         self.awaited = None;
         self.lateness = Lateness::InTime;
-        (self.announced, self.exempt) = (0, 0);
+        self.announced = 0;
+        self.cancelled_waits = 0;
         self.figures.clear();
     }
 
-    /// Returns the time to wait before the leader again asks the aggregator to merge its followers'
-    /// acknowledgements (with an Arm message). Doubles that time for the following attempt, up to a
-    /// limit.
-    fn back_off(&mut self, timing: &Timing) -> Duration {
+    /// Returns the delay before the next Arm, and doubles it for the one after.
+    fn back_off(&mut self) -> Duration {
         let wait = self.backoff;
-        self.backoff = (wait * 2).min(timing.arm_retry_max);
+        self.backoff = (wait * 2).min(self.config.timing.arm_retry_max);
         wait
     }
 
-    /// Checks that the leader awaits an AggCommit only while the aggregator is set up (armed), and
-    /// only for an entry that was sent. An AggCommit is the message in which the aggregator merges
-    /// the followers' acknowledgements.
     pub(crate) fn check(&self) -> Result<(), String> {
         let is_idle = self.awaited.is_none() && self.lateness == Lateness::InTime;
         invariant!(
@@ -357,24 +322,19 @@ impl Aggregation {
             self.state
         );
         invariant!(
-            self.awaited.is_none_or(|(index, _)| index <= self.sent),
-            "an entry is awaited that was not sent"
+            self.awaited.is_none_or(|awaited| awaited.last <= self.sent),
+            "an AggCommit is awaited for an entry that was never sent"
         );
         Ok(())
     }
 }
 
-/// Methods for Appends that followers acknowledge to the aggregator, a process that merges
-/// acknowledgements for the leader. They also handle the AggCommit messages in which the aggregator
-/// announces the commit index.
+/// Armed Appends and AggCommits.
 impl Aggregation {
-    /// Decides whether followers acknowledge the new entries up to `last` to the leader or to the
-    /// aggregator, a process that merges acknowledgements. Returns the id to put in the Append: 0
-    /// selects the leader, and any other value the aggregator. The result is always 0 if
-    /// `is_direct` is set.
+    /// Returns the arm id for an Append that ends at `last`, or 0 to have it acknowledged directly.
     ///
-    /// The aggregator adds a hop, so an idle group bypasses it. A group is idle if each entry
-    /// during the last `Timing::fresh` was committed before the next was sent.
+    /// The aggregator adds a hop, so an idle group bypasses it. A group is idle if, for the last
+    /// `Timing::fresh`, every entry committed before the next was sent.
     pub(crate) fn arm_for(
         &mut self,
         last: LogIndex,
@@ -386,76 +346,73 @@ impl Aggregation {
         if raft.commit() + 1 < last {
             self.busy_until = now + self.config.timing.fresh;
         }
+
         if is_direct || now >= self.busy_until {
-            // These acknowledgements cover the earlier entries too, and the aggregator may get
-            // none.
-            self.exempt += u32::from(self.awaited.take().is_some());
+            // The direct acknowledgements also cover earlier entries, so the aggregator may never
+            // get any for those.
+            if self.awaited.take().is_some() {
+                self.cancelled_waits += 1;
+            }
             self.lateness = Lateness::InTime;
-            if self.exempt >= EXEMPT_MAX {
+            if self.cancelled_waits >= CANCELLED_WAITS_MAX {
                 self.disarm(now);
             }
             return 0;
         }
-        self.sent(now, last, raft.persisted());
+
+        self.record_append(now, last, raft.persisted());
         arm
     }
 
-    /// Records that the leader has sent the entries up to `last`, along with its own `persisted`
-    /// index. The followers will acknowledge these entries to the aggregator, the process that
-    /// merges acknowledgements.
-    fn sent(&mut self, now: Instant, last: LogIndex, persisted: LogIndex) {
+    /// Records an armed Append that ends at `last` and carries the leader's `persisted` index.
+    fn record_append(&mut self, now: Instant, last: LogIndex, persisted: LogIndex) {
         self.sent = last;
-        self.persisted_told = persisted;
-        self.awaited.get_or_insert((last, now));
+        self.reported_persisted = persisted;
+        self.awaited
+            .get_or_insert(AwaitedAppend { last, sent_at: now });
     }
 
-    /// The highest commit index that the aggregator has announced to all nodes since the leader
-    /// last set it up. The aggregator is a process that merges the followers' acknowledgements.
     pub(crate) fn announced(&self) -> LogIndex {
         self.announced
     }
 
-    /// Tells the aggregator, which merges acknowledgements, up to which index this leader has
-    /// persisted its log. Does nothing if an Append has already carried that index. The message
-    /// also reports `applied`, the leader's applied index.
+    /// Reports the leader's persisted index to the aggregator, unless an Append already has.
     pub(crate) fn report_persisted(
         &mut self,
         applied: LogIndex,
         peers: &Peers,
         cx: &mut Context<'_>,
     ) {
+        let Some(arm) = self.arm() else { return };
         let raft = cx.raft;
         let persisted = raft.persisted();
-        let commit = raft.commit();
-        let epoch = raft.membership().epoch;
-        let version = self.config.service.version();
-        let Some(arm) = self.arm() else { return };
-        // The aggregator only waits for entries that were sent under this arm id.
-        if persisted <= self.persisted_told || self.persisted_told >= self.sent {
+
+        // The aggregator waits only for entries sent under this arm id.
+        if persisted <= self.reported_persisted || self.reported_persisted >= self.sent {
             return;
         }
-        self.persisted_told = persisted;
+        self.reported_persisted = persisted;
+
         let tag = peers
             .ack_tag(self.config.me, arm, persisted, raft)
             .unwrap_or(0);
         let ack = AppendAck {
             matched: persisted,
             applied,
-            commit,
+            commit: raft.commit(),
             arm,
-            epoch,
+            epoch: raft.membership().epoch,
             tag,
-            version,
+            version: self.config.service.version(),
             ..AppendAck::default()
         };
+
         cx.counters().persisted_indexes_sent += 1;
         cx.out
             .send_to_aggregator(raft.term(), &Message::AppendAck(ack));
     }
 
-    /// Whether the members' indexes in an AggCommit (the aggregator's summary of acknowledgements)
-    /// count. It must have this leader's term and membership epoch, and the id of the aggregator's
-    /// current setup.
+    /// Accepts an AggCommit if it matches the leader's term, epoch and arm id.
     pub(crate) fn accepts(&mut self, term: Term, commit: &AggCommit, cx: &mut Context<'_>) -> bool {
         let raft = cx.raft;
         let counters = cx.counters();
@@ -473,19 +430,20 @@ impl Aggregation {
             counters.agg_commits_ignored_other_arm += 1;
             return false;
         }
+
         counters.agg_commits_received += 1;
-        self.exempt = 0;
+        self.cancelled_waits = 0;
         if !self.config.has_keys() {
             self.announce(cx.now, commit.commit.min(raft.log().last()));
         }
         true
     }
 
-    /// Records a follower's match index and applied index, as relayed by the aggregator that merges
-    /// acknowledgements. Returns whether they were accepted and are new. Both must lie within the
-    /// leader's log. A higher match index must also carry the follower's valid authentication tag
-    /// for `arm`, the id of the aggregator's setup.
-    pub(crate) fn takes_figures(
+    /// Records a follower's indexes from an AggCommit, and returns whether they are valid and new.
+    ///
+    /// Both must lie within the log, and a higher match index needs the follower's authentication
+    /// tag.
+    pub(crate) fn accept_figures(
         &mut self,
         arm: u64,
         member: &Figures,
@@ -498,31 +456,35 @@ impl Aggregation {
             cx.counters().agg_commit_indexes_ignored_beyond_log += 1;
             return false;
         }
-        let known = self.figures.get(&member.id).map_or(0, |known| known.0);
+
+        let known = self
+            .figures
+            .get(&member.id)
+            .map_or(0, |known| known.matched);
         if member.matched > known && !peers.is_genuine(arm, member, cx.raft) {
             guard!("figures-forged");
             cx.counters().agg_commit_indexes_ignored_unproved += 1;
             return false;
         }
+
         self.raise_figures(member.id, member.matched, member.applied)
     }
 
-    /// Records the commit index announced in `commit` by the aggregator, the process that merges
-    /// the followers' acknowledgements. Call this after Raft has processed the acknowledgements in
-    /// that message. Does nothing unless the cluster uses authentication keys.
+    /// In a cluster with keys, records the announced commit index once Raft has counted the
+    /// AggCommit's acknowledgements.
     ///
-    /// The recorded index is capped at Raft's own commit index, so an announcement counts only as
-    /// far as the acknowledgements prove it. If the rest stays unproven, the leader treats the
-    /// announcement as overdue and stops using the aggregator.
+    /// The index is capped at Raft's own, so it counts only as far as it was proven. If the rest
+    /// stays unproven, the AggCommit becomes overdue and the leader disarms.
     pub(crate) fn counted(&mut self, now: Instant, commit: &AggCommit, raft: &Consensus) {
         if self.config.has_keys() {
             self.announce(now, commit.commit.min(raft.commit()));
         }
     }
 
-    /// Checks whether the AggCommit that the leader awaits, the aggregator's summary of the
-    /// followers' acknowledgements, is late. Only the second call after the deadline counts it as
-    /// missing. By then, the I/O loop has read all datagrams that had arrived by the deadline.
+    /// Checks whether the awaited AggCommit is late.
+    ///
+    /// It counts as missed only on the second call after the deadline, by which time the I/O loop
+    /// has read every datagram that arrived in time.
     pub(crate) fn check_deadline(&mut self, now: Instant) {
         self.lateness = match self.lateness {
             _ if self.deadline().is_none_or(|at| now < at) => Lateness::InTime,
@@ -531,79 +493,87 @@ impl Aggregation {
         };
     }
 
-    /// Time at which the commit announcement (AggCommit) that the leader awaits from the aggregator
-    /// is overdue. `None` if it awaits none.
     fn deadline(&self) -> Option<Instant> {
-        self.awaited.map(|(_, since)| since + self.timeout())
+        Some(self.awaited?.sent_at + self.timeout())
     }
 
-    /// Time for which the leader waits for an AggCommit, the message in which the aggregator merges
-    /// the followers' acknowledgements.
     fn timeout(&self) -> Duration {
         self.rtt.timeout().max(self.leniency)
     }
 
-    /// Records that the aggregator's commit message (AggCommit) did not arrive in time. Returns how
-    /// long the leader waits before it sets up the aggregator again.
-    fn missed(&mut self, now: Instant, timing: &Timing) -> Duration {
+    /// Handles a missed AggCommit, and returns the delay before rearming.
+    fn missed(&mut self, now: Instant) -> Duration {
         let timeout = self.timeout();
         self.rtt.timed_out(timeout);
+
         if !self.unicast && self.announced == 0 {
             self.fruitless = self.fruitless.saturating_add(1);
             if self.fruitless == FRUITLESS_MAX {
                 tracing::warn!(
-                    "the aggregator answers, but commits nothing by multicast; asking it to send \
-                     copies"
+                    "the aggregator responds but commits nothing over multicast; switching it to \
+                     unicast"
                 );
             }
             if self.fruitless >= FRUITLESS_MAX {
                 self.unicast_until = Some(now + UNICAST_FOR);
             }
         }
-        self.leniency = (timeout * 2).min(timing.append_retry_max);
+
+        self.leniency = (timeout * 2).min(self.config.timing.append_retry_max);
         self.lenient_since = now;
-        self.back_off(timing)
+        self.back_off()
     }
 
-    /// Records the commit index that the aggregator has announced in an AggCommit message. If it
-    /// covers the awaited Append, also updates the round-trip estimate.
+    /// Records a commit index announced by the aggregator.
     fn announce(&mut self, now: Instant, commit: LogIndex) {
         self.announced = self.announced.max(commit);
-        let Some((index, since)) = self.awaited.filter(|(index, _)| *index <= commit) else {
+        let Some(awaited) = self.awaited.filter(|awaited| awaited.last <= commit) else {
             return;
         };
-        verify!(index <= self.sent, "only an entry that was sent is awaited");
-        self.rtt.sample(now.since(since));
+        verify!(
+            awaited.last <= self.sent,
+            "only an entry that was sent is awaited"
+        );
+
+        self.rtt.sample(now.since(awaited.sent_at));
+        self.lateness = Lateness::InTime;
+        self.backoff = self.config.timing.arm_retry_min;
         if !self.unicast {
             self.fruitless = 0;
         }
-        self.lateness = Lateness::InTime;
         if now.since(self.lenient_since) >= LENIENT_FOR {
             self.leniency /= 2;
             self.lenient_since = now;
         }
-        self.backoff = self.config.timing.arm_retry_min;
-        // Of the Appends in flight only the first was timed. The others count as sent now.
-        self.awaited = (self.sent > commit).then_some((self.sent, now));
+
+        // Only the first Append in flight was timed, so treat the rest as sent just now.
+        self.awaited = if self.sent > commit {
+            Some(AwaitedAppend {
+                last: self.sent,
+                sent_at: now,
+            })
+        } else {
+            None
+        };
     }
 
-    /// Records a member's match index and applied index, as the aggregator has reported them.
-    /// Returns whether either has risen.
+    /// Returns whether either index has advanced.
     fn raise_figures(&mut self, id: MemberId, matched: LogIndex, applied: LogIndex) -> bool {
         let known = self.figures.entry(id).or_default();
-        let is_new = matched > known.0 || applied > known.1;
-        *known = (matched.max(known.0), applied.max(known.1));
+        let is_new = matched > known.matched || applied > known.applied;
+        known.matched = known.matched.max(matched);
+        known.applied = known.applied.max(applied);
         is_new
     }
 }
 
-/// Whether followers may acknowledge to the aggregator. The group must have several voters, the
-/// latest membership must be committed and not joint, and no leader transfer may be under way.
+/// Whether the group has several voters, a stable membership and no leadership transfer in
+/// progress.
 fn may_arm(raft: &Consensus) -> bool {
     let membership = raft.membership();
-    let is_settled =
+    let is_stable =
         !membership.is_joint() && !raft.is_membership_uncommitted() || mutated!(ArmedDuringChange);
-    is_settled && membership.voters().count() > 1 && !raft.is_transferring()
+    is_stable && membership.voters().count() > 1 && !raft.is_transferring()
 }
 
 #[cfg(test)]
@@ -617,7 +587,8 @@ mod tests {
     /// A leader that has sent its first Arm message.
     fn asked() -> (Parts, Aggregation) {
         let (mut parts, _) = Parts::elected(|config| {
-            (config.mode, config.aggregator) = (Mode::HovercraftPlusPlus, Some(address(6000)))
+            config.mode = Mode::HovercraftPlusPlus;
+            config.aggregator = Some(address(6000));
         });
         let mut aggregation = Aggregation::new(START, &parts.config, 1);
         aggregation.maintain(false, &parts.peers, context!(parts, START));
@@ -632,7 +603,7 @@ mod tests {
     fn armed() -> (Parts, Aggregation) {
         let (mut parts, mut aggregation) = asked();
         aggregation.handle_armed(1, Armed { request: 1, arm: 9 }, context!(parts, START));
-        aggregation.sent(START, 1, 1);
+        aggregation.record_append(START, 1, 1);
         (parts, aggregation)
     }
 
@@ -721,24 +692,14 @@ mod tests {
     fn an_aggregator_that_is_always_overtaken_is_armed_again() {
         let (parts, mut aggregation) = armed();
         let last = parts.replica.raft().commit() + 2;
-        for _ in 0..EXEMPT_MAX {
-            assert_eq!(
-                [false, true].map(|direct| aggregation.arm_for(
-                    last,
-                    direct,
-                    START,
-                    parts.replica.raft()
-                )),
-                [9, 0]
-            );
+        for _ in 0..CANCELLED_WAITS_MAX {
+            let arms = [false, true]
+                .map(|direct| aggregation.arm_for(last, direct, START, parts.replica.raft()));
+            assert_eq!(arms, [9, 0]);
         }
-        assert_eq!(
-            (
-                aggregation.arm(),
-                aggregation.next_due(parts.replica.raft())
-            ),
-            (None, Some(START))
-        );
+
+        assert_eq!(aggregation.arm(), None);
+        assert_eq!(aggregation.next_due(parts.replica.raft()), Some(START));
     }
 
     #[test]
@@ -751,7 +712,7 @@ mod tests {
                 applied: 0,
                 tag: 0,
             };
-            aggregation.takes_figures(9, &figures, &parts.peers, context!(parts, START))
+            aggregation.accept_figures(9, &figures, &parts.peers, context!(parts, START))
         };
         assert_eq!([2, 1, 1].map(takes), [false, true, false]);
     }
@@ -775,7 +736,7 @@ mod tests {
     fn check_finds_an_agg_commit_that_is_awaited_without_an_arm_id() {
         assert_eq!(armed().1.check(), Ok(()));
         let (_, mut aggregation) = asked();
-        aggregation.sent(START, 1, 1);
+        aggregation.record_append(START, 1, 1);
         assert_broken(aggregation.check(), "is awaited");
     }
 }

@@ -1,7 +1,8 @@
-//! Signs that a leader should transfer leadership: it does not receive the clients' requests, or
-//! its disk or service hangs (docs/internals/protocol/loss.md#missing-body,
-//! docs/internals/protocol/elections.md#partition-pause-asymmetric-loss). It still sends
-//! heartbeats, so no follower would start an election by itself.
+//! Detects when a leader should hand over because it is deaf, or its disk or service hangs.
+//!
+//! Such a leader still sends heartbeats, so no follower would start an election. See
+//! docs/internals/protocol/loss.md#missing-body and
+//! docs/internals/protocol/elections.md#partition-pause-asymmetric-loss.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,115 +17,95 @@ use crate::message::Message;
 use crate::node::context::Context;
 use crate::node::roles::election::Election;
 
-/// Minimum number of requests per measurement period that the leader learns of only from followers,
-/// before it counts as cut off from the clients' multicast. A few lost datagrams must not cause a
-/// leader transfer.
+/// Minimum number of missed requests per window for a leader to count as deaf, so that a few lost
+/// datagrams don't cause a transfer.
 const DEAF_MIN: u64 = 16;
-/// Minimum time for which the leader remembers a follower's longest wait for its disk. The maximum
-/// is twice as long.
+/// Length of a period in `disk_waits`. A wait is remembered for one to two periods.
 const DISK_WAITS_KEPT: Duration = Duration::from_secs(10);
 
-/// Signs that a leader should hand over leadership.
+/// Evidence that a leader should hand over.
 #[derive(Debug, Default)]
 pub(super) struct Health {
-    /// Start of the time window in which ordered requests are counted, to detect that the leader
-    /// misses the clients' multicast.
+    /// Start of the current deafness window.
     since: Option<Instant>,
-    /// Number of requests ordered in the current time window.
+    /// Requests ordered in the current window.
     ordered: u64,
-    /// Number of requests appended to the log that the leader did not receive itself, but learned
-    /// of from a follower's ForwardIds message. They are counted by the number of the client's
-    /// authentication key.
+    /// How many of those were known only from ForwardIds, by client key.
     by_forward_ids: BTreeMap<u32, u64>,
     losses: Losses,
-    /// Rate limiter for the warning that one client's requests reach the followers, but not this
-    /// leader.
-    doubted: Recurring,
-    /// Rate limit for the warning that a leader transfer is postponed. This leader does not receive
-    /// the clients' multicast, but the required pause between transfers has not ended.
-    postponed: Recurring,
-    /// The follower that most recently told this leader about a client request or retransmission
-    /// that the leader had not received.
+    single_client_warning: Recurring,
+    postponed_warning: Recurring,
+    /// The follower that most recently reported a request that this leader missed.
     id_sender: Option<MemberId>,
-    /// The applied index, and the time since which committed entries after it have waited for
-    /// execution.
-    executed: Option<(LogIndex, Instant)>,
-    /// The index of an entry that is committed but not persisted on this leader, and since when
-    /// that holds.
-    unpersisted: Option<(LogIndex, Instant)>,
-    /// Total time that committed entries have waited to be persisted on this leader's own disk,
-    /// summed over consecutive long waits. One short wait resets the total to zero.
+    /// The applied index, and since when committed entries have been waiting behind it.
+    executed: Option<IndexSince>,
+    /// An entry that is committed but not yet persisted here.
+    unpersisted: Option<IndexSince>,
+    /// Total length of the current run of long waits for the local disk.
     lagged: Duration,
-    /// The commit index at the last Raft tick. `None` if the leader's own disk had not persisted
-    /// all committed entries at that tick.
+    /// The commit index at the last tick, if it was persisted locally by then.
     in_time: Option<LogIndex>,
-    /// The last commit index, and the time that its entry needed to commit.
-    committed: (LogIndex, Duration),
-    /// The longest disk wait that each follower has reported, in the current interval and in the
-    /// previous one.
+    last_commit: LogIndex,
+    /// How long the entry at `last_commit` took to commit.
+    commit_latency: Duration,
+    /// Each follower's longest reported disk wait, in the current and the previous period.
     disk_waits: [BTreeMap<MemberId, Duration>; 2],
-    /// Time at which the current interval ends, over which `disk_waits` collects each follower's
-    /// longest reported disk latency.
+    /// End of the current period.
     disk_waits_end: Instant,
-    /// Rate limiter for the warning that this leader transfers leadership because its disk or
-    /// service hangs or is slow.
-    stood_still: Recurring,
+    standstill_warning: Recurring,
 }
 
-/// The reason why a leader has fallen behind its followers in executing the log.
+#[derive(Clone, Copy, Debug)]
+struct IndexSince {
+    index: LogIndex,
+    since: Instant,
+}
+
+/// Why a leader executes the log more slowly than its followers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Standstill {
-    /// Execution is stuck: committed entries are waiting for the leader's disk or service, and none
-    /// of them gets executed.
+    /// Committed entries are waiting for the disk or the service, and none is being executed.
     Hang,
-    /// The disk makes progress, but much more slowly than those of a quorum.
+    /// The disk makes progress, but much more slowly than a quorum's.
     SlowDisk,
 }
 
-/// Distinguishes an overloaded leader from a deaf one, which the clients' multicast does not reach.
-/// Both miss requests, but the overloaded leader keeps receiving request packets meanwhile.
+/// Tells an overloaded leader from a deaf one. Both miss requests, but an overloaded leader keeps
+/// receiving packets.
 ///
-/// The comparison is in packets, because one dropped packet spoils a long request. A link that
-/// drops a third of the packets may spoil all requests, and still delivers most packets.
+/// Packets are compared rather than requests because one lost packet spoils a large request: a link
+/// that drops a third of them may deliver no complete request at all.
 #[derive(Debug, Default)]
 struct Losses {
-    /// Number of client requests that this leader did not receive itself, but that followers have
-    /// reported to it in the current measurement interval.
+    /// Missed requests reported by followers in this window.
     missed: u64,
-    /// Total packet count of the client requests that the leader missed, and added to the log only
-    /// because followers reported them. It covers the current measuring interval.
+    /// Total packets of the missed requests that were ordered in this window.
     packets_by_forward_ids: u64,
-    /// Total number of multicast client packets that this node had received at the start of the
-    /// current measurement period. A period starts when the leader misses a request.
+    /// Multicast client packets received before this window's first miss.
     packets_before: u64,
-    /// Until this time, the leader attributes missed client requests to overload rather than to
-    /// broken multicast. It learns of such requests from the followers that did receive them.
+    /// Until then, misses are attributed to overload.
     exempt_until: Instant,
 }
 
 impl Losses {
-    /// Ends a period of counting the requests that reached followers but not this leader. Returns
-    /// true if the leader missed them because it is overloaded, and not because multicast is
-    /// broken.
+    /// Closes the window, and returns whether overload explains the missed requests.
     ///
-    /// `packets` is the running total of multicast client packets that this node has received. If
-    /// it has grown enough meanwhile, multicast works, and the cause is overload. The result then
-    /// stays true for `kept_for`, the time for which followers keep the missed requests and may
-    /// report them.
+    /// It does if `packets`, the running total of multicast client packets, has grown enough. The
+    /// result then holds for `kept_for`, as long as followers may still report those requests.
     fn end_window(&mut self, now: Instant, packets: u64, kept_for: Duration) -> bool {
         let arrived = packets - self.packets_before;
         if self.missed.min(arrived) >= DEAF_MIN && arrived * 2 > self.packets_by_forward_ids {
             self.exempt_until = now + kept_for;
         }
-        (self.missed, self.packets_by_forward_ids) = (0, 0);
+
+        self.missed = 0;
+        self.packets_by_forward_ids = 0;
         now < self.exempt_until
     }
 }
 
 impl Health {
-    /// Counts a client request that the leader has appended to the log. If the leader learned of
-    /// the request only from a follower (in a ForwardIds message), `forwarded` is the request's
-    /// header.
+    /// Counts an ordered request. `forwarded` is its head if it was known only from ForwardIds.
     pub(super) fn ordered(&mut self, forwarded: Option<&RequestHead>) {
         self.ordered += 1;
         if let Some(head) = forwarded {
@@ -134,10 +115,8 @@ impl Health {
         }
     }
 
-    /// Records that `follower` has reported a client request that this leader did not receive.
-    /// `packets` is the total number of multicast packets that the leader has received from clients
-    /// so far.
-    pub(super) fn note_forward_ids(&mut self, follower: MemberId, packets: u64) {
+    /// Counts a missed request. `packets` is the running total of multicast client packets.
+    pub(super) fn record_miss(&mut self, follower: MemberId, packets: u64) {
         self.id_sender = Some(follower);
         if self.losses.missed == 0 {
             self.losses.packets_before = packets;
@@ -145,9 +124,7 @@ impl Health {
         self.losses.missed += 1;
     }
 
-    /// Detects that this leader misses most client requests and learns of them only from followers.
-    /// If so, returns a follower to which it should transfer leadership. Returns `None` otherwise,
-    /// and during the cooldown after the previous transfer.
+    /// Returns a successor if this leader is deaf, unless an earlier transfer was too recent.
     pub(super) fn watch_for_deafness(
         &mut self,
         config: &NodeConfig,
@@ -156,73 +133,69 @@ impl Health {
     ) -> Option<MemberId> {
         let now = cx.now;
         let window = config.timing.deaf_window;
-        let has_keys = config.has_keys();
         if now.since(*self.since.get_or_insert(now)) < window {
             return None;
         }
+
         let packets = cx.out.counters().client_packets_for_all;
         let is_overloaded = self
             .losses
             .end_window(now, packets, config.limits.unordered.age_max);
-        let id_sender = self.deaf(now, has_keys, is_overloaded)?;
+        let id_sender = self.deaf(now, config.has_keys(), is_overloaded)?;
+
         let pause = election.transfer_pause().remaining(now, window);
         if !pause.is_zero() {
             cx.counters().leadership_transfers_postponed += 1;
-            if self.postponed.occurs(now) {
+            if self.postponed_warning.occurs(now) {
                 tracing::warn!(
                     node = %config.me.node(),
                     ?pause,
-                    "most requests reach this leader only through followers, which delays them; an \
-                     earlier leader has handed over for the same reason, so this one waits; to \
-                     hand over now, run `hovercraft cluster transfer`"
+                    "most requests reach this leader only through followers, which delays them; \
+                     postponing the leadership transfer because an earlier leader handed over for \
+                     the same reason; to transfer now, run `hovercraft cluster transfer`"
                 );
             }
             return None;
         }
+
         tracing::warn!(
             node = %config.me.node(),
             to = %id_sender.node(),
             "client multicast does not reach this leader; transferring leadership"
         );
         cx.counters().leadership_transferred_multicast_lost += 1;
-        // Any member may be a later leader, and multicast may be what has failed.
+
+        // Unicast to every member, since any may lead later and multicast may be broken.
         let deaf = Message::Deaf(election.transfer_pause().begin(now, window));
-        for peer in cx
-            .raft
-            .membership()
-            .members
-            .keys()
-            .filter(|id| **id != config.me)
-        {
-            cx.send(peer.node(), &deaf);
+        for peer in cx.raft.membership().members.keys() {
+            if *peer != config.me {
+                cx.send(peer.node(), &deaf);
+            }
         }
+
         Some(id_sender)
     }
 
-    /// Records the disk latency `wait` that a follower has reported.
-    pub(super) fn note_disk_wait(&mut self, now: Instant, follower: MemberId, wait: Duration) {
+    pub(super) fn record_disk_wait(&mut self, now: Instant, follower: MemberId, wait: Duration) {
         if now >= self.disk_waits_end {
             self.disk_waits = [BTreeMap::new(), std::mem::take(&mut self.disk_waits[0])];
             self.disk_waits_end = now + DISK_WAITS_KEPT;
         }
+
         let longest = self.disk_waits[0].entry(follower).or_default();
         *longest = wait.max(*longest);
     }
 
-    /// Detects that this leader's disk or service hangs, or that its disk stalls briefly at each
-    /// sync. Returns `None` if neither is the case. Such a leader holds up the whole group, because
-    /// its heartbeats continue while its window of unapplied entries fills. `time` is the current
-    /// time on the clock that timestamps log entries.
+    /// Detects a hung disk or service, or a disk that stalls on every sync. Either blocks the whole
+    /// group, because the leader keeps sending heartbeats while its window fills.
     ///
-    /// This node has executed the log up to `applied`, and the fastest follower up to `ahead`. Only
-    /// entries up to `ahead` count as waiting, because a service that is merely busy takes equally
-    /// long on every node.
-    ///
-    /// Equally slow disks stall at different times. So a wait counts only if it is twice as long as
-    /// any recent disk wait of `successor`, the follower that would take over.
+    /// Only entries up to `ahead`, the fastest follower's applied index, count as waiting, because
+    /// a service that is merely busy is equally slow on every node. And since equally slow disks
+    /// stall at different times, a wait must be twice as long as any recently reported by
+    /// `successor`.
     pub(super) fn standstill(
         &mut self,
-        time: Instant,
+        log_time: Instant,
         timing: &Timing,
         applied: LogIndex,
         ahead: LogIndex,
@@ -231,85 +204,93 @@ impl Health {
     ) -> Option<Standstill> {
         let now = cx.now;
         let raft = cx.raft;
-        let stated = self
+        let commit = raft.commit();
+        if self.last_commit != commit {
+            self.last_commit = commit;
+            self.commit_latency = log_time.since(raft.log().time_at(commit));
+        }
+
+        let successor_wait = self
             .disk_waits
             .iter()
             .filter_map(|waits| waits.get(&successor?))
             .max();
-        let usual = stated.map_or(Duration::ZERO, |wait| *wait * 2);
-        let commit = raft.commit();
-        let timeout = timing.stuck_after;
-        if self.committed.0 != commit {
-            self.committed = (commit, time.since(raft.log().time_at(commit)));
-        }
-        // Among equally slow disks, this one may be late only because its syncs begin at other
-        // times.
-        let long = timing.election_min().max(self.committed.1 * 2).max(usual);
-        let lag = self.lag(now, raft.persisted(), commit, long);
-        let is_slow = lag >= timeout;
-        let due = commit.min(ahead);
-        let is_stuck = self.is_stuck(now, applied, due, timeout.max(usual));
-        let found = if is_stuck {
+        let tolerated = successor_wait.map_or(Duration::ZERO, |wait| *wait * 2);
+
+        // Among equally slow disks, ours may be late only because its syncs are out of phase.
+        let long_wait = timing
+            .election_min()
+            .max(self.commit_latency * 2)
+            .max(tolerated);
+        let lag = self.lag(now, raft.persisted(), commit, long_wait);
+        let timeout = timing.stuck_after.max(tolerated);
+        let is_stuck = self.is_stuck(now, applied, commit.min(ahead), timeout);
+
+        if raft.is_transferring() {
+            None
+        } else if is_stuck {
             Some(Standstill::Hang)
+        } else if lag >= timing.stuck_after {
+            Some(Standstill::SlowDisk)
         } else {
-            is_slow.then_some(Standstill::SlowDisk)
-        };
-        found.filter(|_| !raft.is_transferring())
+            None
+        }
     }
 
-    /// Resets the accumulated disk lag, because a leader transfer has begun. Returns whether to log
-    /// this transfer: a leader retries a failed one after each election timeout.
+    /// Resets the disk lag when a transfer starts. Returns whether to log it, since a failed
+    /// transfer is retried after every election timeout.
     pub(super) fn begin_transfer(&mut self, now: Instant) -> bool {
         self.lagged = Duration::ZERO;
-        self.stood_still.occurs(now)
+        self.standstill_warning.occurs(now)
     }
 
-    /// Checks whether this leader is missing client requests that its followers receive, and starts
-    /// a new counting period. If it missed most requests of the past period, returns the follower
-    /// that should lead instead.
+    /// Starts a new window, and returns a successor if the leader missed most requests in the last
+    /// one.
     ///
-    /// `is_exempt` says that overload explains the missed requests; the result is then `None`.
-    /// `has_keys` says that clients are authenticated. In that case, the check ignores misses that
-    /// a single client could have caused on purpose.
-    fn deaf(&mut self, now: Instant, has_keys: bool, is_exempt: bool) -> Option<MemberId> {
+    /// Misses don't count if overload explains them or, with authenticated clients, if a single
+    /// client could have caused them on purpose.
+    fn deaf(&mut self, now: Instant, has_keys: bool, is_overloaded: bool) -> Option<MemberId> {
         let by_forward_ids: u64 = self.by_forward_ids.values().sum();
-        let is_deaf_without = |some| {
-            !is_exempt
-                && by_forward_ids - some >= DEAF_MIN
-                && (by_forward_ids - some) * 2 > self.ordered - some
+        let is_deaf_without = |ignored| {
+            let missed = by_forward_ids - ignored;
+            !is_overloaded && missed >= DEAF_MIN && missed * 2 > self.ordered - ignored
         };
-        let is_deaf = is_deaf_without(if has_keys { self.of_one_client() } else { 0 });
-        if !is_deaf && is_deaf_without(0) && self.doubted.occurs(now) {
+
+        let untrusted = if has_keys { self.untrusted_misses() } else { 0 };
+        let is_deaf = is_deaf_without(untrusted);
+        if !is_deaf && is_deaf_without(0) && self.single_client_warning.occurs(now) {
             tracing::warn!(
                 keys = ?self.by_forward_ids.keys(),
                 "the requests of one client reach only followers; if multicast does not reach this \
                  leader, run `hovercraft cluster transfer`"
             );
         }
+
+        self.since = Some(now);
+        self.ordered = 0;
+        self.by_forward_ids.clear();
+
         let id_sender = self.id_sender.take();
-        (self.since, self.ordered, self.by_forward_ids) = (Some(now), 0, BTreeMap::new());
-        id_sender.filter(|_| is_deaf)
+        if is_deaf { id_sender } else { None }
     }
 
-    /// Returns how many of the requests that reached followers but not this leader could be the
-    /// work of one malicious client. Such a client could send requests only to the followers, so
-    /// these misses do not prove a multicast failure.
+    /// Number of misses that one malicious client could have caused by sending only to followers.
     ///
-    /// The count covers all unauthenticated requests, plus those of the client credential with the
-    /// most misses. The cluster owner's credential is left out, because the owner could transfer
-    /// leadership anyway.
-    fn of_one_client(&self) -> u64 {
-        let limited = self
+    /// That is all unauthenticated requests, plus those of the key with the most misses. The
+    /// owner's key is exempt because the owner can transfer leadership anyway.
+    fn untrusted_misses(&self) -> u64 {
+        let unauthenticated = self.by_forward_ids.get(&0).copied().unwrap_or(0);
+        let worst_key = self
             .by_forward_ids
             .range(1..)
-            .filter(|(key, _)| !ClientKey::is_of_owner(**key));
-        self.by_forward_ids.get(&0).unwrap_or(&0)
-            + limited.map(|(_, count)| count).max().unwrap_or(&0)
+            .filter(|(key, _)| !ClientKey::is_of_owner(**key))
+            .map(|(_, count)| *count)
+            .max();
+        unauthenticated + worst_key.unwrap_or(0)
     }
 
-    /// Returns for how long, in total, committed entries have waited to be persisted on this node's
-    /// disk. The total covers an unbroken series of waits that each lasted at least `long`; a
-    /// shorter wait resets it to zero. `persisted` and `commit` are this node's current indexes.
+    /// Updates and returns the total time that committed entries have waited for the local disk.
+    /// Any wait shorter than `long` resets it.
     fn lag(
         &mut self,
         now: Instant,
@@ -317,25 +298,32 @@ impl Health {
         commit: LogIndex,
         long: Duration,
     ) -> Duration {
-        if let Some((_, since)) = self.unpersisted.take_if(|(index, _)| *index <= persisted) {
-            let waited = now.since(since);
+        if let Some(entry) = self.unpersisted.take_if(|entry| entry.index <= persisted) {
+            let waited = now.since(entry.since);
             self.lagged = if waited >= long {
                 self.lagged + waited
             } else {
                 Duration::ZERO
             };
         }
+
         if commit > persisted {
-            self.unpersisted.get_or_insert((commit, now));
-        } else if self.in_time.is_some_and(|before| before < commit) {
-            self.lagged = Duration::ZERO;
+            self.unpersisted.get_or_insert(IndexSince {
+                index: commit,
+                since: now,
+            });
+            self.in_time = None;
+        } else {
+            if self.in_time.is_some_and(|before| before < commit) {
+                self.lagged = Duration::ZERO;
+            }
+            self.in_time = Some(commit);
         }
-        self.in_time = (commit <= persisted).then_some(commit);
+
         self.lagged
     }
 
-    /// Whether this node has applied no entry for `timeout`, although committed entries were
-    /// waiting.
+    /// Whether committed entries have been waiting for `timeout` without any being applied.
     fn is_stuck(
         &mut self,
         now: Instant,
@@ -344,11 +332,14 @@ impl Health {
         timeout: Duration,
     ) -> bool {
         match self.executed {
-            Some((before, since)) if before == applied && commit > applied => {
+            Some(IndexSince { index, since }) if index == applied && commit > applied => {
                 now.since(since) >= timeout
             }
             _ => {
-                self.executed = Some((applied, now));
+                self.executed = Some(IndexSince {
+                    index: applied,
+                    since: now,
+                });
                 false
             }
         }
@@ -375,9 +366,14 @@ mod tests {
             (0, 16, true),
         ] {
             let mut health = Health::default();
-            health.note_forward_ids(PEER, 0);
-            (0..own).for_each(|_| health.ordered(None));
-            (0..by_forward_ids).for_each(|_| health.ordered(Some(&RequestHead::NONE)));
+            health.record_miss(PEER, 0);
+            for _ in 0..own {
+                health.ordered(None);
+            }
+            for _ in 0..by_forward_ids {
+                health.ordered(Some(&RequestHead::NONE));
+            }
+
             assert_eq!(
                 health.deaf(at(100), false, false).is_some(),
                 is_deaf,
@@ -386,7 +382,7 @@ mod tests {
             assert_eq!(
                 health.deaf(at(200), false, false),
                 None,
-                "each window counts anew"
+                "each window starts from zero"
             );
         }
     }
@@ -397,12 +393,13 @@ mod tests {
         for (packets, is_overloaded) in [(16, false), (17, true)] {
             let mut health = Health::default();
             for _ in 0..DEAF_MIN {
-                health.note_forward_ids(PEER, 1000);
+                health.record_miss(PEER, 1000);
                 health.ordered(Some(&RequestHead {
                     body_len: 2000,
                     ..RequestHead::NONE
                 }));
             }
+
             let exempt = [0, 2999, 3000].map(|millis| {
                 health
                     .losses
@@ -445,7 +442,10 @@ mod tests {
             "an entry was executed"
         );
         assert!(!health.is_stuck(at(150), 9, 9, timeout));
-        assert!(!health.is_stuck(at(500), 9, 9, timeout), "no entry waits");
+        assert!(
+            !health.is_stuck(at(500), 9, 9, timeout),
+            "no entry is waiting"
+        );
         assert!(
             !health.is_stuck(at(501), 9, 10, timeout),
             "the entry has only just been committed"

@@ -1,18 +1,17 @@
-//! The leader of a term (docs/internals/protocol/normal-case.md#order-and-replier to
-//! docs/internals/protocol/normal-case.md#commit). It exists from the election until term or role
-//! change, and nothing of it outlasts that.
+//! The leader role, whose state lives only for one term.
 //!
-//! | part | decides |
+//! | Component | Decides |
 //! |---|---|
-//! | [`Orderer`] | which requests get the next entries, and which node answers each |
-//! | [`Replicator`] | what each follower is sent, and when it is sent again |
-//! | [`ReadIndexes`] | when a read index is safe to release |
-//! | [`Aggregation`] | whether followers acknowledge through the aggregator |
-//! | [`Health`] | whether another node should lead |
-//! | [`Upgrade`] | whether the version of the service can change |
+//! | [`Orderer`] | Which requests are ordered next, and which node replies to each |
+//! | [`Replicator`] | What to send to each follower, and when to retransmit |
+//! | [`ReadIndexes`] | When a read index is safe to release |
+//! | [`Aggregation`] | Whether followers acknowledge through the aggregator |
+//! | [`Health`] | Whether another node should lead |
+//! | [`Upgrade`] | Whether the service version can change |
 //!
-//! The leader never steps Raft. It returns entries to propose, acknowledgements to count and
-//! members to transfer leadership to.
+//! The leader never steps Raft itself. Instead it returns entries to propose, acknowledgements to
+//! count and targets for leadership transfer. See
+//! docs/internals/protocol/normal-case.md#order-and-replier.
 
 mod aggregation;
 mod health;
@@ -55,44 +54,37 @@ use crate::node::requests::intake::Intake;
 use crate::requests::fetcher::Missing;
 use crate::requests::repliers::QUEUE_MIN;
 
-/// Minimum time between two log lines about a pending upgrade of the service's version. It also
-/// gives a new leader time to hear from its followers.
+/// Minimum interval between log lines about a pending upgrade. Also gives a new leader time to hear
+/// from its followers.
 const UPGRADE_LOG_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a leader whose service state is diverged or lost waits for a follower that has applied
-/// more entries. After this time, it may transfer leadership even to a follower that has not.
+/// How long a leader with diverged or lost state waits for a follower that has applied more, before
+/// settling for one that hasn't.
 const UNSOUND_LEADS_FOR: Duration = Duration::from_secs(2);
 
-/// State of a leader in its term.
 #[derive(Debug)]
 pub(crate) struct Leader {
     config: Arc<NodeConfig>,
-    /// Time of the election.
     elected: Instant,
-    /// Value of the clock that timestamps log entries, at the moment when this leader was elected.
-    /// It continues from the timestamp in the last received heartbeat, plus the time elapsed since.
-    /// It is never earlier than the last entry's timestamp.
+    /// Log time at the election: extrapolated from the last heartbeat, and never before the last
+    /// entry's timestamp.
     log_time: Instant,
     orderer: Orderer,
     replicator: Replicator,
     read_indexes: ReadIndexes,
     aggregation: Aggregation,
     health: Health,
-    /// Requests that a failed node was supposed to answer, by log index. This leader sends their
-    /// replies instead.
+    /// Requests whose replies were taken over from a failed node.
     inherited: BTreeMap<LogIndex, (RequestHead, Bytes)>,
-    /// What this node's executable could upgrade the cluster to: a version of the service, with its
-    /// hash, and a version of the message and file format.
-    program: Offer,
-    /// The pending upgrade of the service's version that was logged last, and when it was logged.
-    logged_upgrade: (Option<Upgrade>, Instant),
+    /// The service version and format that this build supports.
+    offer: Offer,
+    logged_upgrade: Option<Upgrade>,
+    upgrade_logged_at: Instant,
 }
 
-/// Methods for beginning the leader's term and tracking the group's members during it.
+/// Lifecycle and membership.
 impl Leader {
-    /// Creates the state of a newly elected leader. `log_time` is the current value of the clock
-    /// with which leaders timestamp log entries. The first entry of the new term is already in the
-    /// log.
+    /// Creates a leader whose first entry of the term is already in the log.
     pub(crate) fn new(
         now: Instant,
         config: &Arc<NodeConfig>,
@@ -113,29 +105,25 @@ impl Leader {
             aggregation: Aggregation::new(now, config, last),
             health: Health::default(),
             inherited: BTreeMap::new(),
-            program: Offer::of(config.service.own()),
-            logged_upgrade: (None, now),
+            offer: Offer::of(config.service.own()),
+            logged_upgrade: None,
+            upgrade_logged_at: now,
         }
     }
 
-    /// Returns the current log time, which the leader writes into entries. It never follows the
-    /// wall clock and never goes back (docs/internals/protocol/sessions.md).
+    /// The current log time, which is monotonic and independent of the wall clock.
     pub(crate) fn time(&self, now: Instant) -> Instant {
         self.log_time + now.since(self.elected)
     }
 
-    /// The followers and their progress.
     pub(crate) fn followers(&self) -> &Followers {
         self.replicator.followers()
     }
 
-    /// Returns the leader's record of each follower's replication progress, so that the caller can
-    /// record events that affect only replication.
     pub(crate) fn replicator_mut(&mut self) -> &mut Replicator {
         &mut self.replicator
     }
 
-    /// The queue of requests that wait for an entry, and the assignment of replies to nodes.
     pub(crate) fn orderer_mut(&mut self) -> &mut Orderer {
         &mut self.orderer
     }
@@ -146,72 +134,77 @@ impl Leader {
             .heard_quorum(now, self.config.timing.election_min(), raft)
     }
 
-    /// Whether a quorum was heard within three heartbeats. That makes it unlikely that another node
-    /// leads too, because followers wait for longer before they suspect their leader.
+    /// Whether a quorum was heard within three heartbeats. Followers wait longer than that to
+    /// suspect their leader, so a rival is unlikely.
     pub(crate) fn is_unrivalled(&self, now: Instant, raft: &Consensus) -> bool {
         let within = self.config.timing.tick * 3 * Timing::HEARTBEAT_TICKS as u32;
         self.followers().heard_quorum(now, within, raft)
     }
 
-    /// Returns a predicate that says whether a follower has acknowledged nothing for an election
-    /// timeout. If `leader` is `None` (this node does not lead), the predicate is always false.
+    /// Returns a predicate for followers that haven't acknowledged within an election timeout. It
+    /// is always false if `leader` is `None`.
     pub(crate) fn silence(leader: Option<&Self>, now: Instant) -> impl Fn(MemberId) -> bool {
         move |member| {
-            leader.is_some_and(|leader| {
-                leader
-                    .followers()
-                    .acknowledging(now, leader.config.timing.election_min())
-                    .all(|id| id != member)
-            })
+            let Some(leader) = leader else {
+                return false;
+            };
+            let timeout = leader.config.timing.election_min();
+            leader
+                .followers()
+                .acknowledging(now, timeout)
+                .all(|id| id != member)
         }
     }
 
-    /// Whether the leader may propose anything: it has a quorum, and its term is persisted.
+    /// Whether the leader has a quorum and its term is persisted.
     ///
-    /// A node that is alone in its group waits for no votes, so it leads before its term is
-    /// persisted. If it crashed then, it would lead the same term again, with other entries at the
-    /// same indices.
+    /// A sole voter needs no votes, so it wins before its term is persisted. After a crash it would
+    /// lead the same term again, with different entries at the same indices.
     pub(crate) fn may_propose(&self, now: Instant, replica: &Replica) -> bool {
         !guard!("propose-before-term-persisted", !replica.is_term_safe())
             && self.has_quorum(now, replica.raft())
     }
 
-    /// Whether the leader may propose an entry that is not a client request, and the window of
-    /// unapplied entries has room for it. The node has executed the log up to `applied`.
+    /// Like [`Self::may_propose`], but also requires space in the window for one more entry.
     pub(crate) fn may_propose_entry(
         &self,
         now: Instant,
         replica: &Replica,
         applied: LogIndex,
     ) -> bool {
-        let has_room =
-            replica.raft().log().last() - applied < self.config.limits.window_entries_max as u64;
-        has_room && self.may_propose(now, replica)
+        let unapplied = replica.raft().log().last() - applied;
+        unapplied < self.config.limits.window_entries_max as u64 && self.may_propose(now, replica)
     }
 
-    /// Whether the leader may append client requests to the log. Its term must be persisted.
+    /// Whether the leader may order client requests.
     ///
-    /// The leader must classify each request as a read or a write, using the service version that
-    /// the log has set. So the result is false until the log has this cluster's own settings. It is
-    /// also false if the log has set a newer service version or data format than this program
-    /// knows. In that case the node stops when it executes the entry with that setting.
+    /// Requests are classified by the service version set in the log, so the log must contain this
+    /// cluster's settings, and this build must support their version and format. If it doesn't, the
+    /// node stops once it executes those settings.
     pub(crate) fn may_order(&self, replica: &Replica, peers: &Peers) -> bool {
         let settings = replica.raft().settings();
         let service = &self.config.service;
-        !guard!(
+        if guard!(
             "order-before-founding",
             !peers.has_own_settings(replica.raft())
-        ) && !guard!(
-            "order-for-later-version",
-            settings.service_version() > service.version()
-        ) && !guard!(
-            "order-for-later-format",
-            settings.service.format() > service.own().format()
-        ) && !guard!("order-before-term-persisted", !replica.is_term_safe())
+        ) {
+            return false;
+        }
+
+        let is_later_version = settings.service_version() > service.version();
+        if guard!("order-for-later-version", is_later_version) {
+            return false;
+        }
+
+        let is_later_format = settings.service.format() > service.own().format();
+        if guard!("order-for-later-format", is_later_format) {
+            return false;
+        }
+
+        !guard!("order-before-term-persisted", !replica.is_term_safe())
     }
 
-    /// Updates the leader after a membership change. It now replicates its log to `members`, and
-    /// chooses among the voters in `raft` when it assigns a node to answer a client.
+    /// Applies a membership change. All `members` receive the log, but only voters act as repliers.
     pub(crate) fn set_members(&mut self, now: Instant, members: &[MemberId], raft: &Consensus) {
         let voters: Vec<NodeId> = raft.membership().incoming().map(MemberId::node).collect();
         self.replicator.set_members(now, members);
@@ -219,16 +212,12 @@ impl Leader {
         self.orderer.repliers_mut().set_nodes(&voters);
     }
 
-    /// Returns the status report about the follower `member`; `None` if it is not a follower.
     pub(crate) fn status_of(&self, now: Instant, member: MemberId) -> Option<PeerStatus> {
-        Some(
-            self.followers()
-                .get(member)?
-                .status(now, self.orderer.repliers().owed(member.node())),
-        )
+        let progress = self.followers().get(member)?;
+        let owed = self.orderer.repliers().owed(member.node());
+        Some(progress.status(now, owed))
     }
 
-    /// Returns the length and the limit of each queue that can grow in a leader.
     pub(crate) fn queues(&self) -> impl Iterator<Item = Queue> {
         self.orderer
             .queues()
@@ -236,8 +225,6 @@ impl Leader {
             .chain([self.read_indexes.queue()])
     }
 
-    /// Checks the invariants of the leader's components for ordering requests, replicating the log
-    /// and using the aggregator. `members` are the members of the group other than this leader.
     pub(crate) fn check(&self, members: &[MemberId], raft: &Consensus) -> Result<(), String> {
         self.orderer.check(raft.log().last())?;
         self.replicator.check(members, raft)?;
@@ -245,21 +232,18 @@ impl Leader {
     }
 }
 
-/// Methods that put client requests into the order of the log.
+/// Ordering.
 impl Leader {
-    /// Number of requests that wait to be ordered. It may include requests whose bodies have been
-    /// removed meanwhile.
+    /// Number of requests waiting to be ordered, including any whose bodies have since been
+    /// evicted.
     pub(crate) fn pending(&self) -> usize {
         self.orderer.pending()
     }
 
-    /// Returns log entries for the next waiting client requests, to be proposed to Raft. Their
-    /// number is bounded by the limits on each node's outstanding replies and on the leader's
-    /// unapplied entries.
+    /// Returns the next entries to propose, as far as the replier queues and the window allow.
     ///
-    /// Each returned entry is already assigned to the node that will reply to the client. So the
-    /// caller must call [`Self::ordered`] if Raft appends the entries, or `Orderer::retract` if
-    /// Raft refuses them.
+    /// Repliers are already assigned, so the caller must call [`Self::ordered`] if Raft appends the
+    /// entries, or `Orderer::retract` if it refuses them.
     pub(crate) fn next_batch(
         &mut self,
         intake: &Intake,
@@ -272,20 +256,21 @@ impl Leader {
         if self.orderer.pending() == 0 {
             return None;
         }
-        // A restarted node does not know the size of its tables yet, so it cannot enforce the
-        // quota.
+
+        // A restarted node can't enforce the quota until it knows the size of its tables.
         let is_replaying = execution.is_replaying()
             && !self.orderer.has_applied_earlier_terms(execution.applied());
         if is_replaying || !self.has_quorum(now, raft) {
             cx.counters().ordering_stalls += 1;
             return None;
         }
+
         let at = Position {
             last: raft.log().last(),
             applied: execution.applied(),
             time: self.time(now),
         };
-        let (entries, is_stalled) = self.orderer.next_batch(
+        let batch = self.orderer.next_batch(
             at,
             self.replicator.followers(),
             intake,
@@ -293,37 +278,43 @@ impl Leader {
             bodies,
             cx,
         );
-        let unapplied = execution.operations_until(at.last + entries.len() as u64);
+
+        let unapplied = execution.operations_until(at.last + batch.entries.len() as u64);
         self.orderer
-            .follow_service(execution.backlog_mut(), unapplied);
-        cx.counters().ordering_stalls += u64::from(is_stalled);
-        (!entries.is_empty()).then_some(entries)
+            .adapt_to_service(execution.backlog_mut(), unapplied);
+
+        if batch.is_stalled {
+            cx.counters().ordering_stalls += 1;
+        }
+        if batch.entries.is_empty() {
+            return None;
+        }
+        Some(batch.entries)
     }
 
-    /// Updates the leader's queue of waiting requests and its counters after its latest batch of
-    /// requests was appended to `log`, from the index `first` on.
+    /// Dequeues the last batch after Raft has appended it, starting at index `first`.
     pub(crate) fn ordered(&mut self, first: LogIndex, log: &Log, out: &mut Outbox) {
-        out.counters_mut().batches_proposed += 1;
+        let counters = out.counters_mut();
+        counters.batches_proposed += 1;
+
         for index in first..=log.last() {
-            let is_by_forward_ids = self.orderer.pop();
-            self.health.ordered(
-                is_by_forward_ids
-                    .then(|| log.get(index))
-                    .flatten()
-                    .map(|record| &record.entry.request),
-            );
-            let is_marked = log
-                .get(index)
-                .is_some_and(|record| record.entry.mark != Mark::NONE);
-            out.counters_mut().requests_marked += u64::from(is_marked);
-            out.counters_mut().requests_ordered += 1;
-            out.counters_mut().requests_ordered_by_forward_ids += u64::from(is_by_forward_ids);
+            let entry = log.get(index).map(|record| &record.entry);
+            counters.requests_ordered += 1;
+            if entry.is_some_and(|entry| entry.mark != Mark::NONE) {
+                counters.requests_marked += 1;
+            }
+
+            let was_forwarded = self.orderer.pop();
+            if was_forwarded {
+                counters.requests_ordered_by_forward_ids += 1;
+                self.health.ordered(entry.map(|entry| &entry.request));
+            } else {
+                self.health.ordered(None);
+            }
         }
     }
 
-    /// Chooses the node that will answer clients for the next log entry. That entry holds no
-    /// request, only a timestamp and session updates such as keep-alives. Returns `None` if every
-    /// node already owes the maximum number of replies.
+    /// Chooses the replier for a tick entry. Returns `None` if every replier's queue is full.
     pub(crate) fn announce_replier(
         &mut self,
         now: Instant,
@@ -343,7 +334,7 @@ impl Leader {
         )
     }
 
-    /// Notes that this node has executed the entries up to `index`, and has sent its replies.
+    /// Records that this node has applied the log up to `index` and sent its replies.
     pub(crate) fn handle_applied(&mut self, now: Instant, index: LogIndex) {
         self.orderer
             .repliers_mut()
@@ -351,14 +342,12 @@ impl Leader {
         self.replicator.handle_applied(index);
     }
 
-    /// Notes whether the service has panicked on this node.
+    /// Records whether the local service has panicked.
     pub(crate) fn set_halted(&mut self, is_halted: bool) {
         self.replicator.set_halted(is_halted);
     }
 
-    /// Handles a follower's list of client requests that it has received but that still have no log
-    /// entry. The leader fetches the ones that it lacks, which were lost on their way to the
-    /// leader.
+    /// Fetches the requests reported by a follower that never reached the leader.
     pub(crate) fn handle_forward_ids(
         &mut self,
         from: MemberId,
@@ -367,24 +356,28 @@ impl Leader {
         cx: &mut Context<'_>,
     ) {
         cx.counters().forward_ids_received += 1;
+
         for identity in &forward_ids.identities {
-            if self.wants_forwarded_id(cx.now, from, identity, cx.raft, bodies) {
-                bodies.note_missing(cx.now, Missing::of_forward_ids(*identity, from), cx.out);
-                if cx.raft.membership().may_lead(from) {
-                    self.health
-                        .note_forward_ids(from, cx.out.counters().client_packets_for_all);
-                }
+            if !self.wants_forwarded_id(cx.now, from, identity, cx.raft, bodies) {
+                continue;
+            }
+
+            bodies.note_missing(cx.now, Missing::of_forward_ids(*identity, from), cx.out);
+            if cx.raft.membership().may_lead(from) {
+                self.health
+                    .record_miss(from, cx.out.counters().client_packets_for_all);
             }
         }
     }
 
-    /// Whether the leader should fetch a client request from the follower `by`, which has reported
-    /// the request's id, `identity`. This may be needed even if the request is in the leader's log,
-    /// because the follower's copy has the client's current address.
+    /// Whether to fetch a request that `from` reported in ForwardIds.
+    ///
+    /// This can be necessary even if the request is in the log, because the follower's copy carries
+    /// the client's current address.
     fn wants_forwarded_id(
         &self,
         now: Instant,
-        by: MemberId,
+        from: MemberId,
         identity: &Digest,
         raft: &Consensus,
         bodies: &mut Bodies,
@@ -392,49 +385,53 @@ impl Leader {
         if bodies.unordered().contains(identity) {
             return false;
         }
+
         let log = raft.log();
-        let Some((index, record)) = log
-            .find(identity)
-            .and_then(|index| Some((index, log.get(index)?)))
-        else {
+        let Some(index) = log.find(identity) else {
             return true;
         };
+        let Some(record) = log.get(index) else {
+            return true;
+        };
+
         let has_applied = self
             .followers()
-            .get(by)
+            .get(from)
             .is_some_and(|follower| follower.reported().applied() >= index);
         if record.entry.request.session.is_none() {
-            // When no node remembers a sessionless request any more, the same bytes are a new one.
-            // No node remembers a read, but the ForwardIds may be older than the follower's entry.
+            // Once every node has forgotten a sessionless request, the same bytes count as a new
+            // one. Reads are never remembered, but the ForwardIds may predate the follower's entry.
             let is_copy = bodies.was_ordered(now, &record.entry.request);
             return !guard!("forwarded-id-was-ordered", is_copy)
                 && (has_applied || !record.entry.read_only);
         }
-        // The entry has left the follower's log, and its client still retransmits. A ForwardIds
-        // message about a young entry does not show that: the follower may have sent it just before
-        // the Append arrived.
+
+        // The entry has left the follower's log, yet the client is still retransmitting. We can't
+        // conclude that for a recent entry, whose Append may have crossed the ForwardIds.
         has_applied && bodies.is_old(now, record.at)
     }
 
-    /// Takes over the client replies that the failed member `gone` was assigned to send, and may
-    /// not have sent.
+    /// Takes over the replies that a failed member may not have sent.
     ///
-    /// Only its newest entries are considered, because a node can owe only a limited number of
-    /// replies. A reply is skipped if the client has acknowledged it in a later request. Entries
-    /// written before a disaster recovery are skipped too; their cluster id differs from `cluster`
-    /// (docs/internals/protocol/clusters.md#timelines).
-    pub(crate) fn inherit_from(&mut self, gone: MemberId, log: &Log, cluster: ClusterId) {
+    /// Only its newest entries matter, because replier queues are bounded. Replies that the client
+    /// has since acknowledged are skipped, as are entries from before a disaster recovery (see
+    /// docs/internals/protocol/clusters.md#timelines).
+    pub(crate) fn inherit_from(&mut self, failed: MemberId, log: &Log, cluster: ClusterId) {
         if !self.config.mode.is_spread() {
             return;
         }
+
         let window = self.config.limits.window_entries_max as u64;
-        let recent = (log.first().max(log.last().saturating_sub(window))..=log.last()).rev();
-        let mut room = self.config.limits.replier_queue_max;
-        let mut unacknowledged = BTreeMap::new();
-        for (index, record) in recent.filter_map(|index| Some((index, log.get(index)?))) {
-            let entry = &record.entry;
-            let head = record.entry.request;
-            if room == 0
+        let queue_max = self.config.limits.replier_queue_max;
+        let oldest = log.first().max(log.last().saturating_sub(window));
+        let mut assigned = 0;
+        let mut first_unacked = BTreeMap::new();
+
+        for index in (oldest..=log.last()).rev() {
+            let Some(record) = log.get(index) else {
+                continue;
+            };
+            if assigned == queue_max
                 || guard!(
                     "inherit-from-earlier-cluster",
                     !log.settings_at(index).cluster.agrees_with(cluster)
@@ -442,57 +439,63 @@ impl Leader {
             {
                 break;
             }
-            let is_answered = head
-                .session
-                .filter(|_| entry.is_request() && !head.opens_session())
-                .is_some_and(|session| {
-                    session.seq
-                        < *unacknowledged
-                            .entry(session.client)
-                            .or_insert(session.first_unacked)
-                });
-            if entry.is_request() && entry.replier == gone.node() {
-                room -= 1;
-                // A short log may drop the entry as soon as it is applied. An old request for a
-                // session shows no sign of its reply, so it counts only among the last entries.
-                let is_old_opening =
-                    head.opens_session() && self.config.limits.replier_queue_max - room > QUEUE_MIN;
-                if !is_answered && !is_old_opening {
-                    self.inherited.insert(index, (head, record.body.clone()));
+            if !record.entry.is_request() {
+                continue;
+            }
+
+            let head = record.entry.request;
+            let is_answered = match head.session {
+                Some(session) if !head.opens_session() => {
+                    let newest = first_unacked
+                        .entry(session.client)
+                        .or_insert(session.first_unacked);
+                    session.seq < *newest
                 }
+                _ => false,
+            };
+            if record.entry.replier != failed.node() {
+                continue;
+            }
+            assigned += 1;
+
+            // Nothing tells us whether a request to open a session was answered, so only take over
+            // the most recent ones.
+            let is_old_opening = head.opens_session() && assigned > QUEUE_MIN;
+            if !is_answered && !is_old_opening {
+                // Keep the body, as a short log may drop the entry as soon as it's applied.
+                self.inherited.insert(index, (head, record.body.clone()));
             }
         }
     }
 
-    /// Removes and returns a request whose reply the leader has taken over from a failed member.
-    /// Only requests with a log index up to `applied` are returned. The leader answers as if the
-    /// client had retransmitted the request, which it would do later anyway. A client that already
-    /// has its reply ignores the duplicate.
+    /// Removes and returns an inherited request whose entry has been applied.
+    ///
+    /// The caller handles it like a client retransmission. A client that already has the reply
+    /// ignores the duplicate.
     pub(crate) fn take_inherited(
         &mut self,
         applied: LogIndex,
         out: &mut Outbox,
     ) -> Option<(RequestHead, Bytes)> {
-        loop {
-            let (head, body) = self
-                .inherited
-                .first_entry()
-                .filter(|first| *first.key() <= applied)?
-                .remove();
-            // A sessionless client could take the reply for that to another request.
+        while let Some(first) = self.inherited.first_entry()
+            && *first.key() <= applied
+        {
+            let (head, body) = first.remove();
+            // A sessionless client could mistake the reply for that of another request.
             if !guard!("inherit-sessionless", head.session.is_none()) {
                 out.counters_mut().replies_taken_over += 1;
                 return Some((head, body));
             }
         }
+
+        None
     }
 }
 
-/// Replication of the leader's log to the followers.
+/// Replication.
 impl Leader {
-    /// Sends the followers what is new since the last call, such as log entries and the commit
-    /// index. Also reports this leader's persisted index and `applied` index to the aggregator (a
-    /// process that merges acknowledgements), if necessary.
+    /// Sends new entries and commit indexes to the followers, and reports the leader's own progress
+    /// to the aggregator.
     pub(crate) fn replicate(&mut self, applied: LogIndex, peers: &Peers, cx: &mut Context<'_>) {
         let time = self.time(cx.now);
         let Self {
@@ -503,9 +506,11 @@ impl Leader {
             aggregation,
             ..
         } = self;
+
         orderer
             .repliers_mut()
             .measure(cx.now, cx.raft.commit(), replicator.followers().in_step());
+
         let is_awaited = |told, commit| {
             orderer.pending() > 0
                 || orderer
@@ -517,27 +522,29 @@ impl Leader {
         aggregation.report_persisted(applied, peers, cx);
     }
 
-    /// Sets up (arms) the aggregator if there is one, or continues without it if it does not
-    /// answer.
+    /// Arms the aggregator, if there is one, or falls back to direct acknowledgements if it doesn't
+    /// respond.
     pub(crate) fn maintain_aggregator(&mut self, peers: &Peers, cx: &mut Context<'_>) {
-        if cx.out.aggregator().is_some()
-            && self
-                .aggregation
-                .maintain(self.followers().has_deaf_follower(), peers, cx)
-        {
+        if cx.out.aggregator().is_none() {
+            return;
+        }
+
+        let has_deaf_follower = self.followers().has_deaf_follower();
+        let must_retransmit = self.aggregation.maintain(has_deaf_follower, peers, cx);
+        if must_retransmit {
             self.replicator.retransmit_now(&self.aggregation, cx);
         }
     }
 
-    /// Whether this leader has committed an entry of its term and is not transferring leadership.
-    /// It must also owe clients no replies that it has taken over from a failed member.
+    /// Whether the leader has committed in its term, isn't transferring leadership, and has no
+    /// inherited replies left.
     pub(crate) fn is_steady(&self, raft: &Consensus) -> bool {
         raft.commit_is_current() && !raft.is_transferring() && self.inherited.is_empty()
     }
 
-    /// Chooses the node that replies to a request that arrives while the group is idle. It is
-    /// called at every Raft tick. `service_wait` is the time for which entries wait to be executed
-    /// on this node.
+    /// Chooses the replier for requests that arrive while the group is idle. Called every tick.
+    ///
+    /// `service_wait` is how long entries wait for execution on this node.
     pub(crate) fn choose_first_replier(
         &mut self,
         now: Instant,
@@ -553,15 +560,14 @@ impl Leader {
         self.orderer.repliers_mut().set_first(first);
     }
 
-    /// Retransmits the entries that were not acknowledged in time.
     pub(crate) fn retransmit_unacknowledged(&mut self, cx: &mut Context<'_>) {
         self.replicator
             .retransmit_unacknowledged(&self.aggregation, cx);
     }
 
-    /// Records an Append acknowledgement that `from` has sent in the current term. Returns the
-    /// acknowledgement to pass on to Raft. `None` if `ack` names an index beyond the leader's log,
-    /// or `from` is not a follower.
+    /// Records an acknowledgement from the current term, and returns the one to pass on to Raft.
+    ///
+    /// Returns `None` if it points beyond the log or `from` isn't a follower.
     pub(crate) fn note_ack(
         &mut self,
         from: MemberId,
@@ -574,9 +580,11 @@ impl Leader {
             cx.counters().acks_ignored_beyond_log += 1;
             return None;
         }
+
         let counted = self
             .replicator
             .note_ack(now, self.time(now), from, ack, cx.raft)?;
+
         let repliers = self.orderer.repliers_mut();
         repliers.applied(now, from.node(), ack.applied);
         repliers.acknowledged(
@@ -584,16 +592,18 @@ impl Leader {
             ack.matched,
             now + self.config.timing.applied_report,
         );
+
         if ack.heartbeat {
             self.health
-                .note_disk_wait(now, from, Duration::from_micros(ack.disk_wait_us.into()));
+                .record_disk_wait(now, from, Duration::from_micros(ack.disk_wait_us.into()));
         }
+
         Some(counted)
     }
 
-    /// Records that a follower is receiving the snapshot at `index`, so that the leader keeps the
-    /// log after that index. If the log begins later, the follower will be told to fetch a newer
-    /// snapshot.
+    /// Retains the log after `index` while a follower receives the snapshot at that index.
+    ///
+    /// If those entries are already gone, the follower will be told to fetch a newer snapshot.
     pub(crate) fn handle_receiving(&mut self, from: MemberId, index: LogIndex, raft: &Consensus) {
         if index + 1 >= raft.log().oldest()
             && raft.peer(from).is_some_and(|(matched, _)| matched < index)
@@ -602,9 +612,9 @@ impl Leader {
         }
     }
 
-    /// Handles a follower's report that its snapshot or log covers all entries up to a given one.
-    /// Returns an equivalent acknowledgement of an Append, but only if the leader's own log
-    /// contains that entry. The check is needed because the follower's snapshot may come from a
+    /// Converts a follower's Installed report into an acknowledgement.
+    ///
+    /// The entry must be in the leader's own log, because the follower's snapshot may come from a
     /// later term.
     pub(crate) fn handle_installed(
         &mut self,
@@ -622,6 +632,7 @@ impl Leader {
                 ..AppendAck::default()
             });
         }
+
         if installed.index < cx.raft.log().oldest() {
             guard!("installed-before-log");
             self.replicator.send_behind(from, cx);
@@ -632,23 +643,17 @@ impl Leader {
         None
     }
 
-    /// When the leader must next try to set up (arm) the aggregator, or when the awaited AggCommit
-    /// is overdue.
+    /// When to retry arming the aggregator, or when the expected AggCommit is overdue.
     pub(crate) fn aggregator_due(&self, raft: &Consensus) -> Option<Instant> {
         self.aggregation.next_due(raft)
     }
 
-    /// Returns the leader's state for using the aggregator, the process that merges the followers'
-    /// acknowledgements. The caller passes the aggregator's messages and the related timeouts to
-    /// it.
     pub(crate) fn aggregation_mut(&mut self) -> &mut Aggregation {
         &mut self.aggregation
     }
 
-    /// Records a member's match index and applied index (`figures`), as reported by the aggregator,
-    /// the process that merges the followers' acknowledgements. The aggregator assigns a new id
-    /// each time the leader sets it up; `arm` is the id in the report. Returns whether the caller
-    /// must pass the indexes to Raft as an acknowledgement.
+    /// Records a member's progress as reported by the aggregator. Returns whether the caller must
+    /// pass it to Raft as an acknowledgement.
     pub(crate) fn note_figures(
         &mut self,
         arm: u64,
@@ -656,16 +661,18 @@ impl Leader {
         peers: &Peers,
         cx: &mut Context<'_>,
     ) -> bool {
-        if figures.id == self.config.me || !self.aggregation.takes_figures(arm, figures, peers, cx)
+        if figures.id == self.config.me || !self.aggregation.accept_figures(arm, figures, peers, cx)
         {
             return false;
         }
+
         let Some(is_new) =
             self.replicator
                 .note_figures(figures.id, figures.matched, figures.applied)
         else {
             return false;
         };
+
         self.orderer
             .repliers_mut()
             .applied(cx.now, figures.id.node(), figures.applied);
@@ -673,7 +680,7 @@ impl Leader {
     }
 }
 
-/// Read indexes for direct reads.
+/// Direct reads.
 impl Leader {
     pub(crate) fn read_indexes(&self) -> &ReadIndexes {
         &self.read_indexes
@@ -683,7 +690,7 @@ impl Leader {
         &mut self.read_indexes
     }
 
-    /// Accepts a query that the `process` of `from` has made in this term. `from` may be this node.
+    /// Accepts a read index query from the current term. `from` may be this node.
     pub(crate) fn handle_read_query(
         &mut self,
         from: MemberId,
@@ -695,46 +702,43 @@ impl Leader {
             .handle_query(from, process, query, self.time(cx.now), cx);
     }
 
-    /// Sends the confirmed read indexes, and the next round. Returns the reply to this node's own
-    /// query.
+    /// Releases confirmed read indexes and starts the next round. Returns the answer to this node's
+    /// own query.
     pub(crate) fn advance_reads(&mut self, cx: &mut Context<'_>) -> Option<ReadIndex> {
         let followers = self.replicator.followers();
         let Context { now, raft, .. } = *cx;
-        // Rounds that bring back no confirmations would keep the followers from electing a leader
-        // that does have a quorum
-        // (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss).
+        // Without this check, rounds that are never confirmed would keep the followers from
+        // electing a leader that does have a quorum. See
+        // docs/internals/protocol/elections.md#partition-pause-asymmetric-loss.
         let has_quorum = || followers.heard_quorum(now, self.config.timing.election_min(), raft);
         self.read_indexes.advance(has_quorum, followers, cx)
     }
 }
 
-/// Methods for upgrading the version of the service that the cluster runs.
+/// Upgrades.
 impl Leader {
-    /// Returns the pending upgrade to a newer service version or data format, based on what the
-    /// members' executables support. Returns `None` if no member is known to support anything newer
-    /// than the cluster runs. `agrees` is whether this leader itself agrees to upgrade; if not, it
-    /// counts as not ready.
+    /// Returns the pending upgrade, if any member supports a newer service version or format.
+    ///
+    /// The leader itself counts as ready only if it `agrees`.
     pub(crate) fn upgrade(&self, now: Instant, agrees: bool, raft: &Consensus) -> Option<Upgrade> {
-        let settings = Some(raft.settings()).filter(|settings| settings.service_version() > 0)?;
-        let fingerprint = if agrees { self.program.fingerprint } else { 0 };
-        let own = (
-            self.config.me.node(),
-            Some(Offer {
-                fingerprint,
-                ..self.program
-            }),
-        );
+        let settings = raft.settings();
+        if settings.service_version() == 0 {
+            return None;
+        }
+
+        let own = Offer {
+            fingerprint: if agrees { self.offer.fingerprint } else { 0 },
+            ..self.offer
+        };
         let awaited = raft.membership().awaited.iter();
-        let members = [own]
-            .into_iter()
-            .chain(self.followers().programs(now))
+        let members = std::iter::once((self.config.me.node(), Some(own)))
+            .chain(self.followers().offers(now))
             .chain(awaited.map(|node| (*node, None)));
         Upgrade::find(&settings.service, settings.is_upgrade_held, members)
     }
 
-    /// Returns whether the service's version can be upgraded now. Otherwise logs what the upgrade
-    /// waits for, if that has changed. `agrees` is whether this node itself agrees to an upgrade.
-    /// The node calls this at every tick.
+    /// Returns whether an upgrade is ready, and otherwise logs any change in what blocks it. Called
+    /// every tick.
     pub(crate) fn watch_upgrade(&mut self, now: Instant, agrees: bool, raft: &Consensus) -> bool {
         let Some(upgrade) = self.upgrade(now, agrees, raft) else {
             return false;
@@ -742,19 +746,21 @@ impl Leader {
         if upgrade.is_ready() {
             return true;
         }
-        let (logged, at) = &self.logged_upgrade;
-        if now.since(*at) >= UPGRADE_LOG_PAUSE && logged.as_ref() != Some(&upgrade) {
+
+        let has_changed = self.logged_upgrade.as_ref() != Some(&upgrade);
+        if has_changed && now.since(self.upgrade_logged_at) >= UPGRADE_LOG_PAUSE {
             tracing::info!(node = %self.config.me.node(), "{upgrade}");
-            self.logged_upgrade = (Some(upgrade), now);
+            self.logged_upgrade = Some(upgrade);
+            self.upgrade_logged_at = now;
         }
         false
     }
 }
 
-/// Reasons for a leader transfer. Each method returns the member that should lead instead.
+/// Leadership transfer. Each method returns the member that should take over, if any.
 impl Leader {
-    /// Returns a follower to transfer leadership to, if this leader misses the clients' multicast
-    /// and learns of most requests only from followers.
+    /// Detects that this leader misses the clients' multicast, and learns of most requests only
+    /// from followers.
     pub(crate) fn watch_for_deafness(
         &mut self,
         election: &mut Election,
@@ -763,9 +769,8 @@ impl Leader {
         self.health.watch_for_deafness(&self.config, election, cx)
     }
 
-    /// Checks whether this leader's disk or service hangs, or its disk is much slower than those of
-    /// its followers. If so, returns a follower that should take over leadership. That follower
-    /// must have applied the log beyond `applied`, the leader's applied index.
+    /// Detects that this leader's disk or service hangs, or that its disk is much slower than its
+    /// followers'. The successor must be ahead of the leader's `applied` index.
     pub(crate) fn watch_for_standstill(
         &mut self,
         applied: LogIndex,
@@ -781,53 +786,61 @@ impl Leader {
             .map(|follower| follower.reported().applied())
             .max()
             .unwrap_or(0);
+
         let time = self.time(now);
         let best = self.followers().most_applied(now, raft);
-        let successor = best.map(|(member, _)| member);
+        let successor = best.map(|best| best.member);
         let standstill =
             self.health
                 .standstill(time, &self.config.timing, applied, ahead, successor, cx)?;
-        let (to, _) = best.filter(|(_, theirs)| *theirs > applied)?;
+
+        let best = best.filter(|best| best.applied > applied)?;
         if self.health.begin_transfer(now) {
             let what = match standstill {
-                Standstill::Hang => "the disk or the service of this leader hangs",
+                Standstill::Hang => "the leader's disk or service is stalled",
                 Standstill::SlowDisk => {
-                    "the disk of this leader is much slower than those of its followers"
+                    "the leader's disk is much slower than its followers' disks"
                 }
             };
             tracing::warn!(
                 node = %self.config.me.node(),
-                to = %to.node(),
+                to = %best.member.node(),
                 applied,
                 commit = raft.commit(),
                 "{what}; transferring leadership"
             );
         }
+
         cx.counters().leadership_transferred_hang += 1;
-        Some(to)
+        Some(best.member)
     }
 
-    /// Chooses a successor for this leader, whose service state has diverged. Returns the follower
-    /// with the highest applied index, or `None` if no transfer should start now. `own` is this
-    /// leader's applied index.
+    /// Chooses a successor because this leader's service state has diverged.
     ///
-    /// A leader that diverged during its own term hands over at once. A leader that was elected
-    /// without a usable state waits until a follower has applied more than `own`. Otherwise, if all
-    /// nodes had diverged, they would pass leadership around on every tick.
+    /// A leader that diverged during its term hands over immediately. One that was elected without
+    /// usable state waits for a follower to get ahead of `applied`, or else a fully diverged
+    /// cluster would pass leadership around on every tick.
     ///
-    /// The wait ends after [`UNSOUND_LEADS_FOR`], because the followers may be stuck at an entry on
-    /// which the service panics. An operator can skip that entry only if the leader is stuck at it
-    /// too.
+    /// That wait is limited to [`UNSOUND_LEADS_FOR`] because the followers may be stuck on an entry
+    /// that panics, which an operator can skip only if the leader is stuck on it too.
     pub(crate) fn abdicate(
         &self,
         now: Instant,
-        own: LogIndex,
+        applied: LogIndex,
         raft: &Consensus,
     ) -> Option<MemberId> {
-        let (to, applied) = self.followers().most_applied(now, raft)?;
-        let was_sound = raft.log().term_at(own) == Some(raft.term());
+        let best = self.followers().most_applied(now, raft)?;
+        if raft.is_transferring() {
+            return None;
+        }
+
+        let was_sound = raft.log().term_at(applied) == Some(raft.term());
         let has_waited = now >= self.elected + UNSOUND_LEADS_FOR;
-        (!raft.is_transferring() && (was_sound || applied > own || has_waited)).then_some(to)
+        if was_sound || best.applied > applied || has_waited {
+            Some(best.member)
+        } else {
+            None
+        }
     }
 }
 
@@ -870,6 +883,7 @@ mod tests {
                 entry: Entry::settings(body.len(), START),
                 body: Some(body),
             }]);
+
             assert_eq!(
                 leader.may_order(&parts.replica, &parts.peers),
                 may_order,
@@ -881,7 +895,7 @@ mod tests {
     #[test]
     fn a_leader_that_was_elected_with_a_diverged_state_hands_over_after_a_pause() {
         let (mut parts, mut leader) = Parts::leading(|_| {});
-        // No follower has executed more than entry 99, which is not of this term.
+        // No follower has applied past entry 99, which isn't from this term.
         for (millis, own, successor) in [
             (1999, 99, None),
             (2000, 0, Some(member(3))),
@@ -932,6 +946,7 @@ mod tests {
         let forward_ids = ForwardIds {
             identities: identities.into(),
         };
+
         leader.handle_forward_ids(
             member(2),
             &forward_ids,

@@ -1,5 +1,6 @@
-//! The leader puts requests in order, and chooses for each the replier: the node that sends the
-//! reply (docs/internals/protocol/normal-case.md#order-and-replier).
+//! Orders requests and chooses a replier for each.
+//!
+//! See docs/internals/protocol/normal-case.md#order-and-replier.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -21,62 +22,72 @@ use crate::node::requests::intake::Intake;
 use crate::requests::repliers::Repliers;
 use crate::requests::unordered::Waiting;
 
-/// Bytes of unapplied requests that may be in the log beyond what the quota has space for.
+/// Bytes of unapplied requests allowed in the log beyond the remaining quota.
 const QUOTA_OVERSHOOT: u64 = 1 << 20;
 
-/// The leader's queue of requests that wait for a log entry, and its record of the replies assigned
-/// to each node.
+/// The leader's request queue and replier assignments.
 #[derive(Debug)]
 pub(crate) struct Orderer {
     config: Arc<NodeConfig>,
-    /// Requests that wait for a log entry, queued fairly among the clients' keys. Each item has the
-    /// hash that identifies the request, and the serial number under which the node has buffered
-    /// the request. A request that is dropped and buffered again is queued under a new number, so
-    /// no request gets two entries.
-    pending: FairQueue<(Digest, u64)>,
-    /// Requests whose multicast this leader has missed. It knows them only because a follower has
-    /// reported their ids in a ForwardIds message.
+    /// Requests waiting for a log entry, queued fairly among client keys.
+    pending: FairQueue<PendingRequest>,
+    /// Requests that this leader missed, and knows only from ForwardIds.
     by_forward_ids: BTreeSet<Digest>,
     window: ByteWindow,
-    /// Index of the first entry of this term. `window` does not count the entries before it.
+    /// Index of the term's first entry. `window` doesn't cover earlier ones.
     term_start: LogIndex,
     repliers: Repliers,
-    /// Estimated time until the service would execute a request that is appended to the log now,
-    /// behind the entries not yet executed. A request needs this much time before its client's
-    /// deadline.
+    /// Estimated time until a request ordered now would be executed.
     time_needed: Duration,
 }
 
-/// The leader's position in its log at the moment when it turns waiting requests into a batch of
-/// entries.
+/// A reference to a request in the unordered set.
+#[derive(Clone, Copy, Debug)]
+struct PendingRequest {
+    identity: Digest,
+    /// Changes if the request is dropped and buffered again, so that it can't be ordered twice.
+    stay: u64,
+}
+
+impl PendingRequest {
+    /// Looks up the request, which may have been dropped since it was queued.
+    fn get(self, bodies: &Bodies) -> Option<&Waiting> {
+        let waiting = bodies.unordered().get(&self.identity);
+        waiting.filter(|waiting| waiting.stay == self.stay)
+    }
+}
+
+/// Entries ready to be proposed.
+#[derive(Debug)]
+pub(super) struct Batch {
+    pub(super) entries: Vec<AppendEntry>,
+    /// Whether a full window or full replier queues cut the batch short.
+    pub(super) is_stalled: bool,
+}
+
+/// The leader's position in the log at the start of a batch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Position {
-    /// Index of the last entry in the leader's log.
     pub(super) last: LogIndex,
-    /// Index of the last entry that the leader has applied.
     pub(super) applied: LogIndex,
-    /// The timestamp that the leader writes into the new log entries.
+    /// Log time for the new entries.
     pub(super) time: Instant,
 }
 
-/// The properties of an entry that influence which node is chosen to reply.
+/// The properties of an entry that affect the choice of its replier.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Need {
-    /// Address of the client that sent the entry's request, if the request is a write; `None` if it
-    /// only reads.
+    /// The client's address, if the request is a write.
     writer: Option<Address>,
     operations: u8,
     reads: u8,
-    /// Whether the leader did not receive the request itself, and learned of it only from a
-    /// follower's ForwardIds message. The leader might then also miss the packets in which the
-    /// client asks for the rest of a long reply. So the leader is chosen to reply only if no
-    /// follower can.
+    /// Whether the leader missed the request. It might then also miss the client's requests for the
+    /// rest of a large reply, so a follower is preferred.
     is_unheard: bool,
     is_link_full: bool,
 }
 
 impl Need {
-    /// The properties of a tick entry, which carries time and session updates instead of a request.
     pub(super) const TICK_ENTRY: Self = Self {
         writer: None,
         operations: 1,
@@ -86,24 +97,21 @@ impl Need {
     };
 }
 
-/// Reason why the leader must not order a waiting request.
+/// Why a waiting request must not be ordered.
 #[derive(Clone, Copy, Debug)]
 enum Unorderable {
-    /// The request's client has given up, or will do so before the service reaches the request
-    /// (docs/internals/protocol/flow-control.md).
+    /// The client has timed out, or will before the request is executed. See
+    /// docs/internals/protocol/flow-control.md.
     Late,
-    /// The key of the request's client is revoked.
+    /// The client's key has been revoked.
     Revoked,
-    /// The request is so old that followers may have dropped its body
-    /// (docs/internals/protocol/loss.md#missing-body). Its client still waits, and may retransmit
-    /// it.
+    /// Followers may already have dropped the body, but the client can still retransmit it. See
+    /// docs/internals/protocol/loss.md#missing-body.
     Old,
 }
 
 impl Orderer {
-    /// Creates the request-ordering state of a newly elected leader. It queues all received
-    /// requests that have no log entry yet. Each entry after `applied` counts towards the load of
-    /// the node that is assigned to answer its client.
+    /// Queues all unordered requests, and rebuilds the replier queues from the unapplied entries.
     pub(super) fn new(
         config: &Arc<NodeConfig>,
         raft: &Consensus,
@@ -117,8 +125,8 @@ impl Orderer {
             config.limits.replier_queue_max,
             config.seed ^ raft.term(),
         );
-        // Entries that are already applied here are left out: the whole group waits for this loop,
-        // and the log may be long.
+
+        // Skip applied entries: the log may be long, and the whole group is waiting for us.
         let log = raft.log();
         for index in log.first().max(applied + 1)..=log.last() {
             if let Some(record) = log.get(index) {
@@ -131,18 +139,20 @@ impl Orderer {
                 );
             }
         }
+
         let mut pending = FairQueue::default();
         for waiting in bodies.unordered().in_arrival_order() {
             let size = Size {
                 len: waiting.body.len(),
                 operations: waiting.head.operations(),
             };
-            pending.push_sized(
-                waiting.head.key,
-                size,
-                (waiting.head.identity, waiting.stay),
-            );
+            let request = PendingRequest {
+                identity: waiting.head.identity,
+                stay: waiting.stay,
+            };
+            pending.push_sized(waiting.head.key, size, request);
         }
+
         Self {
             config: Arc::clone(config),
             pending,
@@ -154,108 +164,85 @@ impl Orderer {
         }
     }
 
-    /// Number of requests that wait to be ordered. It may include requests whose bodies have been
-    /// removed meanwhile.
+    /// Queue length, including requests whose bodies have since been evicted.
     pub(super) fn pending(&self) -> usize {
         self.pending.len()
     }
 
-    /// For each voter, the requests that the leader has chosen it to answer and that it has not yet
-    /// reported as executed.
     pub(super) fn repliers(&self) -> &Repliers {
         &self.repliers
     }
 
-    /// Returns the leader's record of which log entries each voter must answer. The caller updates
-    /// it with applied entries and new voters.
     pub(super) fn repliers_mut(&mut self) -> &mut Repliers {
         &mut self.repliers
     }
 
-    /// Adapts the leader's next batch of log entries to the speed at which the service executes
-    /// them. The service has yet to execute `unapplied` operations.
+    /// Adapts the next batch to the service's speed, given its `unapplied` operations.
     #[inline]
-    pub(super) fn follow_service(&mut self, backlog: &Backlog, unapplied: u64) {
+    pub(super) fn adapt_to_service(&mut self, backlog: &Backlog, unapplied: u64) {
         self.repliers.limit_work(|time| backlog.capacity(time));
         self.time_needed = backlog.time_needed(unapplied);
     }
 
-    /// Queues a request for ordering. `is_by_forward_ids` says that the leader learned of it only
-    /// from a follower; this is remembered until the request is ordered or dropped.
-    pub(crate) fn push(
-        &mut self,
-        Queued {
-            key,
-            identity,
-            stay,
-            size,
-        }: Queued,
-        is_by_forward_ids: bool,
-    ) {
-        self.pending.push_sized(key, size, (identity, stay));
+    /// Queues a request. `is_by_forward_ids` means that the leader knows it only from a follower.
+    pub(crate) fn push(&mut self, queued: Queued, is_by_forward_ids: bool) {
+        let request = PendingRequest {
+            identity: queued.identity,
+            stay: queued.stay,
+        };
+        self.pending.push_sized(queued.key, queued.size, request);
         if is_by_forward_ids {
-            self.by_forward_ids.insert(identity);
+            self.by_forward_ids.insert(queued.identity);
         }
     }
 
-    /// Drops requests from the front of the leader's queue if they must not get a log entry
-    /// ([`Unorderable`]). Also drops those whose bodies are no longer stored as waiting for an
-    /// entry.
+    /// Drops [`Unorderable`] and evicted requests from the front of the queue.
     ///
-    /// A request that would miss its client's deadline gets no refusal; it leaves the queue but
-    /// stays stored. If it were discarded, a follower's delayed report of the request (ForwardIds)
-    /// could queue it again without its deadline. The other unorderable requests are discarded and
-    /// refused.
+    /// Late requests stay in the unordered set and get no refusal, or else a delayed ForwardIds
+    /// could queue them again without their deadline. The others are discarded and refused.
     pub(crate) fn drop_unorderable(
         &mut self,
         intake: &mut Intake,
         bodies: &mut Bodies,
         cx: &mut Context<'_>,
     ) {
-        while let Some((identity, stay)) = self.pending.get(0).copied() {
-            if let Some(waiting) = bodies
-                .unordered()
-                .get(&identity)
-                .filter(|waiting| waiting.stay == stay)
-            {
+        while let Some(&request) = self.pending.get(0) {
+            if let Some(waiting) = request.get(bodies) {
                 let Some(reason) = self.unorderable(waiting, bodies, cx) else {
                     break;
                 };
-                let head = waiting.head;
+
                 let counters = cx.counters();
-                *match reason {
-                    Unorderable::Late => &mut counters.requests_refused_given_up,
-                    Unorderable::Revoked => &mut counters.requests_refused_revoked,
-                    Unorderable::Old => &mut counters.requests_refused_waited_too_long,
-                } += 1;
+                match reason {
+                    Unorderable::Late => counters.requests_refused_given_up += 1,
+                    Unorderable::Revoked => counters.requests_refused_revoked += 1,
+                    Unorderable::Old => counters.requests_refused_waited_too_long += 1,
+                }
+
+                let head = waiting.head;
                 if let Unorderable::Late = reason {
                     intake.forwarders_mut().finished(&head);
                 } else {
-                    bodies.discard(&identity);
+                    bodies.discard(&request.identity);
                     intake.refuse(&head, cx.out);
                 }
             }
+
             self.pending.pop();
-            self.by_forward_ids.remove(&identity);
+            self.by_forward_ids.remove(&request.identity);
         }
-        // Requests that were passed can expire behind the front, without bound while ordering
-        // stalls.
+
+        // Overtaken requests can expire behind the front, and would pile up while ordering is
+        // stalled.
         let unordered = bodies.unordered();
         if self.pending.len() > unordered.len() {
-            self.pending.retain(|(identity, stay)| {
-                unordered
-                    .get(identity)
-                    .is_some_and(|waiting| waiting.stay == *stay)
-            });
+            self.pending.retain(|request| request.get(bodies).is_some());
             self.by_forward_ids
                 .retain(|identity| unordered.contains(identity));
         }
     }
 
-    /// Creates log entries for the requests at the front of the queue, and chooses for each the
-    /// node that will answer the client. The returned bool is true if backpressure has cut the
-    /// batch short. Either too many entries or bytes were unapplied, or no node could take on
-    /// another reply.
+    /// Creates entries for the requests at the front of the queue, and assigns their repliers.
     pub(super) fn next_batch(
         &mut self,
         at: Position,
@@ -264,63 +251,58 @@ impl Orderer {
         backlog: &mut Backlog,
         bodies: &Bodies,
         cx: &Context<'_>,
-    ) -> (Vec<AppendEntry>, bool) {
-        let Position {
-            mut last,
-            applied,
-            time,
-        } = at;
-        let now = cx.now;
-        self.window.applied(applied);
-        // The size of the tables does not include unapplied writes, so the window narrows near the
-        // quota.
-        let remaining = if self.has_applied_earlier_terms(applied) {
-            intake.quota().remaining()
-        } else {
-            0
-        };
-        let bytes_max = remaining
-            .saturating_add(QUOTA_OVERSHOOT)
-            .min(self.config.limits.window_bytes_max as u64);
+    ) -> Batch {
+        self.window.applied(at.applied);
+        let bytes_max = self.window_bytes_max(at.applied, intake);
         let count_max = self.pending.len().min(self.config.limits.batch_entries_max);
+
+        let mut last = at.last;
         let mut entries = Vec::with_capacity(count_max);
-        while let Some(&(identity, stay)) = (entries.len() < count_max)
-            .then(|| self.pending.get(entries.len()))
-            .flatten()
+        while entries.len() < count_max
+            && let Some(&request) = self.pending.get(entries.len())
         {
-            // A request that cannot be ordered is dropped when it comes to the front of the queue.
-            let Some(waiting) = bodies
-                .unordered()
-                .get(&identity)
-                .filter(|waiting| waiting.stay == stay)
-            else {
+            // `drop_unorderable` removes these once they reach the front.
+            let Some(waiting) = request.get(bodies) else {
                 break;
             };
             if self.unorderable(waiting, bodies, cx).is_some() {
                 break;
             }
-            let mut entry = intake.entry_for(&waiting.head, &waiting.body, NodeId::NONE, time);
+
+            let mut entry = intake.entry_for(&waiting.head, &waiting.body, NodeId::NONE, at.time);
             let len = waiting.body.len();
-            let limits = &self.config.limits;
-            let is_window_full = last - applied >= limits.window_entries_max as u64
-                || !self.window.has_room(len, bytes_max as usize);
+            let is_window_full = last - at.applied >= self.config.limits.window_entries_max as u64
+                || !self.window.fits(len, bytes_max);
             if is_window_full && !mutated!(WindowUnbounded) {
-                return (entries, true);
+                return Batch {
+                    entries,
+                    is_stalled: true,
+                };
             }
+
             let need = Need {
-                writer: (!entry.read_only).then_some(entry.request.client),
+                writer: if entry.read_only {
+                    None
+                } else {
+                    Some(entry.request.client)
+                },
                 operations: entry.request.operations(),
                 reads: entry.reads(),
-                is_unheard: self.by_forward_ids.contains(&identity),
+                is_unheard: self.by_forward_ids.contains(&request.identity),
                 is_link_full: waiting.arrival.is_link_full,
             };
-            let Some(replier) = self.announce(now, need, Position { last, ..at }, followers) else {
-                return (entries, true);
+            let Some(replier) = self.announce(cx.now, need, Position { last, ..at }, followers)
+            else {
+                return Batch {
+                    entries,
+                    is_stalled: true,
+                };
             };
+
             last += 1;
             entry.replier = replier;
             entry.mark = backlog.mark(
-                now,
+                cx.now,
                 &waiting.head,
                 waiting.arrival.queued,
                 !self.pending.is_in_order(),
@@ -328,19 +310,33 @@ impl Orderer {
             self.window.announce(last, len);
             entries.push(AppendEntry { entry, body: None });
         }
-        (entries, false)
+
+        Batch {
+            entries,
+            is_stalled: false,
+        }
+    }
+
+    /// The window's current byte limit, which shrinks near the quota because the size of the tables
+    /// doesn't include unapplied writes.
+    fn window_bytes_max(&self, applied: LogIndex, intake: &Intake) -> usize {
+        let remaining = if self.has_applied_earlier_terms(applied) {
+            intake.quota().remaining()
+        } else {
+            0
+        };
+        let limit = self.config.limits.window_bytes_max as u64;
+        remaining.saturating_add(QUOTA_OVERSHOOT).min(limit) as usize
     }
 
     pub(super) fn has_applied_earlier_terms(&self, applied: LogIndex) -> bool {
         applied + 1 >= self.term_start
     }
 
-    /// Returns why a waiting request must no longer be appended to the log; `None` if it still may
-    /// be.
+    /// Returns the reason, if any, why a request must no longer be ordered.
     ///
-    /// One reason is that its execution is estimated to begin after its client's deadline. The
-    /// estimated delay is capped at four times the request's wait so far. So a wrong estimate never
-    /// drops a request that has just arrived, or whose deadline is distant.
+    /// The estimated execution delay is capped at four times the request's wait so far, so that a
+    /// bad estimate never drops a request that has just arrived or has a distant deadline.
     #[inline]
     fn unorderable(
         &self,
@@ -349,85 +345,76 @@ impl Orderer {
         cx: &Context<'_>,
     ) -> Option<Unorderable> {
         let now = cx.now;
-        let raft = &cx.raft;
         let waited = now.since(waiting.at);
         let needed = if self.time_needed.is_zero() {
             Duration::ZERO
         } else {
             self.time_needed.min(waited * 4)
         };
+
         if now + needed >= waiting.arrival.deadline {
             Some(Unorderable::Late)
-        } else if raft.settings().revokes(waiting.head.key) {
+        } else if cx.raft.settings().revokes(waiting.head.key) {
             guard!("order-with-revoked-key");
             Some(Unorderable::Revoked)
+        } else if guard!("order-old-request", bodies.is_old(now, waiting.at)) {
+            Some(Unorderable::Old)
         } else {
-            guard!("order-old-request", bodies.is_old(now, waiting.at)).then_some(Unorderable::Old)
+            None
         }
     }
 
-    /// Chooses the node that will send the client the reply for the next log entry, and counts the
-    /// entry among that node's outstanding replies
-    /// (docs/internals/protocol/normal-case.md#order-and-replier). Returns `None` if no node can
-    /// take on another reply now.
+    /// Chooses the replier for the next entry, and adds the entry to its queue. Returns `None` if
+    /// no node can take it.
     pub(super) fn announce(
         &mut self,
         now: Instant,
-        Need {
-            writer,
-            operations,
-            reads,
-            is_unheard,
-            is_link_full,
-        }: Need,
+        need: Need,
         at: Position,
         followers: &Followers,
     ) -> Option<NodeId> {
         let me = self.config.me.node();
-        let has_room = at.last - at.applied < self.config.limits.window_entries_max as u64;
+        let is_window_open = at.last - at.applied < self.config.limits.window_entries_max as u64;
         let is_spread = self.config.mode.is_spread();
         let can_reply = |node| {
             if node == me {
-                has_room
+                is_window_open
             } else {
                 is_spread && followers.can_reply(now, node, at.last)
             }
         };
-        let preferred = match (is_unheard, is_link_full) {
-            (true, _) => self
-                .repliers
-                .choose(now, writer, |node| node != me && can_reply(node)),
-            (false, true) => self.repliers.choose_in_turn(can_reply),
-            (false, false) => None,
+
+        let preferred = if need.is_unheard {
+            self.repliers
+                .choose(now, need.writer, |node| node != me && can_reply(node))
+        } else if need.is_link_full {
+            self.repliers.choose_in_turn(can_reply)
+        } else {
+            None
         };
-        let replier = preferred.or_else(|| self.repliers.choose(now, writer, can_reply))?;
+        let replier = preferred.or_else(|| self.repliers.choose(now, need.writer, can_reply))?;
+
         self.repliers
-            .announce(replier, at.last + 1, operations, reads);
+            .announce(replier, at.last + 1, need.operations, need.reads);
         Some(replier)
     }
 
-    /// Removes the request at the front of the leader's queue, because it has got a log entry.
-    /// Returns whether the leader learned of it only from a follower, by a ForwardIds message.
+    /// Dequeues a request that has been ordered. Returns whether it was known only from ForwardIds.
     pub(super) fn pop(&mut self) -> bool {
         self.pending
             .pop()
-            .is_some_and(|(identity, _)| self.by_forward_ids.remove(&identity))
+            .is_some_and(|request| self.by_forward_ids.remove(&request.identity))
     }
 
-    /// Undoes the accounting for the entries from index `first` on, because Raft has refused to
-    /// append them. They no longer count as load on the nodes chosen to answer them, or towards the
-    /// byte limit on unapplied requests.
+    /// Releases the replier and window slots of the entries from `first` on, which Raft refused.
     pub(crate) fn retract(&mut self, first: LogIndex) {
         self.repliers.retract(first);
         self.window.retract(first);
     }
 
-    /// Returns three pairs of usage and limit for the leader's queues. The first is the number of
-    /// request bodies of unapplied entries, and the second is their size in bytes. The third is the
-    /// number of requests that the leader knows only from followers' reports.
     pub(super) fn queues(&self) -> [Queue; 3] {
         let limits = &self.config.limits;
-        let longest_alone = self.window.bodies.front().map_or(0, |(_, len)| *len);
+        let oldest_len = self.window.bodies.front().map_or(0, |body| body.len);
         [
             Queue::new(
                 "announced bodies",
@@ -437,7 +424,7 @@ impl Orderer {
             Queue::new(
                 "bytes of announced bodies",
                 self.window.sum,
-                limits.window_bytes_max.max(longest_alone),
+                limits.window_bytes_max.max(oldest_len),
             ),
             Queue::new(
                 "requests known by ForwardIds",
@@ -447,62 +434,60 @@ impl Orderer {
         ]
     }
 
-    /// Checks the leader's accounting of request bodies that are proposed and not yet applied.
-    /// Their total must equal the sum of their lengths, and none may have an index beyond `last`.
     pub(super) fn check(&self, last: LogIndex) -> Result<(), String> {
         let ByteWindow { bodies, sum } = &self.window;
         invariant!(
-            bodies.iter().map(|(_, len)| len).sum::<usize>() == *sum,
-            "the window does not have {sum} bytes"
+            bodies.iter().map(|body| body.len).sum::<usize>() == *sum,
+            "the bodies in the window do not add up to {sum} bytes"
         );
         invariant!(
-            bodies.back().is_none_or(|(index, _)| *index <= last),
+            bodies.back().is_none_or(|body| body.index <= last),
             "a body is announced beyond entry {last}"
         );
         Ok(())
     }
 }
 
-/// Tracks the sizes of the request bodies that the leader has appended to its log but not yet
-/// applied. The setting `window_bytes_max` limits their sum.
+/// Tracks the size of the bodies that are ordered but not yet applied.
 #[derive(Debug, Default)]
 struct ByteWindow {
-    /// Log index and body length in bytes of each request that the leader has proposed and not
-    /// applied yet, in log order.
-    bodies: VecDeque<(LogIndex, usize)>,
+    /// In log order.
+    bodies: VecDeque<OrderedBody>,
     sum: usize,
 }
 
+#[derive(Debug)]
+struct OrderedBody {
+    index: LogIndex,
+    len: usize,
+}
+
 impl ByteWindow {
-    /// Whether a request body of `len` bytes keeps the ordered but unapplied bodies within
-    /// `bytes_max`. If there are none, any length fits, because a long body would otherwise block
-    /// the queue.
-    fn has_room(&self, len: usize, bytes_max: usize) -> bool {
+    /// Whether `len` more bytes fit. An empty window accepts any size, so that a large body can't
+    /// block the queue.
+    fn fits(&self, len: usize, bytes_max: usize) -> bool {
         self.sum + len <= bytes_max || self.bodies.is_empty()
     }
 
     fn announce(&mut self, index: LogIndex, len: usize) {
-        self.bodies.push_back((index, len));
+        self.bodies.push_back(OrderedBody { index, len });
         self.sum += len;
     }
 
-    /// Stops counting the request bodies of the entries up to `index` against the limit on
-    /// unapplied bytes, because those entries have been applied.
+    /// Releases the bodies up to and including `index`.
     fn applied(&mut self, index: LogIndex) {
-        while self
-            .bodies
-            .front()
-            .is_some_and(|(announced, _)| *announced <= index)
+        while let Some(body) = self.bodies.front()
+            && body.index <= index
         {
-            self.sum -= self.bodies.pop_front().map_or(0, |(_, len)| len);
+            self.sum -= body.len;
+            self.bodies.pop_front();
         }
     }
 
-    /// Stops counting the request bodies from log index `first` on towards the limit on unapplied
-    /// bytes, because their proposal to Raft was dropped.
+    /// Releases the bodies from `first` on.
     fn retract(&mut self, first: LogIndex) {
-        self.bodies.retain(|(index, _)| *index < first);
-        self.sum = self.bodies.iter().map(|(_, len)| len).sum();
+        self.bodies.retain(|body| body.index < first);
+        self.sum = self.bodies.iter().map(|body| body.len).sum();
     }
 }
 
@@ -526,11 +511,14 @@ mod tests {
         assert_eq!((window.bodies.len(), window.sum), (0, 0));
     }
 
-    /// Makes a batch of `count` waiting requests, behind entry 1. Returns the orderer, the length
-    /// of the batch, and whether it has stalled.
+    /// Batches `count` requests after entry 1. Returns the orderer, the batch's length and whether
+    /// it stalled.
     fn batch(count: u64, configure: fn(&mut NodeConfig)) -> (Orderer, (usize, bool)) {
         let (mut parts, leader) = Parts::leading(configure);
-        (1..=count).for_each(|seq| parts.insert_request(seq));
+        for seq in 1..=count {
+            parts.insert_request(seq);
+        }
+
         let raft = parts.replica.raft();
         let at = Position {
             last: 1,
@@ -539,7 +527,7 @@ mod tests {
         };
         let mut orderer = Orderer::new(&parts.config, raft, 1, &parts.bodies);
         let backlog = parts.execution.backlog_mut();
-        let (entries, is_stalled) = orderer.next_batch(
+        let batch = orderer.next_batch(
             at,
             leader.followers(),
             &parts.intake,
@@ -547,17 +535,17 @@ mod tests {
             &parts.bodies,
             &Context::new(START, raft, &mut parts.out),
         );
-        (orderer, (entries.len(), is_stalled))
+        (orderer, (batch.entries.len(), batch.is_stalled))
     }
 
     #[test]
     fn a_full_window_or_the_lack_of_a_replier_stalls_the_ordering() {
-        let room_for_three: [fn(&mut NodeConfig); 3] = [
+        let limits_of_three: [fn(&mut NodeConfig); 3] = [
             |config| config.limits.window_entries_max = 3,
             |config| config.limits.window_bytes_max = 15,
             |config| config.limits.replier_queue_max = 1,
         ];
-        for limit in room_for_three {
+        for limit in limits_of_three {
             assert_eq!(
                 [3, 4].map(|count| batch(count, limit).1),
                 [(3, false), (3, true)]

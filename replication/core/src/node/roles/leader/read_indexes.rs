@@ -1,6 +1,7 @@
-//! The leader's side of [direct reads](crate::node::requests::reads): it confirms its term with a
-//! quorum, and only then releases a read index
-//! (docs/internals/protocol/normal-case.md#direct-reads).
+//! The leader's side of [direct reads](crate::node::requests::reads).
+//!
+//! A read index is released only after a quorum has confirmed the leader's term. See
+//! docs/internals/protocol/normal-case.md#direct-reads.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -18,29 +19,26 @@ use crate::node::output::status::Queue;
 /// Time after which an unconfirmed round no longer delays the next one.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(2);
 
-/// Limit on the queries that wait for a quorum. It allows for nine nodes with a round trip of a
-/// second.
+/// Limit on queries awaiting a quorum, sized for nine nodes and a one-second round trip.
 const QUERIES_MAX: usize = 4608;
 
-/// The queries for a read index that this leader has not answered yet, and the rounds that confirm
-/// them.
+/// Unanswered read index queries, and the rounds that confirm them.
 #[derive(Debug)]
 pub(crate) struct ReadIndexes {
     me: MemberId,
     /// Oldest first.
     waiting: VecDeque<Waiting>,
-    /// The latest round that has started; 0 before the first.
+    /// The latest round started, or 0.
     round: u64,
-    /// When that round times out; `None` once a quorum has confirmed it.
+    /// When that round times out, unless a quorum has confirmed it.
     round_deadline: Option<Instant>,
     /// The latest round that each follower has confirmed.
     confirmed: BTreeMap<MemberId, u64>,
-    /// The highest read index of any query. It is beyond the log while a read waits for a new
-    /// entry.
+    /// Highest read index of any query. Beyond the log while a read is waiting for a new entry.
     highest: LogIndex,
-    /// The highest read index that a follower was sent.
+    /// Highest read index sent to a follower.
     sent: LogIndex,
-    /// The last empty entry that was proposed for reads.
+    /// Index of the last empty entry proposed for reads.
     proposed: LogIndex,
 }
 
@@ -66,8 +64,7 @@ impl ReadIndexes {
         }
     }
 
-    /// Notes the read index for a query that the `process` of `from` has made. `time` is the log
-    /// time.
+    /// Assigns a read index to a query, and queues it for confirmation. `time` is the log time.
     pub(super) fn handle_query(
         &mut self,
         from: MemberId,
@@ -76,14 +73,14 @@ impl ReadIndexes {
         time: Instant,
         cx: &mut Context<'_>,
     ) {
-        // The commit index would be too low, because a follower can commit a write and answer it
-        // before this leader knows.
+        // The commit index could be too low, since a follower can commit and answer a write before
+        // the leader finds out.
         let last = if mutated!(CommitIndexAsReadIndex) {
             cx.raft.commit()
         } else {
             cx.raft.log().last()
         };
-        let index = last + u64::from(query.needs_entry);
+        let index = if query.needs_entry { last + 1 } else { last };
         self.highest = self.highest.max(index);
 
         let round = if mutated!(RoundBeforeRead) && self.round_deadline.is_some() {
@@ -98,17 +95,16 @@ impl ReadIndexes {
             index,
             time,
         };
-        let mut of_next_round = self
+
+        let earlier = self
             .waiting
             .iter_mut()
             .rev()
-            .take_while(|waiting| waiting.round == round);
-        if let Some(earlier) =
-            of_next_round.find(|waiting| waiting.from == from && waiting.reply.process == process)
-        {
-            let query = query.number.max(earlier.reply.query);
+            .take_while(|waiting| waiting.round == round)
+            .find(|waiting| waiting.from == from && waiting.reply.process == process);
+        if let Some(earlier) = earlier {
             earlier.reply = ReadIndex {
-                query,
+                query: query.number.max(earlier.reply.query),
                 index: index.max(earlier.reply.index),
                 ..reply
             };
@@ -128,12 +124,13 @@ impl ReadIndexes {
             out.counters_mut().peer_messages_ignored_unexpected += 1;
             return;
         }
+
         let confirmed = self.confirmed.entry(from).or_default();
         *confirmed = round.max(*confirmed);
     }
 
-    /// Answers the queries that a quorum has confirmed, and starts a round for the others if
-    /// `may_start_round` allows it. Returns the reply to this node's own query.
+    /// Answers the confirmed queries, and starts a round for the rest if allowed. Returns the reply
+    /// to this node's own query.
     pub(super) fn advance(
         &mut self,
         may_start_round: impl FnOnce() -> bool,
@@ -145,16 +142,16 @@ impl ReadIndexes {
             .iter()
             .position(|reply| reply.node == self.me.node())
             .map(|at| replies.swap_remove(at));
-        self.sent = replies
-            .iter()
-            .map(|reply| reply.index)
-            .fold(self.sent, LogIndex::max);
+        for reply in &replies {
+            self.sent = self.sent.max(reply.index);
+        }
 
         if self.is_confirmed(self.round, self.me, cx.raft)
             || self.round_deadline.is_some_and(|at| at <= cx.now)
         {
             self.round_deadline = None;
         }
+
         let mut round = None;
         if self.round_deadline.is_none() && self.needs_round() && may_start_round() {
             self.round += 1;
@@ -177,10 +174,11 @@ impl ReadIndexes {
             Some(node) => cx.send(node, &message),
             None => followers.send_to_group(&message, cx),
         }
+
         own
     }
 
-    /// Removes the confirmed queries, and returns the reply to the latest one of each node.
+    /// Removes the confirmed queries, and returns the latest reply for each node.
     fn release(&mut self, raft: &Consensus) -> Vec<ReadIndex> {
         let mut replies: Vec<ReadIndex> = Vec::new();
         let mut waiting = std::mem::take(&mut self.waiting);
@@ -199,10 +197,10 @@ impl ReadIndexes {
         replies
     }
 
-    /// Whether a quorum has confirmed `round`, for a query of `asker`.
+    /// Whether a quorum has confirmed `round` for a query from `asker`.
     ///
-    /// The asker counts without a round, because its query shows that it was in this term after its
-    /// reads had arrived. So with three voters, a follower's query is answered immediately.
+    /// The asker always counts, because its query proves that it was in this term after its reads
+    /// arrived. With three voters, a follower's query is therefore answered immediately.
     fn is_confirmed(&self, round: u64, asker: MemberId, raft: &Consensus) -> bool {
         let has_confirmed = |id| {
             id == self.me
@@ -212,13 +210,11 @@ impl ReadIndexes {
                     .get(&id)
                     .is_some_and(|confirmed| *confirmed >= round)
         };
+
         let membership = raft.membership();
         if mutated!(HalfOfJointConfirms) {
-            return 2 * membership
-                .incoming()
-                .filter(|id| has_confirmed(*id))
-                .count()
-                > membership.incoming().count();
+            let confirmed = membership.incoming().filter(|id| has_confirmed(*id));
+            return 2 * confirmed.count() > membership.incoming().count();
         }
         membership.is_quorum(has_confirmed)
     }
@@ -229,40 +225,42 @@ impl ReadIndexes {
             .is_some_and(|latest| latest.round > self.round)
     }
 
-    /// Whether any query waits for a quorum.
     pub(crate) fn has_queries(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// When a round that is being held back by its predecessor starts at the latest.
+    /// Latest start time of a round that is waiting for its predecessor.
     pub(crate) fn next_round(&self) -> Option<Instant> {
-        self.round_deadline.filter(|_| self.needs_round())
+        if self.needs_round() {
+            self.round_deadline
+        } else {
+            None
+        }
     }
 
-    /// Whether a read waits for an entry that is not in the log yet.
+    /// Whether a read is waiting for an entry that isn't in the log yet.
     pub(crate) fn awaits_entry(&self, raft: &Consensus) -> bool {
         self.highest > raft.log().last()
     }
 
-    /// Whether the leader should propose an empty entry for reads now. Only one is in flight at a
-    /// time, so that many reads share the next one.
+    /// Whether to propose an empty entry for reads. Only one is in flight at a time, so that many
+    /// reads share the next.
     pub(crate) fn is_entry_due(&self, raft: &Consensus) -> bool {
         self.awaits_entry(raft) && self.proposed <= raft.commit()
     }
 
-    /// Records that the empty entry at `index` was proposed for reads.
     pub(crate) fn entry_proposed(&mut self, index: LogIndex) {
         self.proposed = index;
     }
 
-    /// Whether a follower that was `told` one commit index needs `commit` to answer its reads.
+    /// Whether a follower that was last `told` an older commit index needs `commit` to answer its
+    /// reads.
     ///
-    /// Only the highest read index counts, so reads with a lower one may wait for that too.
+    /// Only the highest read index is tracked, so reads with a lower one may wait for it too.
     pub(super) fn is_commit_awaited(&self, told: LogIndex, commit: LogIndex) -> bool {
         told < self.sent && self.sent <= commit
     }
 
-    /// Forgets the confirmations of nodes that are no longer among the `members`.
     pub(super) fn set_members(&mut self, members: &[MemberId]) {
         self.confirmed.retain(|id, _| members.contains(id));
     }
@@ -308,8 +306,7 @@ mod tests {
             );
         }
 
-        /// Returns the number of the leader's own query that is answered, and the message that it
-        /// sends.
+        /// Returns the number of the leader's own answered query, and the message sent.
         fn advance(&mut self, now: Instant) -> (Option<u64>, Option<ReadRound>) {
             let own = self.leader.advance_reads(context!(self.parts, now));
             let sent = self.parts.sent().pop().map(|(_, message)| match message {

@@ -1,10 +1,10 @@
-//! Decides whether the service version, or the format of messages and files, can be upgraded
-//! (docs/internals/protocol/upgrades.md#rolling-upgrade).
+//! Decides whether the service version or the message and file format can be upgraded.
 //!
-//! A member's acknowledgements describe its program as an [`Offer`]. The version and the format
-//! change only when all members run the same newer program. So each member can execute the new
-//! version and read the new format, and all agree on the schemas of that version.
+//! Members describe their build in acknowledgements, as an [`Offer`]. An upgrade happens only once
+//! they all run the same newer build, so that each can execute the new version and read the new
+//! format, and all agree on the schemas. See docs/internals/protocol/upgrades.md#rolling-upgrade.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -12,15 +12,13 @@ use crate::Format;
 use crate::id::NodeId;
 use crate::service::Descriptor;
 
-/// The versions that a member's program offers to upgrade to: that of the service, and that of
-/// HovercRaft's own message and file format.
+/// The service version and HovercRaft format that a member's build supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Offer {
     pub(crate) version: u32,
     pub(crate) format: Format,
-    /// Hash of the name, version and schemas of the member's service ([`Descriptor::fingerprint`]).
-    /// It is 0 while the member does not agree to any upgrade, for example while it is still
-    /// checking the state replayed from its log.
+    /// The service's [`Descriptor::fingerprint`], or 0 while the member declines any upgrade, e.g.
+    /// because it is still checking its replayed state.
     pub(crate) fingerprint: u64,
 }
 
@@ -34,91 +32,79 @@ impl Offer {
     }
 }
 
-/// A pending upgrade to the service version or format that a member's program offers. It is
-/// displayed as a sentence that says what the upgrade waits for.
+/// A pending upgrade. Its `Display` output says what it is waiting for.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Upgrade {
-    /// The target of the upgrade: the newest service version and data format that any member's
-    /// program supports, and one member that offers them.
-    newest: (NodeId, Offer),
-    /// The members that do not run the newest program of the rolling upgrade yet, each with the
-    /// program that it reports. `None` for a member that is silent.
-    lacking: BTreeMap<NodeId, Option<Offer>>,
+    /// The newest offer of any member.
+    newest: Offer,
+    offered_by: NodeId,
+    /// Members that don't match `newest` yet, with their offers (`None` if silent).
+    outdated: BTreeMap<NodeId, Option<Offer>>,
     is_held: bool,
-    /// Whether the pending upgrade leaves the version of the service unchanged, and changes only
-    /// the format of messages and files. That is so if even the newest program among the members
-    /// has no later service version than the cluster runs.
+    /// Whether only the format changes.
     keeps_version: bool,
 }
 
 impl Upgrade {
-    /// Finds a possible upgrade: the newest service version and data format that any of the
-    /// `members` supports, and the members that lack it. Returns `None` if no member supports
-    /// anything newer than `in_force`, which the cluster runs now. `is_held` is whether an operator
-    /// has put upgrades on hold.
+    /// Returns the upgrade to the newest offer, if any is newer than the `active` version or
+    /// format.
+    ///
+    /// `is_held` means that an operator has put upgrades on hold.
     pub(super) fn find(
-        in_force: &Descriptor,
+        active: &Descriptor,
         is_held: bool,
         members: impl Iterator<Item = (NodeId, Option<Offer>)> + Clone,
     ) -> Option<Self> {
-        let newer = members
+        let (offered_by, newest) = members
             .clone()
-            .filter_map(|(node, program)| Some((node, program?)));
-        let newer = newer.filter(|(_, program)| {
-            program.version > in_force.version() || program.format > in_force.format()
-        });
-        let newest = newer.min_by_key(|(_, program)| {
-            std::cmp::Reverse((program.version, program.format, program.fingerprint != 0))
-        })?;
-        let is_same = |program: Offer| {
-            let has_schemas = program.fingerprint == newest.1.fingerprint;
-            (program.version, program.format) == (newest.1.version, newest.1.format)
-                && program.fingerprint != 0
-                && has_schemas
-        };
-        let lacking = members
-            .filter(|(_, program)| !program.is_some_and(is_same))
+            .filter_map(|(node, offer)| Some((node, offer?)))
+            .filter(|(_, offer)| offer.version > active.version() || offer.format > active.format())
+            .min_by_key(|(_, offer)| {
+                Reverse((offer.version, offer.format, offer.fingerprint != 0))
+            })?;
+
+        let is_ready = |offer: Offer| offer == newest && offer.fingerprint != 0;
+        let outdated = members
+            .filter(|(_, offer)| !offer.is_some_and(is_ready))
             .collect();
+
         Some(Self {
             newest,
-            lacking,
+            offered_by,
+            outdated,
             is_held,
-            keeps_version: newest.1.version <= in_force.version(),
+            keeps_version: newest.version <= active.version(),
         })
     }
 
-    /// The service version in the newest program among the members, which is the target of this
-    /// upgrade.
+    /// The target service version.
     pub(crate) fn version(&self) -> u32 {
-        self.newest.1.version
+        self.newest.version
     }
 
-    /// The target of the change: "version 2", or "format 2" if the version stays.
+    /// Describes the target: "version 2", or "format 2" if only the format changes.
     pub(crate) fn target(&self) -> String {
         if self.keeps_version {
-            self.newest.1.format.to_string()
+            self.newest.format.to_string()
         } else {
             format!("version {}", self.version())
         }
     }
 
-    /// Whether the leader may propose the upgrade: all members, including itself, have the newest
-    /// program, and no operator has put it on hold.
+    /// Whether the leader may propose the upgrade.
     pub(crate) fn is_ready(&self) -> bool {
-        self.lacking.is_empty() && !self.is_held
+        self.outdated.is_empty() && !self.is_held
     }
 
-    /// Whether the pending upgrade waits for `node`, because that member does not run the newest
-    /// program or is silent.
+    /// Whether `node` blocks the upgrade, by being outdated or silent.
     pub(crate) fn waits_for(&self, node: NodeId) -> bool {
-        self.lacking.contains_key(&node)
+        self.outdated.contains_key(&node)
     }
 
-    /// Returns this pending upgrade as it would be if no operator were holding it back. The result
-    /// also does not wait for any node in `without` that is silent.
+    /// Lifts the operator's hold, and stops waiting for any silent nodes in `without`.
     pub(crate) fn released(mut self, without: &[NodeId]) -> Self {
-        self.lacking
-            .retain(|node, program| program.is_some() || !without.contains(node));
+        self.outdated
+            .retain(|node, offer| offer.is_some() || !without.contains(node));
         Self {
             is_held: false,
             ..self
@@ -128,30 +114,34 @@ impl Upgrade {
 
 impl fmt::Display for Upgrade {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let first = self.newest.0;
         let version = self.version();
-        let members = self.lacking.iter().map(|(node, program)| match program {
-            None => format!("{node} does not answer"),
-            Some(other) if other.version == version && other.format != self.newest.1.format => {
-                format!("{node} has a program of {}", other.format)
-            }
-            Some(other) if other.version == version && other.fingerprint == 0 => {
-                format!("{node} is still replaying its log, or has halted or diverged")
-            }
-            Some(other) if other.version == version => {
-                format!("{node} has a program of version {version} with other schemas than {first}")
-            }
-            Some(other) => format!("{node} has a program of version {}", other.version),
-        });
-        let reasons: Vec<String> = self
-            .is_held
-            .then(|| "an operator holds it".to_owned())
-            .into_iter()
-            .chain(members)
-            .collect();
+        let mut reasons = Vec::new();
+        if self.is_held {
+            reasons.push("held by an operator".to_owned());
+        }
+
+        for (node, offer) in &self.outdated {
+            reasons.push(match offer {
+                None => format!("{node} is not responding"),
+                Some(offer) if offer.version != version => {
+                    format!("{node} runs a build of version {}", offer.version)
+                }
+                Some(offer) if offer.format != self.newest.format => {
+                    format!("{node} runs a build of {}", offer.format)
+                }
+                Some(offer) if offer.fingerprint == 0 => {
+                    format!("{node} is still replaying its log, or has halted or diverged")
+                }
+                Some(_) => format!(
+                    "{node} and {} have different schemas for version {version}",
+                    self.offered_by
+                ),
+            });
+        }
+
         write!(
             f,
-            "the change to {} waits: {}",
+            "the upgrade to {} is waiting: {}",
             self.target(),
             reasons.join("; ")
         )
@@ -193,11 +183,11 @@ mod tests {
         fingerprint: 11,
     });
 
-    fn find(programs: [Option<Offer>; 3], is_held: bool) -> Option<Upgrade> {
+    fn find(offers: [Option<Offer>; 3], is_held: bool) -> Option<Upgrade> {
         Upgrade::find(
             &Descriptor::bytewise("book", 1).with_format(Format::FIRST),
             is_held,
-            (1..).map(NodeId).zip(programs),
+            (1..).map(NodeId).zip(offers),
         )
     }
 
@@ -207,41 +197,45 @@ mod tests {
         assert!(
             find([V2; 3], false).unwrap().is_ready() && find([NEXT; 3], false).unwrap().is_ready()
         );
-        for (programs, is_held, reason) in [
-            ([V2; 3], true, "version 2 waits: an operator holds it"),
+        for (offers, is_held, reason) in [
+            ([V2; 3], true, "version 2 is waiting: held by an operator"),
             (
                 [V1, V2, V2],
                 false,
-                "version 2 waits: n1 has a program of version 1",
+                "version 2 is waiting: n1 runs a build of version 1",
             ),
-            ([V2, V2, None], false, "version 2 waits: n3 does not answer"),
+            (
+                [V2, V2, None],
+                false,
+                "version 2 is waiting: n3 is not responding",
+            ),
             (
                 [V2, OTHER_V2, V2],
                 false,
-                "version 2 waits: n2 has a program of version 2 with other schemas than n1",
+                "version 2 is waiting: n2 and n1 have different schemas for version 2",
             ),
             (
                 [REPLAYING, V2, V2],
                 false,
-                "version 2 waits: n1 is still replaying its log, or has halted or diverged",
+                "version 2 is waiting: n1 is still replaying its log, or has halted or diverged",
             ),
             (
                 [NEXT, V1, NEXT],
                 false,
-                "format 2 waits: n2 has a program of format 1",
+                "format 2 is waiting: n2 runs a build of format 1",
             ),
             (
                 [NEXT, V2, NEXT],
                 false,
-                "version 2 waits: n1 has a program of version 1; n3 has a program of version 1",
+                "version 2 is waiting: n1 runs a build of version 1; n3 runs a build of version 1",
             ),
             (
                 [V2, V3, V3],
                 false,
-                "version 3 waits: n1 has a program of version 2",
+                "version 3 is waiting: n1 runs a build of version 2",
             ),
         ] {
-            let upgrade = find(programs, is_held).unwrap();
+            let upgrade = find(offers, is_held).unwrap();
             assert!(
                 !upgrade.is_ready() && upgrade.to_string().ends_with(reason),
                 "{upgrade}"
@@ -251,8 +245,8 @@ mod tests {
 
     #[test]
     fn a_release_leaves_out_only_silent_members_that_it_names() {
-        let is_ready = |programs, without| {
-            find(programs, true)
+        let is_ready = |offers, without| {
+            find(offers, true)
                 .unwrap()
                 .released(&[NodeId(without)])
                 .is_ready()

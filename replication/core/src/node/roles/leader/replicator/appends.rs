@@ -14,27 +14,27 @@ use crate::log::entry::ENTRY_LEN;
 use crate::message::{APPEND_LEN, Append, AppendEntries, AppendEntry, ENVELOPE_LEN, PIECE_LEN};
 use crate::node::output::Outbox;
 
-/// Entries to send: a range of the log, or as much of its beginning as fills `bytes_max` bytes.
+/// A range of entries to send, truncated at about `bytes_max` bytes.
 pub(super) struct Entries {
     pub(super) range: RangeInclusive<LogIndex>,
     pub(super) bytes_max: usize,
 }
 
 impl Entries {
-    /// Merges two ranges of log entries to send. The result covers both ranges, and has the lower
-    /// of the two byte limits.
+    /// Covers both ranges, with the lower of the two byte limits.
     pub(super) fn merge(self, other: Self) -> Self {
-        let range =
-            *self.range.start().min(other.range.start())..=*self.range.end().max(other.range.end());
+        let start = *self.range.start().min(other.range.start());
+        let end = *self.range.end().max(other.range.end());
         Self {
-            range,
+            range: start..=end,
             bytes_max: self.bytes_max.min(other.bytes_max),
         }
     }
 
-    /// Splits the range into Appends with up to `budget` bytes of entries each. Stops once they
-    /// total `bytes_max` bytes. The bodies of requests travel with their entries if `brings_body`
-    /// says so.
+    /// Splits the range into Appends of up to `budget` bytes of entries each, stopping at
+    /// `bytes_max`.
+    ///
+    /// `brings_body` selects the requests whose bodies are sent inline.
     pub(super) fn into_appends(
         self,
         budget: usize,
@@ -49,9 +49,13 @@ impl Entries {
 
         for index in log.oldest().max(*range.start())..=*range.end() {
             let Some(record) = log.read(index) else { break };
-            let has_body = record.entry.needs_body() && brings_body(index, record)
+            let has_body = (record.entry.needs_body() && brings_body(index, record))
                 || record.entry.brings_body();
-            let body = has_body.then(|| record.body.clone());
+            let body = if has_body {
+                Some(record.body.clone())
+            } else {
+                None
+            };
             let item_len = ENTRY_LEN + 1 + body.as_ref().map_or(0, Bytes::len);
 
             let fits = appends
@@ -62,12 +66,11 @@ impl Entries {
                 if total >= bytes_max {
                     break;
                 }
+
+                let remaining = (range.end() - index + 1) as usize;
                 let mut append = append_after(index - 1, raft);
                 append.entries_term = record.term;
-                append
-                    .entries
-                    .0
-                    .reserve((budget / item_len).min((range.end() - index + 1) as usize));
+                append.entries.0.reserve(remaining.min(budget / item_len));
                 appends.push(append);
                 len = 0;
                 total += APPEND_LEN;
@@ -82,11 +85,12 @@ impl Entries {
                 });
             }
         }
+
         appends
     }
 }
 
-/// Builds an Append message without entries, whose previous log index is `prev`.
+/// Builds an empty Append that follows index `prev`.
 pub(super) fn append_after(prev: LogIndex, raft: &Consensus) -> Append {
     let prev_term = raft.log().term_at(prev).unwrap_or(0);
     Append {
@@ -100,21 +104,18 @@ pub(super) fn append_after(prev: LogIndex, raft: &Consensus) -> Append {
     }
 }
 
-/// Number of bytes of entries that fit one datagram between nodes.
+/// Bytes available for entries in one datagram.
 pub(super) fn entries_budget(config: &NodeConfig, out: &Outbox) -> usize {
-    let digest =
-        (config.mode == Mode::HovercraftPlusPlus && config.has_keys()).then_some(Digest(0));
-    let header_len = Extensions {
-        digest,
-        ..Extensions::default()
+    let mut extensions = Extensions::default();
+    if config.mode == Mode::HovercraftPlusPlus && config.has_keys() {
+        extensions.digest = Some(Digest(0));
     }
-    .header_len();
-    out.packet_max()
-        .saturating_sub(header_len + ENVELOPE_LEN + APPEND_LEN)
+
+    let overhead = extensions.header_len() + ENVELOPE_LEN + APPEND_LEN;
+    out.packet_max().saturating_sub(overhead)
 }
 
-/// Whether every retransmission of this log entry includes its request body. That is so only in the
-/// replication mode `raft`, and only for bodies of at most `PIECE_LEN` bytes.
+/// Whether every retransmission of this entry includes its body.
 pub(super) fn is_retransmitted_with(record: &LogRecord, config: &NodeConfig) -> bool {
     config.mode == Mode::Raft && record.body.len() <= PIECE_LEN
 }

@@ -1,9 +1,9 @@
-//! The window of a follower that catches up
-//! (docs/internals/protocol/loss.md#lost-or-reordered-append).
+//! Congestion control for a follower that is catching up.
 //!
-//! An Append is *in flight* until the follower reports that it or a later one has arrived. That
-//! report waits neither for the follower's disk nor for a gap in its log, so it measures the path
-//! alone. The follower reports its gaps separately, and the leader retransmits only those.
+//! An Append is *in flight* until the follower reports that it, or a later one, has arrived. That
+//! report waits for neither the disk nor gaps in the log, so it measures only the network path.
+//! Gaps are reported and repaired separately. See
+//! docs/internals/protocol/loss.md#lost-or-reordered-append.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -15,47 +15,40 @@ use crate::flow::{FLOW_BYTES_MAX, Flow, Queueing};
 use crate::id::LogIndex;
 use crate::message::Append;
 
-/// Minimum timeout after which the Appends in flight to a lagging follower count as lost. It allows
-/// for a large request body, which can occupy a slow link for several milliseconds.
+/// Minimum loss timeout. A large body can occupy a slow link for several milliseconds.
 const WAIT_MIN: Duration = Duration::from_millis(10);
 
-/// Timeout for catch-up Appends before any round trip is measured. A spurious timeout would stop
-/// the doubling of the congestion window for a second.
+/// Loss timeout before the first round-trip sample. A spurious timeout would suspend the doubling
+/// of the window for a second.
 const WAIT_FIRST: Duration = Duration::from_millis(250);
 
-/// Number of acknowledgements in a row that must overtake the Appends in flight, before these count
-/// as needless. Fewer may only mean that the follower's report of an arrival was lost.
+/// Consecutive acknowledgements that must overtake the Appends in flight before those count as
+/// redundant. Fewer could just mean a lost arrival report.
 const OVERTAKEN_MIN: u32 = 3;
 
-/// Flow control for the Appends that the leader unicasts to one lagging follower until it has
-/// caught up.
+/// Flow control for the Appends unicast to one lagging follower.
 #[derive(Debug)]
 pub(super) struct CatchUp {
     flow: Flow,
     path: PathDelay,
-    /// The Appends in flight, in the order of the log.
-    flying: VecDeque<Sent>,
-    /// Last index and length of each Append that the follower has not acknowledged.
-    unacknowledged: VecDeque<(LogIndex, usize)>,
-    /// Sum of the lengths in `unacknowledged`, in bytes. The follower may have to buffer that much
-    /// after a gap.
+    /// In log order.
+    in_flight: VecDeque<Sent>,
+    unacknowledged: VecDeque<Unacknowledged>,
+    /// Total bytes in `unacknowledged`, which the follower may have to buffer behind a gap.
     unacknowledged_len: usize,
-    /// Highest index that was ever sent.
+    /// Highest index ever sent.
     highest: LogIndex,
-    /// Send time of the latest Append that has reached the follower.
+    /// When the latest Append to arrive was sent.
     arrived_sent: Instant,
-    /// Round trip of the latest Append that has reached the follower.
+    /// Round-trip time of that Append.
     round_trip: Option<Duration>,
-    /// For each gap in the follower's log, the time at which the leader last retransmitted the
-    /// missing entries. The key is the gap's last index.
+    /// When each gap was last repaired, keyed by the gap's last index.
     repairs: BTreeMap<LogIndex, Instant>,
-    /// Latest time at which the leader retransmitted entries for a gap in the follower's log, among
-    /// the retransmissions that the follower has acknowledged.
+    /// Send time of the latest acknowledged repair.
     acknowledged_repair: Instant,
-    /// When a gap last made the leader retransmit all entries from that gap on.
+    /// When a gap last caused all later entries to be resent.
     restarted_at: Option<Instant>,
-    /// Number of acknowledgements that have covered an Append in flight, since the follower last
-    /// reported the arrival of one.
+    /// Acknowledgements that have covered an Append in flight since the last arrival report.
     overtaken: u32,
 }
 
@@ -65,23 +58,25 @@ struct Sent {
     last: LogIndex,
     len: usize,
     at: Instant,
-    /// Whether this Append's entries were sent before, so that the follower's report of their
-    /// arrival may refer to the earlier copy.
+    /// If set, an arrival report may refer to an earlier copy.
     is_retransmitted: bool,
-    /// Whether the lagging follower will report that this Append has arrived. It sends no report if
-    /// the Append looks like an ordinary one, which the leader sends to all up-to-date followers at
-    /// once.
+    /// Whether the follower will report the arrival, which it doesn't if this looks like a shared
+    /// Append.
     is_reported: bool,
 }
 
+#[derive(Debug)]
+struct Unacknowledged {
+    last: LogIndex,
+    len: usize,
+}
+
 impl CatchUp {
-    /// Creates the leader's flow control for a follower that catches up on the log, with no Append
-    /// sent yet.
     pub(super) fn new() -> Self {
         Self {
             flow: Flow::new(FLOW_BYTES_MAX),
             path: PathDelay::default(),
-            flying: VecDeque::new(),
+            in_flight: VecDeque::new(),
             unacknowledged: VecDeque::new(),
             unacknowledged_len: 0,
             highest: 0,
@@ -94,58 +89,52 @@ impl CatchUp {
         }
     }
 
-    /// Size of the congestion window: the bytes of Appends that may be in flight to this follower
-    /// while it catches up.
+    /// Size of the congestion window in bytes.
     pub(super) fn window(&self) -> usize {
         self.flow.size()
     }
 
-    /// Number of bytes that may be sent now to a follower that can buffer `held_max` bytes.
-    pub(super) fn room(&self, held_max: usize) -> usize {
+    /// Bytes that may be sent now to a follower that can buffer `held_max` bytes.
+    pub(super) fn available(&self, held_max: usize) -> usize {
         self.flow
             .room()
             .min(held_max.saturating_sub(self.unacknowledged_len))
     }
 
-    /// Time after which the Appends in flight count as lost, unless the follower reports that one
-    /// of them has arrived.
+    /// Time without an arrival report after which the Appends in flight count as lost.
     pub(super) fn timeout(&self) -> Duration {
         self.round_trip
             .map_or(WAIT_FIRST, |round_trip| WAIT_MIN.max(round_trip * 2))
     }
 
-    /// Whether a lagging follower has yet to acknowledge at least one of the Appends that the
-    /// leader sent to let it catch up.
-    pub(super) fn is_under_way(&self) -> bool {
+    /// Whether any catch-up Append is still unacknowledged.
+    pub(super) fn is_active(&self) -> bool {
         !self.unacknowledged.is_empty()
     }
 
-    /// Latest round-trip time of an Append to this lagging follower, or zero if none has been
-    /// measured.
+    /// The latest round-trip time, or zero before the first sample.
     pub(super) fn round_trip(&self) -> Duration {
         self.round_trip.unwrap_or_default()
     }
 
-    /// Whether the follower acknowledges entries before the Appends with them arrive. It has then
-    /// received the earlier copies of these entries, and their bodies.
+    /// Whether the follower acknowledges entries before they arrive, which means that it received
+    /// earlier copies and their bodies.
     pub(super) const fn is_overtaken(&self) -> bool {
         self.overtaken >= OVERTAKEN_MIN
     }
 
-    /// The log index that precedes the oldest entry still in flight to this follower; `None` if no
-    /// Append is in flight.
-    pub(super) fn flying_after(&self) -> Option<LogIndex> {
-        self.flying.front().map(|sent| sent.prev)
+    /// The index just before the oldest entry in flight.
+    pub(super) fn in_flight_after(&self) -> Option<LogIndex> {
+        self.in_flight.front().map(|sent| sent.prev)
     }
 
-    /// Records that `append` was sent to the lagging follower. It must continue where the previous
-    /// Append ended. `is_reported` says whether the follower will tell the leader when this Append
-    /// arrives.
+    /// Records a sent Append, which must continue where the previous one ended.
     pub(super) fn sent(&mut self, now: Instant, append: &Append, is_reported: bool) {
         let prev = append.prev;
         let last = append.last();
         let len = append.encoded_len();
-        self.flying.push_back(Sent {
+
+        self.in_flight.push_back(Sent {
             prev,
             last,
             len,
@@ -153,100 +142,109 @@ impl CatchUp {
             is_retransmitted: prev < self.highest,
             is_reported,
         });
+
         self.highest = self.highest.max(last);
-        self.unacknowledged.push_back((last, len));
+        self.unacknowledged.push_back(Unacknowledged { last, len });
         self.unacknowledged_len += len;
         self.flow.sent(now, len);
     }
 
-    /// Records that the follower has persisted the entries up to `matched`, and has received an
-    /// Append that ends at `arrived`. Returns whether any Append is no longer in flight as a
-    /// result.
+    /// Records that the follower has persisted up to `matched` and received an Append ending at
+    /// `arrived`. Returns whether any Append left the window.
     pub(super) fn acknowledged(
         &mut self,
         now: Instant,
         matched: LogIndex,
         arrived: LogIndex,
     ) -> bool {
-        while let Some(repair) = self
-            .repairs
-            .first_entry()
-            .filter(|repair| *repair.key() <= matched)
-        {
-            self.acknowledged_repair = self.acknowledged_repair.max(repair.remove());
+        self.release_up_to(matched);
+
+        let oldest = self.in_flight.front();
+        if arrived > 0 {
+            self.overtaken = 0;
+        } else if oldest.is_some_and(|oldest| oldest.is_reported && oldest.last <= matched) {
+            self.overtaken = self.overtaken.saturating_add(1);
         }
-        while let Some(&(_, len)) = self
-            .unacknowledged
-            .front()
-            .filter(|(last, _)| *last <= matched)
-        {
-            self.unacknowledged.pop_front();
-            self.unacknowledged_len -= len;
-        }
-        let overtakes = self
-            .flying
-            .front()
-            .is_some_and(|oldest| oldest.is_reported && oldest.last <= matched);
-        self.overtaken = if arrived > 0 {
-            0
-        } else {
-            self.overtaken.saturating_add(overtakes.into())
-        };
-        if self.flying.is_empty() {
+        if self.in_flight.is_empty() {
             return false;
         }
-        let named = self
-            .flying
+
+        let mut end = matched;
+        let mut queueing = Queueing::None;
+        if let Ok(position) = self
+            .in_flight
             .binary_search_by_key(&arrived, |sent| sent.last)
-            .ok()
-            .map(|at| self.flying[at]);
-        let timed = named.filter(|sent| !sent.is_retransmitted);
-        let queue = timed.map_or(Queueing::None, |sent| {
-            Queueing::observe(&mut self.path, now, now.since(sent.at))
-        });
-        let end = matched.max(named.map_or(0, |sent| sent.last));
-        let count = self.flying.partition_point(|sent| sent.last <= end);
-        for sent in self.flying.drain(..count) {
-            self.flow.arrived(now, sent.at, sent.len, queue);
-            self.arrived_sent = sent.at;
-            // The report may be about an earlier copy, and would make the path look too short.
-            let least = self
-                .round_trip
-                .filter(|_| sent.is_retransmitted)
-                .unwrap_or_default();
-            self.round_trip = Some(now.since(sent.at).max(least));
+        {
+            let sent = self.in_flight[position];
+            end = end.max(sent.last);
+            if !sent.is_retransmitted {
+                queueing = Queueing::observe(&mut self.path, now, now.since(sent.at));
+            }
         }
+
+        let count = self.in_flight.partition_point(|sent| sent.last <= end);
+        for sent in self.in_flight.drain(..count) {
+            self.flow.arrived(now, sent.at, sent.len, queueing);
+            self.arrived_sent = sent.at;
+
+            // The report may be for an earlier copy, which would make the path look too short.
+            let mut round_trip = now.since(sent.at);
+            if sent.is_retransmitted
+                && let Some(previous) = self.round_trip
+            {
+                round_trip = round_trip.max(previous);
+            }
+            self.round_trip = Some(round_trip);
+        }
+
         count > 0
     }
 
-    /// Records that the follower has received an Append out of order. `index` is the log index just
-    /// before that Append's entries. If it is in flight, and of a kind whose arrival the follower
-    /// does not report, all earlier Appends stop counting as in flight. They can then be
-    /// retransmitted.
-    pub(super) fn note_gap(&mut self, index: LogIndex) {
-        let found = self
-            .flying
-            .binary_search_by_key(&index, |sent| sent.prev)
-            .ok();
-        let Some(at) = found.filter(|at| !self.flying[*at].is_reported) else {
-            return;
-        };
-        self.arrived_sent = self.flying[at].at;
-        self.flow
-            .forget(self.flying.drain(..at).map(|sent| sent.len).sum());
+    /// Forgets the repairs and unacknowledged Appends that `matched` covers.
+    fn release_up_to(&mut self, matched: LogIndex) {
+        while let Some(repair) = self.repairs.first_entry()
+            && *repair.key() <= matched
+        {
+            self.acknowledged_repair = self.acknowledged_repair.max(repair.remove());
+        }
+
+        while let Some(oldest) = self.unacknowledged.front()
+            && oldest.last <= matched
+        {
+            self.unacknowledged_len -= oldest.len;
+            self.unacknowledged.pop_front();
+        }
     }
 
-    /// Decides whether to retransmit the entries from `prev + 1` to `last`, which a follower has
-    /// reported missing. If so, records the retransmission and returns the index after which it
-    /// must begin. The gap must not be empty.
+    /// Records that the Append following `index` arrived out of order.
     ///
-    /// The follower repeats its report, so this returns `None` until `wait` has passed since the
-    /// previous retransmission or a [restart](Self::note_restart) of sending. As in RACK (RFC
-    /// 8985), a retransmission counts as lost at once if a later one was acknowledged.
+    /// If it is in flight and gets no arrival report of its own, all earlier Appends leave the
+    /// window so that they can be retransmitted.
+    pub(super) fn record_gap(&mut self, index: LogIndex) {
+        let Ok(position) = self
+            .in_flight
+            .binary_search_by_key(&index, |sent| sent.prev)
+        else {
+            return;
+        };
+        if self.in_flight[position].is_reported {
+            return;
+        }
+
+        self.arrived_sent = self.in_flight[position].at;
+        let len = self.in_flight.drain(..position).map(|sent| sent.len).sum();
+        self.flow.forget(len);
+    }
+
+    /// Starts repairing the non-empty gap `prev + 1..=last`, and returns the index after which to
+    /// retransmit.
     ///
-    /// A gap grows with each Append that the follower does not keep. Its beginning is left out
-    /// while the retransmissions for earlier reports may still arrive. The new repair replaces the
-    /// other repairs within the gap.
+    /// Followers repeat their reports, so this returns `None` within `wait` of the previous repair
+    /// or [restart](Self::record_restart). As in RACK (RFC 8985), a repair counts as lost as soon
+    /// as a later one is acknowledged.
+    ///
+    /// A gap grows with each Append that the follower drops. Any prefix whose repairs may still
+    /// arrive is skipped, and the new repair supersedes the others.
     pub(super) fn begin_repair(
         &mut self,
         now: Instant,
@@ -261,11 +259,13 @@ impl CatchUp {
         {
             return None;
         }
+
         let arriving = self
             .repairs
             .range(prev + 1..last)
             .take_while(|(_, at)| may_arrive(at));
         let repaired = arriving.last().map_or(prev, |(end, _)| *end);
+
         while let Some((&end, _)) = self.repairs.range(repaired + 1..last).next() {
             self.repairs.remove(&end);
         }
@@ -273,35 +273,38 @@ impl CatchUp {
         Some(repaired)
     }
 
-    /// Notes that the leader sends all unacknowledged entries again, which repairs every gap.
-    pub(super) fn note_restart(&mut self, now: Instant) {
+    /// Records that all unacknowledged entries are being resent, which repairs every gap.
+    pub(super) fn record_restart(&mut self, now: Instant) {
         self.restarted_at = Some(now);
     }
 
-    /// Shrinks the congestion window, because the follower has reported `append` as missing.
+    /// Shrinks the congestion window after the loss of `append`.
     pub(super) fn lost(&mut self, now: Instant, append: &Append) {
         self.flow.lost(now, self.arrived_sent, append.encoded_len());
     }
 
-    /// Treats all Appends in flight as lost. Returns the index before their first entry; `None` if
-    /// there are none.
+    /// Declares all Appends in flight lost, and returns the index just before them.
     pub(super) fn timed_out(&mut self, now: Instant) -> Option<LogIndex> {
-        let prev = self.flying_after()?;
-        for sent in &self.flying {
+        let prev = self.in_flight_after()?;
+
+        for sent in &self.in_flight {
             self.flow.lost(now, sent.at, sent.len);
         }
         self.go_back(prev);
         Some(prev)
     }
 
-    /// Forgets the Appends in flight and all unacknowledged Appends after `index`, because they
-    /// will be retransmitted.
+    /// Forgets the Appends in flight and any unacknowledged ones after `index`, before resending
+    /// them.
     pub(super) fn go_back(&mut self, index: LogIndex) {
         self.flow
-            .forget(self.flying.drain(..).map(|sent| sent.len).sum());
-        while let Some(&(_, len)) = self.unacknowledged.back().filter(|(last, _)| *last > index) {
+            .forget(self.in_flight.drain(..).map(|sent| sent.len).sum());
+
+        while let Some(newest) = self.unacknowledged.back()
+            && newest.last > index
+        {
+            self.unacknowledged_len -= newest.len;
             self.unacknowledged.pop_back();
-            self.unacknowledged_len -= len;
         }
     }
 }
@@ -311,13 +314,13 @@ mod tests {
     use super::*;
     use crate::node::fixture::*;
 
-    /// Three Appends of ten entries are in flight. Also returns the length of one.
+    /// Sends three Appends of ten entries each, and also returns the size of one.
     fn sending() -> (CatchUp, usize) {
         let mut catch_up = CatchUp::new();
         let appends = [0, 10, 20].map(|prev| append(prev, blanks(10)));
-        appends
-            .iter()
-            .for_each(|append| catch_up.sent(START, append, true));
+        for append in &appends {
+            catch_up.sent(START, append, true);
+        }
         (catch_up, appends[0].encoded_len())
     }
 
@@ -330,11 +333,11 @@ mod tests {
         );
         assert!(catch_up.acknowledged(at(1), 0, 20));
         assert_eq!(
-            (catch_up.flying_after(), catch_up.room(usize::MAX)),
+            (catch_up.in_flight_after(), catch_up.available(usize::MAX)),
             (Some(20), catch_up.window() - len)
         );
         assert_eq!(
-            [3 * len, 3 * len + 1].map(|held_max| catch_up.room(held_max)),
+            [3 * len, 3 * len + 1].map(|held_max| catch_up.available(held_max)),
             [0, 1]
         );
     }
@@ -342,8 +345,8 @@ mod tests {
     #[test]
     fn a_gap_before_an_append_whose_arrival_would_be_reported_is_about_a_shared_one() {
         let (mut catch_up, _) = sending();
-        catch_up.note_gap(10);
-        assert_eq!(catch_up.flying_after(), Some(0));
+        catch_up.record_gap(10);
+        assert_eq!(catch_up.in_flight_after(), Some(0));
     }
 
     #[test]
@@ -368,7 +371,7 @@ mod tests {
             [catch_up.timed_out(at(9)), catch_up.timed_out(at(9))],
             [Some(10), None]
         );
-        assert_eq!(catch_up.room(usize::MAX), before - 2 * len);
+        assert_eq!(catch_up.available(usize::MAX), before - 2 * len);
     }
 
     #[test]

@@ -1,5 +1,6 @@
-//! Tells the followers the commit index when no Append does
-//! (docs/internals/protocol/normal-case.md#commit).
+//! Announces the commit index when no Append carries it.
+//!
+//! See docs/internals/protocol/normal-case.md#commit.
 
 use super::followers::Followers;
 use crate::consensus::Consensus;
@@ -7,26 +8,21 @@ use crate::id::LogIndex;
 use crate::message::{CommitNotice, Message};
 use crate::node::context::Context;
 
-/// What the followers in step know about the commit index.
+/// The highest indexes announced to the followers in step.
 #[derive(Debug, Default)]
 pub(super) struct CommitNotices {
-    /// Highest commit index announced to the followers that are in step (caught up).
-    commit_told: LogIndex,
-    /// Highest persisted index of this leader announced to the followers that are in step (caught
-    /// up).
-    persisted_told: LogIndex,
+    announced_commit: LogIndex,
+    announced_persisted: LogIndex,
 }
 
 impl CommitNotices {
-    /// Notes that a shared Append has stated the leader's `commit` and `persisted` indexes.
-    pub(super) fn note_append(&mut self, commit: LogIndex, persisted: LogIndex) {
-        self.commit_told = commit;
-        self.persisted_told = persisted;
+    /// Records the indexes carried by a shared Append.
+    pub(super) fn record_append(&mut self, commit: LogIndex, persisted: LogIndex) {
+        self.announced_commit = commit;
+        self.announced_persisted = persisted;
     }
 
-    /// Sends the commit index in a separate message, if the followers do not know it and
-    /// `is_awaited(told, commit)` says that a node is waiting for it. `announced` is the highest
-    /// index that the aggregator has announced.
+    /// Sends a commit notice if a node is waiting for an index that the followers don't know yet.
     pub(super) fn send(
         &mut self,
         announced: LogIndex,
@@ -35,16 +31,16 @@ impl CommitNotices {
         cx: &mut Context<'_>,
     ) {
         let commit = cx.raft.commit();
-        // Every follower has received what the aggregator has announced.
-        self.commit_told = self.commit_told.max(announced.min(commit));
-        if commit <= self.commit_told || followers.in_step() == 0 {
+        // Every follower has already seen what the aggregator `announced`.
+        self.announced_commit = self.announced_commit.max(announced.min(commit));
+        if commit <= self.announced_commit || followers.in_step() == 0 {
             return;
         }
 
-        if commit <= self.persisted_told && all_commit_early(cx.raft) {
-            self.commit_told = commit;
-        } else if is_awaited(self.commit_told, commit) {
-            self.commit_told = commit;
+        if commit <= self.announced_persisted && all_commit_early(cx.raft) {
+            self.announced_commit = commit;
+        } else if is_awaited(self.announced_commit, commit) {
+            self.announced_commit = commit;
             cx.counters().commit_notices_sent += 1;
             followers.send_to_group(&Message::CommitNotice(CommitNotice { commit }), cx);
         }
@@ -52,17 +48,15 @@ impl CommitNotices {
 
     pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
         invariant!(
-            self.commit_told <= raft.commit(),
+            self.announced_commit <= raft.commit(),
             "the followers were told that {} is committed",
-            self.commit_told
+            self.announced_commit
         );
         Ok(())
     }
 }
 
-/// Whether the group is exactly three voters. Each follower then commits the entries that it and
-/// the leader have persisted, without a commit notice
-/// (docs/internals/protocol/normal-case.md#commit).
+/// Whether the group is exactly three voters, whose followers can commit without a notice.
 fn all_commit_early(raft: &Consensus) -> bool {
     let membership = raft.membership();
     membership.members.len() == 3 && membership.has_three_voters()

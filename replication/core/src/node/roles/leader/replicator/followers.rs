@@ -1,5 +1,4 @@
-//! The followers of a leader as a group: whether they make a quorum, and which of them can answer a
-//! client or take over.
+//! Queries over a leader's followers as a group: quorums, repliers and successors.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,16 +18,20 @@ use crate::node::roles::leader::upgrade::Offer;
 #[derive(Debug)]
 pub(crate) struct Followers {
     config: Arc<NodeConfig>,
-    /// Time of the election.
     elected: Instant,
-    /// When the last follower was added, or the time of the election if none was added since.
+    /// When a follower was last added, or else the election time.
     changed_at: Instant,
     all: Vec<Progress>,
 }
 
-/// The set of followers.
+/// A possible target for a leadership transfer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Successor {
+    pub(crate) member: MemberId,
+    pub(crate) applied: LogIndex,
+}
+
 impl Followers {
-    /// Creates the followers of a leader that has just been elected.
     pub(super) fn new(now: Instant, config: &Arc<NodeConfig>, members: &[MemberId]) -> Self {
         let all = members
             .iter()
@@ -42,7 +45,6 @@ impl Followers {
         }
     }
 
-    /// Adopts a changed membership: `members` are the followers from now on.
     pub(super) fn set_members(&mut self, now: Instant, members: &[MemberId]) {
         self.all
             .retain(|follower| members.contains(&follower.member()));
@@ -58,7 +60,6 @@ impl Followers {
         self.elected
     }
 
-    /// The progress of a follower; `None` if it is no member.
     pub(crate) fn get(&self, member: MemberId) -> Option<&Progress> {
         self.iter().find(|follower| follower.member() == member)
     }
@@ -79,20 +80,18 @@ impl Followers {
         self.all.is_empty()
     }
 
-    /// Sends a message to the group, and a copy to each follower that multicast does not reach.
+    /// Multicasts a message, and unicasts a copy to each follower that multicast doesn't reach.
     pub(crate) fn send_to_group(&self, message: &Message, cx: &mut Context<'_>) {
         cx.out.send_to(Destination::Group, cx.raft.term(), message);
-        for follower in self
-            .iter()
-            .filter(|follower| follower.reach().needs_copies())
-        {
-            cx.counters().multicast_copies_sent += 1;
-            cx.send(follower.member().node(), message);
+
+        for follower in self.iter() {
+            if follower.reach().needs_copies() {
+                cx.counters().multicast_copies_sent += 1;
+                cx.send(follower.member().node(), message);
+            }
         }
     }
 
-    /// Checks that the followers are exactly `members`, and the invariants of each. The leader's
-    /// log ends at `last`.
     pub(super) fn check(&self, members: &[MemberId], last: LogIndex) -> Result<(), String> {
         let are_members =
             self.all.len() == members.len() && members.iter().all(|id| self.get(*id).is_some());
@@ -101,9 +100,8 @@ impl Followers {
     }
 }
 
-/// Queries about the followers.
 impl Followers {
-    /// Members that have acknowledged anything in this term within the time `within`.
+    /// Followers that have acknowledged anything within `within`.
     pub(crate) fn acknowledging(
         &self,
         now: Instant,
@@ -114,9 +112,10 @@ impl Followers {
             .map(|follower| follower.member())
     }
 
-    /// Whether a quorum, this leader included, was heard within the time `within`. Followers that
-    /// have not acknowledged anything yet count as heard at the election, because a majority has
-    /// voted then.
+    /// Whether a quorum, including the leader, was heard within `within`.
+    ///
+    /// Followers that haven't acknowledged yet count as heard at the election, when a majority
+    /// voted.
     pub(crate) fn heard_quorum(&self, now: Instant, within: Duration, raft: &Consensus) -> bool {
         let is_heard =
             |follower: &Progress| now.since(follower.heard().unwrap_or(self.elected)) <= within;
@@ -124,8 +123,8 @@ impl Followers {
             .is_quorum(|id| id == self.config.me || self.get(id).is_some_and(is_heard))
     }
 
-    /// Whether the process of a follower may still be running: it was heard within an election
-    /// timeout, or this leader has not known it for long enough to tell.
+    /// Whether a follower may still be running: it was heard within an election timeout, or is too
+    /// new to tell.
     pub(crate) fn may_run(&self, now: Instant, member: MemberId) -> bool {
         let heard = self
             .get(member)
@@ -134,29 +133,24 @@ impl Followers {
         now.since(heard) <= self.config.timing.election_min()
     }
 
-    /// Iterates over the followers, each with the service version and data format that its binary
-    /// supports. The value is `None` for a follower that has reported none within an election
-    /// timeout, because it may restart with another binary.
-    pub(crate) fn programs(
+    /// Each follower's offer, or `None` if it has been silent for an election timeout and so may
+    /// restart with a different build.
+    pub(crate) fn offers(
         &self,
         now: Instant,
     ) -> impl Iterator<Item = (NodeId, Option<Offer>)> + Clone {
         let within = self.config.timing.election_min();
         self.iter().map(move |follower| {
+            let node = follower.member().node();
             let is_fresh = follower.is_fresh(now, within);
-            (
-                follower.member().node(),
-                follower
-                    .reported()
-                    .program()
-                    .filter(|_| !guard!("offer-of-silent-member", !is_fresh)),
-            )
+            match follower.reported().offer() {
+                Some(offer) if !guard!("offer-of-silent-member", !is_fresh) => (node, Some(offer)),
+                _ => (node, None),
+            }
         })
     }
 
-    /// Returns whether the follower `member` has caught up with the log index `last`. It must have
-    /// been heard from recently, and be at most one batch of entries behind. It must also be
-    /// receiving the Appends shared by all followers, rather than separate ones for catching up.
+    /// Whether `member` is keeping up and is within one batch of `last`.
     pub(crate) fn has_caught_up(&self, now: Instant, member: MemberId, last: LogIndex) -> bool {
         let follower = self
             .keeping_up(now)
@@ -166,52 +160,48 @@ impl Followers {
         })
     }
 
-    /// Returns the best target for a leader transfer: the follower with the longest log among those
-    /// that keep up and may lead.
+    /// The best target for a leadership transfer: the eligible follower with the longest log.
     pub(crate) fn successor(&self, now: Instant, raft: &Consensus) -> Option<MemberId> {
         self.able_to_lead(now, raft)
             .max_by_key(|follower| follower.matched())
             .map(|follower| follower.member())
     }
 
-    /// Among the followers that keep up and may lead, returns the one with the highest applied
-    /// index, and that index.
-    pub(crate) fn most_applied(
-        &self,
-        now: Instant,
-        raft: &Consensus,
-    ) -> Option<(MemberId, LogIndex)> {
-        let best = self
-            .able_to_lead(now, raft)
-            .max_by_key(|follower| follower.reported().applied());
-        best.map(|follower| (follower.member(), follower.reported().applied()))
+    /// Like [`Self::successor`], but prefers the highest applied index.
+    pub(crate) fn most_applied(&self, now: Instant, raft: &Consensus) -> Option<Successor> {
+        self.able_to_lead(now, raft)
+            .map(|follower| Successor {
+                member: follower.member(),
+                applied: follower.reported().applied(),
+            })
+            .max_by_key(|successor| successor.applied)
     }
 
-    /// Whether the follower `node` can be chosen to answer the client of the log entry after
-    /// `last`. It must keep up, and have fewer than `window_entries_max` entries to apply
-    /// (docs/internals/protocol/normal-case.md#order-and-replier).
+    /// Whether `node` can be the replier for the entry after `last`.
     pub(crate) fn can_reply(&self, now: Instant, node: NodeId, last: LogIndex) -> bool {
         self.iter().any(|follower| {
-            follower.member().node() == node
-                && (follower.keeps_up(now, self.config.timing.fresh)
-                    || mutated!(SilentReplierChosen))
-                && last.saturating_sub(follower.reported().applied())
-                    < self.config.limits.window_entries_max as u64
+            if follower.member().node() != node {
+                return false;
+            }
+
+            let unapplied = last.saturating_sub(follower.reported().applied());
+            (follower.keeps_up(now, self.config.timing.fresh) || mutated!(SilentReplierChosen))
+                && unapplied < self.config.limits.window_entries_max as u64
         })
     }
 
-    /// Returns the node whose reply would reach the client first in an idle group
-    /// (docs/internals/protocol/normal-case.md#order-and-replier). `before` is the previous choice,
-    /// which is slightly favoured. `service_wait` is how long entries wait for execution on this
-    /// leader, which would delay its own reply.
+    /// Returns the node whose reply would reach the client first in an idle group.
     ///
-    /// With three voters, a follower can commit an entry as soon as the Append arrives, half a
-    /// round trip before the leader. With durable nodes the leader is always chosen, because a
-    /// follower would first have to learn that the leader has persisted the entry.
+    /// `service_wait` is how long entries wait for execution on the leader.
+    ///
+    /// With three voters, a follower can commit as soon as the Append arrives, half a round trip
+    /// before the leader. Durable followers first have to learn that the leader has persisted the
+    /// entry, so then the leader always wins. See
+    /// docs/internals/protocol/normal-case.md#order-and-replier.
     pub(crate) fn first_to_answer(
         &self,
         now: Instant,
-        before: NodeId,
+        previous: NodeId,
         service_wait: Duration,
         raft: &Consensus,
     ) -> NodeId {
@@ -222,6 +212,7 @@ impl Followers {
         {
             return me;
         }
+
         let voters = self
             .keeping_up(now)
             .filter(|follower| raft.membership().may_lead(follower.member()));
@@ -232,14 +223,13 @@ impl Followers {
             .map(|(_, round_trip)| round_trip + service_wait)
             .min();
         let others = measured.map(|(follower, round_trip)| {
-            (
-                follower.member().node(),
-                round_trip / 2 + follower.reported().service_wait(),
-            )
+            let delay = round_trip / 2 + follower.reported().service_wait();
+            (follower.member().node(), delay)
         });
-        // Each change would wake a node whose path for replies is cold.
-        let favoured = |(node, delay): &(NodeId, Duration)| {
-            if *node == before {
+
+        // Favor the previous choice, since every switch wakes a node whose reply path is cold.
+        let favored = |(node, delay): &(NodeId, Duration)| {
+            if *node == previous {
                 *delay * 7 / 8
             } else {
                 *delay
@@ -248,22 +238,20 @@ impl Followers {
         own.map(|delay| (me, delay))
             .into_iter()
             .chain(others)
-            .min_by_key(favoured)
+            .min_by_key(favored)
             .map_or(me, |(node, _)| node)
     }
 
-    /// Returns the index after which the leader must keep its log, so that followers that are
-    /// receiving a snapshot can catch up afterwards. `None` if no follower needs that. Only
-    /// followers that were heard within an election timeout count.
+    /// The index after which the log must be retained for followers that are receiving a snapshot.
+    /// Those silent for an election timeout don't count.
     pub(crate) fn held(&self, now: Instant) -> Option<LogIndex> {
-        let heard = self
-            .iter()
-            .filter(|follower| follower.is_fresh(now, self.config.timing.election_min()));
-        heard.filter_map(|follower| follower.held()).min()
+        self.iter()
+            .filter(|follower| follower.is_fresh(now, self.config.timing.election_min()))
+            .filter_map(Progress::held)
+            .min()
     }
 
-    /// Number of followers that are in step: the leader has sent them its whole log, and sends new
-    /// entries to all of them in one Append.
+    /// Number of followers in step.
     pub(crate) fn in_step(&self) -> usize {
         self.iter().filter(|follower| follower.is_in_step()).count()
     }
@@ -273,21 +261,18 @@ impl Followers {
         self.iter().any(|follower| follower.reach().is_deaf())
     }
 
-    /// Earliest time at which unacknowledged entries are retransmitted.
     pub(crate) fn next_retransmission(&self) -> Option<Instant> {
         self.iter()
             .filter_map(|follower| follower.timer().due())
             .min()
     }
 
-    /// The followers that have answered recently and are up to date, so that they receive the one
-    /// Append that the leader sends to all.
+    /// Followers that are in step and have answered recently.
     fn keeping_up(&self, now: Instant) -> impl Iterator<Item = &Progress> + Clone {
         self.iter()
             .filter(move |follower| follower.keeps_up(now, self.config.timing.fresh))
     }
 
-    /// The possible targets of a leader transfer: the followers that keep up and may lead.
     fn able_to_lead(&self, now: Instant, raft: &Consensus) -> impl Iterator<Item = &Progress> {
         self.keeping_up(now)
             .filter(|follower| raft.membership().may_lead(follower.member()))

@@ -1,6 +1,7 @@
-//! The heartbeats of a leader
-//! (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss,
-//! docs/internals/protocol/networks.md#networks-without-multicast).
+//! The leader's heartbeats.
+//!
+//! See docs/internals/protocol/elections.md#partition-pause-asymmetric-loss and
+//! docs/internals/protocol/networks.md#networks-without-multicast.
 
 use r2p2::Instant;
 
@@ -17,20 +18,16 @@ use crate::node::roles::election::Election;
 /// Decides whether the leader sends a heartbeat, and who must answer it.
 #[derive(Debug)]
 pub(super) struct Heartbeats {
-    /// Whether the leader sends a heartbeat after the current batch of inputs.
     is_due: bool,
-    /// The commit index in the last heartbeat, if all followers had to answer that heartbeat;
-    /// `None` if replies were optional.
+    /// The commit index in the last heartbeat, unless replies to it were optional.
     answered_at_commit: Option<LogIndex>,
-    /// When this leader last noted that it had heard a quorum.
+    /// The last tick at which a quorum had been heard.
     quorum_at: Instant,
-    /// Whether this leader has not heard a quorum for too long, so that it must not keep followers
-    /// from electing another leader.
+    /// Whether the leader has gone too long without hearing a quorum.
     is_cut_off: bool,
 }
 
 impl Heartbeats {
-    /// Creates the state of a leader that has just been elected, whose first heartbeat is due.
     pub(super) fn new(now: Instant) -> Self {
         Self {
             is_due: true,
@@ -40,13 +37,11 @@ impl Heartbeats {
         }
     }
 
-    /// Makes a heartbeat due.
     pub(super) fn owe(&mut self) {
         self.is_due = true;
     }
 
-    /// Counts a tick of Raft's clock towards the time for which the leader `me` has heard no
-    /// quorum.
+    /// Counts a tick towards the time without a quorum.
     pub(super) fn count_silence(
         &mut self,
         now: Instant,
@@ -62,6 +57,7 @@ impl Heartbeats {
                 .is_some_and(|at| at > self.quorum_at)
         };
         let has_acknowledged = |id| id == me || is_heard(id);
+
         let has_heard_quorum = replica.raft().membership().is_quorum(has_acknowledged);
         self.is_cut_off = election.is_quorum_silent(has_acknowledged, replica);
         if has_heard_quorum {
@@ -69,8 +65,7 @@ impl Heartbeats {
         }
     }
 
-    /// Sends a heartbeat to the followers, if one is due. It carries `time`, the current time on
-    /// the clock with which the leader timestamps log entries.
+    /// Sends a heartbeat carrying the log time `time`, if one is due.
     pub(super) fn send(
         &mut self,
         time: Instant,
@@ -78,19 +73,19 @@ impl Heartbeats {
         config: &NodeConfig,
         cx: &mut Context<'_>,
     ) {
-        // Heartbeats that reach some followers, but bring back no acknowledgements, would keep
-        // these followers from electing a leader that does have a quorum
-        // (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss).
+        // A cut-off leader goes quiet, so that the followers it still reaches can elect one that
+        // has a quorum.
         if !std::mem::take(&mut self.is_due) || followers.is_empty() || self.is_cut_off {
             return;
         }
         cx.counters().heartbeats_sent += 1;
 
-        // Under load, every second heartbeat needs no reply of a follower that acknowledges
-        // entries. A lost reply must not make that follower look silent. After a lost Append,
-        // multicast may have failed, and only unanswered heartbeats show that.
-        let is_prompt =
-            |of: &Progress| of.reach().has_answered() && !of.timer().has_retransmitted();
+        // Under load, followers that acknowledge entries may skip every second reply. But a lost
+        // reply mustn't make one look silent, and after a lost Append only unanswered heartbeats
+        // reveal a multicast failure.
+        let is_prompt = |follower: &Progress| {
+            follower.reach().has_answered() && !follower.timer().has_retransmitted()
+        };
         let commit = cx.raft.commit();
         let timing = &config.timing;
         let is_optional = self
@@ -100,7 +95,8 @@ impl Heartbeats {
                 .iter()
                 .all(|follower| !follower.is_in_step() || is_prompt(follower))
             && timing.fresh > timing.tick * 4 * Timing::HEARTBEAT_TICKS as u32;
-        self.answered_at_commit = (!is_optional).then_some(commit);
+
+        self.answered_at_commit = if is_optional { None } else { Some(commit) };
 
         let heartbeat = Heartbeat {
             is_copy: false,
@@ -118,16 +114,16 @@ impl Heartbeats {
             return;
         }
 
-        // Each follower that may not receive the heartbeats to the group gets a copy.
+        // Unicast a copy to each follower that multicast may not reach.
         let copy = Message::Heartbeat(Heartbeat {
             is_copy: true,
             is_optional: false,
             ..heartbeat
         });
-        for follower in followers
-            .iter_mut()
-            .filter(|follower| !(is_optional && follower.is_in_step()))
-        {
+        for follower in followers.iter_mut() {
+            if is_optional && follower.is_in_step() {
+                continue;
+            }
             if follower.reach_mut().heartbeat() {
                 cx.counters().multicast_copies_sent += 1;
                 cx.send(follower.member().node(), &copy);

@@ -1,24 +1,23 @@
-//! Sends the leader's log to its followers, and follows their acknowledgements
-//! (docs/internals/protocol/normal-case.md#append to docs/internals/protocol/normal-case.md#commit,
-//! docs/internals/protocol/loss.md#lost-or-reordered-append).
+//! Replicates the leader's log and tracks the followers' acknowledgements.
 //!
-//! A follower is *in step* while it has been sent every entry of the log. All followers in step
-//! receive new entries by one shared Append. Any other follower is brought into step by unicast:
-//! Raft first finds the last entry that both logs share, then entries follow as fast as the window
-//! of [`catch_up`] allows. A follower reports the gaps in what it receives, and gets only those
-//! again. Entries that only the journal has are sent when the node has read them back.
+//! A follower is *in step* if it has been sent the entire log, and then receives new entries
+//! through a shared Append. Other followers catch up by unicast: Raft probes for the last common
+//! entry, and the rest follows as fast as the [`catch_up`] window allows. Only the gaps that a
+//! follower reports are retransmitted. Entries that exist only in the WAL are sent once they have
+//! been read back.
 //!
-//! | Part | Decides |
+//! | Component | Decides |
 //! |---|---|
-//! | [`Replicator`] | what the shared Append carries, and the order in which the other parts send |
-//! | [`Heartbeats`] | whether a heartbeat is sent, and who must answer it |
-//! | [`CommitNotices`] | whether the commit index needs a message of its own |
-//! | [`Followers`] | whether a quorum is heard, and which follower can answer a client or lead |
-//! | [`Progress`] | whether one follower is in step, and what it is sent by unicast |
-//! | [`SnapshotFloor`] | which snapshot a follower needs |
+//! | [`Replicator`] | What the shared Append carries, and in which order the others send |
+//! | [`Heartbeats`] | Whether to send a heartbeat, and who must answer it |
+//! | [`CommitNotices`] | Whether the commit index needs its own message |
+//! | [`Followers`] | Whether there is a quorum, and which follower can reply or lead |
+//! | [`Progress`] | Whether one follower is in step, and what to unicast to it |
+//! | [`SnapshotFloor`] | Which snapshot a follower needs |
 //!
-//! Each `Progress` has its own retransmission [`timer`], [`catch_up`] window, [`reach`] of
-//! multicast, and the values that the follower has [`reported`].
+//! Each `Progress` owns a retransmission [`timer`], a [`catch_up`] window, its multicast [`reach`]
+//! and the follower's [`reported`] state. See docs/internals/protocol/normal-case.md#append and
+//! docs/internals/protocol/loss.md#lost-or-reordered-append.
 
 mod appends;
 mod catch_up;
@@ -54,24 +53,20 @@ use crate::node::roles::election::Election;
 
 pub(super) use self::followers::Followers;
 
-/// The followers of a leader, and what each of them has been sent.
 #[derive(Debug)]
 pub(crate) struct Replicator {
     config: Arc<NodeConfig>,
     followers: Followers,
-    /// First index that has not been sent in the shared Append, which goes to all followers that
-    /// are in step (caught up).
+    /// Next index to send in the shared Append.
     next: LogIndex,
     heartbeats: Heartbeats,
     commit_notices: CommitNotices,
     snapshot_floor: SnapshotFloor,
 }
 
-/// Methods that update the leader's set of followers, and process the followers' acknowledgements.
+/// Membership and acknowledgements.
 impl Replicator {
-    /// Creates the replication state of a newly elected leader, whose followers are `members`.
-    /// `last` is the index of the leader's last log entry, which is the first entry of its term.
-    /// The leader has executed the log up to `applied`.
+    /// Creates the state for a new term, whose first entry is at `last`.
     pub(crate) fn new(
         now: Instant,
         config: &Arc<NodeConfig>,
@@ -80,8 +75,8 @@ impl Replicator {
         applied: LogIndex,
     ) -> Self {
         let mut followers = Followers::new(now, config, members);
-        // Raft's own first Appends were dropped, because they came before this state existed. So
-        // each follower is probed just before the new entry.
+        // Raft's own first Appends predate this state and were dropped, so probe each follower just
+        // before the new entry.
         for follower in followers.iter_mut() {
             follower.owe_probe(last - 1);
         }
@@ -100,31 +95,27 @@ impl Replicator {
         &self.followers
     }
 
-    /// Adopts a changed membership: `members` are the followers from now on.
     pub(crate) fn set_members(&mut self, now: Instant, members: &[MemberId]) {
         self.followers.set_members(now, members);
     }
 
-    /// Notes that this node has executed the entries up to `index`.
     pub(crate) fn handle_applied(&mut self, index: LogIndex) {
         self.snapshot_floor.set_applied(index);
     }
 
-    /// Notes whether the service has panicked on this node.
     pub(crate) fn set_halted(&mut self, is_halted: bool) {
         self.snapshot_floor.set_halted(is_halted);
     }
 
-    /// Records that the process of a follower has ended. Until that member is heard again, nothing
-    /// is retransmitted to it, and it is not chosen to reply to clients.
+    /// Records that a follower's process has exited. It gets no retransmissions or reply
+    /// assignments until it is heard again.
     pub(crate) fn note_exit(&mut self, member: MemberId) {
         if let Some(follower) = self.followers.get_mut(member) {
             follower.note_exit();
         }
     }
 
-    /// Updates the count of how long this leader has gone without hearing from a quorum. Called at
-    /// every tick of Raft's clock.
+    /// Tracks how long the leader has gone without hearing a quorum. Called every tick.
     pub(crate) fn count_silence(
         &mut self,
         now: Instant,
@@ -135,10 +126,8 @@ impl Replicator {
             .count_silence(now, self.config.me, &self.followers, election, replica);
     }
 
-    /// Records the applied index, wall-clock reading and service version that the follower `from`
-    /// reports in `ack`. `time` is the arrival time on the clock with which the leader timestamps
-    /// log entries. Returns the acknowledgement to pass to Raft, or `None` if `from` is not a
-    /// follower.
+    /// Records an acknowledgement that arrived at log time `time`, and returns the one to pass to
+    /// Raft. Returns `None` if `from` isn't a follower.
     pub(crate) fn note_ack(
         &mut self,
         now: Instant,
@@ -152,20 +141,17 @@ impl Replicator {
             .get_mut(from)?
             .note_ack(now, time, elected, ack, &self.config);
 
-        // Once a follower's log is known to match up to some index, a rejection only means that
-        // entries behind that index are missing. The leader retransmits them from there. If Raft
-        // saw the rejection, it would probe again, with one datagram per round trip.
+        // Once the logs are known to match, a rejection only reports a gap, which we repair
+        // ourselves. Raft would go back to probing, at one datagram per round trip.
         let is_replicating = raft.peer(from).is_some_and(|(_, replicating)| replicating);
-        let is_gap = is_replicating && ack.reject.is_some();
         Some(AppendAck {
-            reject: ack.reject.filter(|_| !is_gap),
+            reject: if is_replicating { None } else { ack.reject },
             ..*ack
         })
     }
 
-    /// Updates the leader's record of the follower `from` after Raft has counted `ack`, and sends
-    /// what the follower is missing. Returns whether it is in step, that is, receives the shared
-    /// Appends.
+    /// Sends a follower what it is missing, after Raft has counted `ack`. Returns whether it is in
+    /// step.
     pub(crate) fn follow_up_on_ack(
         &mut self,
         from: MemberId,
@@ -178,10 +164,11 @@ impl Replicator {
         follower.follow_up_on_ack(ack, &self.snapshot_floor, &self.config, cx)
     }
 
-    /// Records the `applied` index of the follower `from`, as relayed by the aggregator (the
-    /// process that merges acknowledgements). Returns whether `matched` exceeds the follower's
-    /// known match index, so that Raft must count it. Returns `None` if `from` is not a follower.
-    /// The relayed indices may be old, so they do not show that the follower is alive.
+    /// Records indexes relayed by the aggregator. They may be stale, so they don't prove that the
+    /// follower is alive.
+    ///
+    /// Returns whether `matched` is new and must be passed to Raft, or `None` if `from` isn't a
+    /// follower.
     pub(crate) fn note_figures(
         &mut self,
         from: MemberId,
@@ -191,31 +178,28 @@ impl Replicator {
         Some(self.followers.get_mut(from)?.note_figures(matched, applied))
     }
 
-    /// Updates the progress of the follower `from` to the match index that Raft has recorded for
-    /// it.
+    /// Adopts the match index that Raft has recorded for `from`.
     pub(crate) fn follow_raft(&mut self, now: Instant, from: MemberId, raft: &Consensus) {
-        if let Some(((matched, _), follower)) = raft.peer(from).zip(self.followers.get_mut(from)) {
+        if let Some((matched, _)) = raft.peer(from)
+            && let Some(follower) = self.followers.get_mut(from)
+        {
             follower.acknowledged(now, matched, 0);
         }
     }
 
-    /// Keeps the log after `index` for a follower that is receiving the snapshot at that index.
+    /// Retains the log after `index` while `member` receives the snapshot at that index.
     pub(crate) fn hold(&mut self, member: MemberId, index: LogIndex) {
         if let Some(follower) = self.followers.get_mut(member) {
             follower.hold(index);
         }
     }
 
-    /// Tells a follower that the log no longer has the entries that it needs.
     pub(crate) fn send_behind(&mut self, to: MemberId, cx: &mut Context<'_>) {
         if let Some(follower) = self.followers.get_mut(to) {
             follower.send_behind(&self.snapshot_floor, cx);
         }
     }
 
-    /// Checks the invariants of the leader's replication state. The tracked followers must be
-    /// exactly `members`. No follower's sent or acknowledged index may exceed the leader's last log
-    /// index.
     pub(crate) fn check(&self, members: &[MemberId], raft: &Consensus) -> Result<(), String> {
         let last = raft.log().last();
         self.followers.check(members, last)?;
@@ -228,28 +212,25 @@ impl Replicator {
     }
 }
 
-/// Methods that send Appends and heartbeats to the followers.
+/// Sending.
 impl Replicator {
-    /// Makes the leader send a heartbeat after it has handled the current batch of inputs.
+    /// Schedules a heartbeat for the end of the current batch of inputs.
     pub(crate) fn owe_heartbeat(&mut self) {
         self.heartbeats.owe();
     }
 
-    /// Makes a probe due with the next batch: an Append that shows whether the log of a follower
-    /// matches at `prev`.
+    /// Schedules an Append that probes whether a follower's log matches at `prev`.
     pub(crate) fn owe_probe(&mut self, to: MemberId, prev: LogIndex) {
         if let Some(follower) = self.followers.get_mut(to) {
             follower.owe_probe(prev);
         }
     }
 
-    /// Sends the followers any new entries, the commit index, and a heartbeat if one is due. The
-    /// heartbeat carries `time`, the leader's timestamp for log entries. Followers that are caught
-    /// up share one Append. Each other follower gets as many entries as its send window allows.
+    /// Sends any probes, new entries, commit notice and heartbeat that are due. `time` is the log
+    /// time.
     ///
-    /// A separate message with the commit index is sent only if `is_awaited(told, commit)` returns
-    /// true. That means that a node waits for entries between the last announced commit index and
-    /// the current one.
+    /// `is_awaited(told, commit)` reports whether a node is waiting for entries between the last
+    /// announced commit index and the current one.
     pub(crate) fn replicate(
         &mut self,
         time: Instant,
@@ -277,8 +258,8 @@ impl Replicator {
             .send(time, &mut self.followers, &self.config, cx);
     }
 
-    /// Retransmits the entries that were not acknowledged in time: by one Append for all if several
-    /// followers miss them, else by unicast.
+    /// Retransmits overdue entries, in a shared Append if several followers need them and otherwise
+    /// by unicast.
     pub(crate) fn retransmit_unacknowledged(
         &mut self,
         aggregation: &Aggregation,
@@ -290,12 +271,12 @@ impl Replicator {
             let Some(entries) = follower.take_overdue(&self.config, cx) else {
                 continue;
             };
-            let overdue = if follower.is_in_step() {
+            let group = if follower.is_in_step() {
                 &mut shared
             } else {
                 &mut single
             };
-            overdue.push((follower.member(), entries));
+            group.push((follower.member(), entries));
         }
         if shared.len() == 1 {
             single.append(&mut shared);
@@ -314,13 +295,12 @@ impl Replicator {
             .reduce(Entries::merge)
         {
             let is_receiver = |follower: &Progress| members.contains(&follower.member());
-            // Retransmissions carry no arm id, so that they never depend on the aggregator.
+            // Retransmissions are never armed, so that they don't depend on the aggregator.
             self.send_entries(is_receiver, entries, 0, aggregation, cx);
         }
     }
 
-    /// Retransmits unacknowledged entries now, as if every running retransmission timer had
-    /// expired.
+    /// Retransmits as if every running timer had expired.
     pub(crate) fn retransmit_now(&mut self, aggregation: &Aggregation, cx: &mut Context<'_>) {
         for follower in self.followers.iter_mut() {
             follower.expire_timer(cx.now);
@@ -328,7 +308,6 @@ impl Replicator {
         self.retransmit_unacknowledged(aggregation, cx);
     }
 
-    /// Sends the entries from `next` to `last` to the followers in step.
     fn send_new_entries(
         &mut self,
         last: LogIndex,
@@ -336,17 +315,15 @@ impl Replicator {
         cx: &mut Context<'_>,
     ) {
         let raft = cx.raft;
-        for follower in self
-            .followers
-            .iter_mut()
-            .filter(|follower| follower.is_in_step())
-        {
-            follower.was_sent(cx.now, last);
+        for follower in self.followers.iter_mut() {
+            if follower.is_in_step() {
+                follower.was_sent(cx.now, last);
+            }
         }
         self.commit_notices
-            .note_append(raft.commit(), raft.persisted());
+            .record_append(raft.commit(), raft.persisted());
 
-        // Settings may need several datagrams, and the aggregator reads only single ones.
+        // Settings may span several datagrams, which the aggregator can't reassemble.
         let is_direct = raft.log().settings_since() >= self.next;
         let arm = aggregation.arm_for(last, is_direct, cx.now, raft);
         let entries = Entries {
@@ -356,9 +333,7 @@ impl Replicator {
         self.send_entries(Progress::is_in_step, entries, arm, aggregation, cx);
     }
 
-    /// Sends `entries` to the followers for which `is_receiver` returns true. Normally all of them
-    /// share each Append. In mode `raft`, the baseline without multicast, each follower gets its
-    /// own copy. `arm` is the aggregator's arm id, or 0 if the acknowledgements go to the leader.
+    /// Sends `entries` to the selected followers, in shared Appends except in `raft` mode.
     fn send_entries(
         &self,
         is_receiver: impl Fn(&Progress) -> bool,
@@ -375,14 +350,14 @@ impl Replicator {
             entries.into_appends(entries_budget(&self.config, cx.out), brings_body, cx.raft);
 
         if !is_spread {
-            for follower in self
+            let receivers = self
                 .followers
                 .iter()
-                .filter(|follower| is_receiver(follower))
-            {
-                appends
-                    .iter()
-                    .for_each(|append| follower.send(append.clone(), cx));
+                .filter(|follower| is_receiver(follower));
+            for follower in receivers {
+                for append in &appends {
+                    follower.send(append.clone(), cx);
+                }
             }
             return;
         }
@@ -390,7 +365,7 @@ impl Replicator {
         for append in appends {
             cx.counters().appends_shared += 1;
             let message = Message::Append(Append { arm, ..append });
-            // Without multicast an armed aggregator makes the copies.
+            // Without multicast, an armed aggregator does the fan-out.
             if arm != 0 && aggregation.makes_copies() {
                 cx.out.send_to_aggregator(cx.raft.term(), &message);
             } else {

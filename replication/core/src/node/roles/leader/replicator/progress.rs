@@ -1,4 +1,4 @@
-//! One follower as its leader sees it, and everything that is sent to that follower alone.
+//! Replication state and unicast messages for one follower.
 
 use std::time::Duration;
 
@@ -18,49 +18,40 @@ use crate::message::{Append, AppendAck, Behind, Message, PIECE_LEN, Reject};
 use crate::node::context::Context;
 use crate::node::output::status::PeerStatus;
 
-/// Maximum length in bytes of a body that always travels with its entry to a follower that is
-/// catching up. Fetching such a short body would cost about as much as sending it.
+/// Bodies up to this size are always sent inline during catch-up, as fetching them would cost about
+/// as much.
 const SHORT_BODY_MAX: usize = 128;
 
-/// A follower as its leader sees it. Everything is forgotten when the term ends.
+/// The leader's view of one follower in the current term.
 #[derive(Debug)]
 pub(crate) struct Progress {
     member: MemberId,
-    /// Whether multicast reaches the follower, or it needs unicast copies.
     reach: Reach,
-    /// Time of the follower's last acknowledgement in this term.
+    /// When the follower last acknowledged in this term.
     heard: Option<Instant>,
-    /// Time since which the follower has been heard without interruption. It has probably missed
-    /// the requests from before that time.
+    /// Start of the current period of uninterrupted contact. The follower has probably missed
+    /// earlier requests.
     present_since: Instant,
-    /// Highest index that the follower has acknowledged.
     matched: LogIndex,
-    /// Highest index that was sent to the follower.
     sent: LogIndex,
-    /// Highest index of an entry whose request body the follower must fetch separately. The body is
-    /// too long to go in an Append, and the follower has probably missed the client's multicast.
+    /// Highest index whose body is too large to send inline, and was probably missed by the
+    /// follower.
     fetched: LogIndex,
-    /// Whether the leader has sent this follower all entries so far. All such followers receive new
-    /// entries in one shared Append, instead of in an Append of their own.
+    /// Whether the follower has been sent the entire log, and so receives the shared Append.
     in_step: bool,
-    /// Watches the entries that the follower has not acknowledged.
     timer: RetransmitTimer,
     catch_up: CatchUp,
-    /// Whether the follower needs entries that the log no longer has.
+    /// Whether the follower needs entries that have been compacted.
     needs_snapshot: bool,
-    /// Index of the snapshot that the follower is receiving, or has just received. The leader keeps
-    /// the log after that index.
+    /// Index of the snapshot being transferred, after which the log is retained.
     hold: Option<LogIndex>,
-    /// Whether the follower's last acknowledgement was a heartbeat reply with a lower match index
-    /// than it had acknowledged before.
+    /// Whether the last acknowledgement was a heartbeat reply with a regressed match index.
     acknowledged_less: bool,
-    /// Log index at which Raft wants to check whether the follower's log matches the leader's. The
-    /// Append for this probe is sent with the leader's next batch of messages.
+    /// Index at which to probe the follower's log with the next batch of messages.
     probe_due: Option<LogIndex>,
     reported: Reported,
 }
 
-/// What is known about the follower.
 impl Progress {
     pub(super) fn new(member: MemberId, timing: &Timing) -> Self {
         Self {
@@ -86,12 +77,10 @@ impl Progress {
         self.member
     }
 
-    /// Time of the follower's last acknowledgement in this term.
     pub(crate) fn heard(&self) -> Option<Instant> {
         self.heard
     }
 
-    /// What the follower has last said about itself.
     pub(crate) fn reported(&self) -> &Reported {
         &self.reported
     }
@@ -104,7 +93,7 @@ impl Progress {
         self.in_step
     }
 
-    /// The index after which the leader keeps its log for this follower.
+    /// The index after which the log is retained for this follower.
     pub(super) fn held(&self) -> Option<LogIndex> {
         self.hold
     }
@@ -121,24 +110,21 @@ impl Progress {
         &mut self.reach
     }
 
-    /// Whether the follower has acknowledged anything in this term within the time `fresh`.
+    /// Whether the follower has acknowledged within `fresh`.
     pub(super) fn is_fresh(&self, now: Instant, fresh: Duration) -> bool {
         self.heard.is_some_and(|heard| now.since(heard) <= fresh)
     }
 
-    /// Whether the follower is in step, and has answered this leader within the time `fresh`.
     pub(super) fn keeps_up(&self, now: Instant, fresh: Duration) -> bool {
         self.in_step && self.is_fresh(now, fresh)
     }
 
-    /// Whether the follower has missed the body of a long request, and has yet to fetch it from
-    /// another node.
+    /// Whether the follower still has to fetch a large body that it missed.
     fn is_fetching(&self) -> bool {
         self.fetched > self.matched
     }
 
-    /// Returns the status report about this follower. `owed` is the number of log entries for which
-    /// the follower must still send the reply to the client.
+    /// `owed` is the number of replies that the follower still has to send.
     pub(crate) fn status(&self, now: Instant, owed: usize) -> PeerStatus {
         PeerStatus {
             node: u32::from(self.member.node().0),
@@ -152,8 +138,7 @@ impl Progress {
         }
     }
 
-    /// Checks that the follower has nothing beyond the log, which ends at `last`, and that a loss
-    /// of shared Appends would be noticed.
+    /// Checks that nothing beyond `last` was sent, and that a lost shared Append would be noticed.
     pub(super) fn check(&self, last: LogIndex) -> Result<(), String> {
         invariant!(
             self.matched.max(self.sent) <= last,
@@ -162,16 +147,17 @@ impl Progress {
         let is_forgotten = self.in_step && self.sent > self.matched && !self.timer.is_running();
         invariant!(
             !is_forgotten,
-            "no timer watches the entries in flight to {self:?}"
+            "no retransmission timer is running for the entries in flight to {self:?}"
         );
         Ok(())
     }
 }
 
-/// Acknowledgements, and other news of the follower.
+/// Acknowledgements.
 impl Progress {
-    /// Records that `ack` has arrived at the log time `time`, before Raft counts it. A follower
-    /// that has not been heard yet counts as silent since `elected`.
+    /// Records an acknowledgement before Raft counts it. `time` is the log time.
+    ///
+    /// A follower that hasn't been heard yet counts as silent since `elected`.
     pub(super) fn note_ack(
         &mut self,
         now: Instant,
@@ -181,16 +167,18 @@ impl Progress {
         config: &NodeConfig,
     ) {
         let fresh = config.timing.fresh;
-        // On a narrow link one long Append delays the heartbeats, and so their replies.
-        let is_receiving = !self.in_step && self.catch_up.flying_after().is_some();
+
+        // On a slow link, one large Append delays heartbeats and hence their replies.
+        let is_receiving = !self.in_step && self.catch_up.in_flight_after().is_some();
         let silence_max = if is_receiving {
             fresh.max(self.catch_up.timeout())
         } else {
             fresh
         };
+
         if now.since(self.heard.unwrap_or(elected)) > silence_max || self.present_since > now {
             self.present_since = now;
-            // The window was made for a path that may have changed.
+            // The path may have changed, so the congestion window no longer applies.
             if !self.in_step {
                 self.fall_out_of_step();
                 self.catch_up = CatchUp::new();
@@ -204,9 +192,8 @@ impl Progress {
         self.reported.update(time, ack);
     }
 
-    /// Adopts the match index after Raft has counted `ack`. Where necessary, tells the follower
-    /// that it needs a snapshot, or that its log matches the leader's. Repairs a gap that the
-    /// follower has reported in its log. Returns whether the follower is in step.
+    /// Reacts to `ack` after Raft has counted it, by repairing a gap, offering a snapshot or
+    /// confirming that the logs match. Returns whether the follower is in step.
     pub(super) fn follow_up_on_ack(
         &mut self,
         ack: &AppendAck,
@@ -226,18 +213,18 @@ impl Progress {
         } else {
             raft.log().oldest()
         };
-        // The log no longer has the entries that the follower needs next, or that the next probe
-        // would need.
+
+        // The entries needed next, or by the next probe, have been compacted.
         let is_out_of_reach = next.is_some_and(|next| next < first);
         let needed_snapshot = self.needs_snapshot;
         self.needs_snapshot = matched + 1 < first && (is_out_of_reach || needed_snapshot);
-        // The follower is told when it falls behind the log, and then once per heartbeat.
-        let tells_behind = self.needs_snapshot && (ack.heartbeat || !needed_snapshot);
 
-        // A restarted follower has the entries that it acknowledged, but it may commit them only
-        // after it has heard in this term that its log matches. Without new entries only an empty
-        // Append tells it. A single low acknowledgement is ignored, since it may have been
-        // overtaken by a later one.
+        // Notify the follower when it first falls behind, and then once per heartbeat.
+        let must_send_behind = self.needs_snapshot && (ack.heartbeat || !needed_snapshot);
+
+        // A restarted follower can't commit its entries until it learns in this term that its log
+        // matches, which takes an empty Append if there are no new ones. Ignore a single low
+        // acknowledgement, as it may just have been reordered.
         let is_less =
             is_replicating && ack.heartbeat && ack.reject.is_none() && ack.matched < matched;
         let needs_append = is_less && self.acknowledged_less && matched + 1 >= first;
@@ -248,17 +235,18 @@ impl Progress {
         } else if let Some(gap) = ack.reject {
             self.repair(gap, config, cx);
         }
-        if tells_behind {
+        if must_send_behind {
             self.send_behind(floor, cx);
         }
         if needs_append {
             self.send(append_after(matched, raft), cx);
         }
+
         self.in_step
     }
 
-    /// Notes that the follower has acknowledged the entries up to `matched`, and has received an
-    /// Append that ends at `arrived`.
+    /// Records that the follower has acknowledged up to `matched` and received an Append ending at
+    /// `arrived`.
     pub(super) fn acknowledged(&mut self, now: Instant, matched: LogIndex, arrived: LogIndex) {
         self.timer.end_sample(now, matched);
         if self.catch_up.acknowledged(now, matched, arrived) || matched > self.matched {
@@ -266,39 +254,39 @@ impl Progress {
             if self.matched < self.sent {
                 self.start_waiting(now);
             }
-            // The follower was not away: a queue has only delayed its acknowledgements. Failure
-            // that this prevents: the leader fills its link with bodies that the follower has.
+
+            // The follower was never away; queueing just delayed its acknowledgements. Don't fill
+            // the link with bodies that it already has.
             if !self.in_step && self.catch_up.is_overtaken() {
                 self.present_since = Instant::ZERO;
             }
         }
+
         if self.matched >= self.sent {
             self.timer.stop();
         }
     }
 
-    /// Records the indexes that the aggregator has relayed. Returns whether `matched` is new.
+    /// Records indexes relayed by the aggregator, and returns whether `matched` is new.
     pub(super) fn note_figures(&mut self, matched: LogIndex, applied: LogIndex) -> bool {
         self.reported.raise_applied(applied);
         matched > self.matched
     }
 
-    /// Records that the follower's process has ended.
     pub(super) fn note_exit(&mut self) {
         self.heard = None;
         self.present_since = Instant::FAR_FUTURE;
         self.fall_out_of_step();
     }
 
-    /// Keeps the log after `index`, because the follower is receiving the snapshot at that index.
+    /// Retains the log after `index` while the follower receives the snapshot at that index.
     pub(super) fn hold(&mut self, index: LogIndex) {
         self.hold = Some(index);
     }
 }
 
-/// The entries in flight, and their timeout.
+/// Entries in flight.
 impl Progress {
-    /// Notes that the entries up to `last` were sent.
     pub(super) fn was_sent(&mut self, now: Instant, last: LogIndex) {
         self.sent = self.sent.max(last);
         self.timer.begin_sample(now, last);
@@ -307,7 +295,7 @@ impl Progress {
         }
     }
 
-    /// Takes the follower out of step if it is silent, or too far behind the log's `last` index.
+    /// Takes the follower out of step if it is silent or too far behind `last`.
     pub(super) fn fall_out_if_lagging(
         &mut self,
         now: Instant,
@@ -322,12 +310,11 @@ impl Progress {
         }
     }
 
-    /// Makes the unacknowledged entries overdue now.
     pub(super) fn expire_timer(&mut self, now: Instant) {
         self.timer.expire(now);
     }
 
-    /// Returns the entries that the caller must retransmit, if the timer has expired.
+    /// Returns the entries to retransmit, if the timer has expired.
     pub(super) fn take_overdue(
         &mut self,
         config: &NodeConfig,
@@ -338,43 +325,45 @@ impl Progress {
             return None;
         }
 
-        // A timeout retransmits only entries that are in memory, and catching up reads the others.
+        // Timeouts retransmit only from memory. Older entries are left to catch-up.
         let log = cx.raft.log();
-        let needs_journal = self.in_step && log.is_only_in_journal(self.matched + 1);
-        if !self.is_fresh(now, config.timing.fresh)
-            || self.matched + 1 < log.oldest()
-            || needs_journal
+        let needs_wal = self.in_step && log.is_only_in_journal(self.matched + 1);
+        if !self.is_fresh(now, config.timing.fresh) || self.matched + 1 < log.oldest() || needs_wal
         {
-            // A silent follower catches up after it is heard again.
+            // Catch-up resumes once a silent follower is heard again.
             self.fall_out_of_step();
             return None;
         }
 
         cx.counters().appends_retransmitted += 1;
         let bytes_max = self.time_out(now);
-        let range = self.matched + 1
-            ..=self
-                .sent
-                .min(self.matched + config.limits.catch_up_entries_max);
-        Some(Entries { range, bytes_max })
+        let end = self
+            .sent
+            .min(self.matched + config.limits.catch_up_entries_max);
+        Some(Entries {
+            range: self.matched + 1..=end,
+            bytes_max,
+        })
     }
 
-    /// Notes that the follower has acknowledged nothing in time. Returns how many bytes of the
-    /// unacknowledged entries to retransmit.
+    /// Handles a retransmission timeout, and returns how many bytes to retransmit.
     fn time_out(&mut self, now: Instant) -> usize {
         self.timer.back_off(now);
-        let is_catching_up = !self.in_step && self.catch_up.is_under_way();
-        // The window sends the Appends in flight again. Of those that have arrived, one is enough
-        // to make the follower ask for missing bodies again.
-        if let Some(prev) = self.catch_up.timed_out(now).filter(|_| !self.in_step) {
+        let is_catching_up = !self.in_step && self.catch_up.is_active();
+
+        // The catch-up window resends the Appends in flight. Of those that did arrive, one is
+        // enough to make the follower request its missing bodies again.
+        if let Some(prev) = self.catch_up.timed_out(now)
+            && !self.in_step
+        {
             self.sent = prev.max(self.matched);
         }
+
         if is_catching_up { 1 } else { flow::INITIAL }
     }
 
-    /// Marks the follower as lagging, so that it no longer gets the shared Append that the leader
-    /// sends to all up-to-date followers. The leader instead catches it up individually from its
-    /// last acknowledged entry, because later entries may have been lost.
+    /// Switches the follower to catch-up, starting from its last acknowledged entry because later
+    /// ones may have been lost.
     fn fall_out_of_step(&mut self) {
         self.in_step = false;
         self.sent = self.matched;
@@ -383,36 +372,34 @@ impl Progress {
         self.catch_up.go_back(self.matched);
     }
 
-    /// Time in which the follower should acknowledge an Append.
+    /// The retransmission timeout.
     fn timeout(&self) -> Duration {
         let timeout = self.timer.round_trip().timeout();
-        if self.catch_up.is_under_way() {
+        if self.catch_up.is_active() {
             timeout.max(self.catch_up.round_trip() * 5 / 4)
         } else {
             timeout
         }
     }
 
-    /// Restarts the retransmission timer for this follower.
+    /// Restarts the retransmission timer.
     fn start_waiting(&mut self, now: Instant) {
-        let least = if self.in_step {
+        let min = if self.in_step {
             Duration::ZERO
         } else {
             self.catch_up.timeout()
         };
-        self.timer.start(now, self.timeout().max(least));
+        self.timer.start(now, self.timeout().max(min));
     }
 }
 
-/// Messages to this follower alone.
+/// Unicast messages.
 impl Progress {
-    /// Makes a probe at `prev` due.
     pub(super) fn owe_probe(&mut self, prev: LogIndex) {
         self.probe_due = Some(prev);
     }
 
-    /// Sends the probe that is due, if any, to find where the follower's log matches. A probe is an
-    /// Append with as many entries after the probed index as fit one datagram.
+    /// Sends the scheduled probe, if any, with as many entries as fit in one datagram.
     pub(super) fn send_probe(
         &mut self,
         floor: &SnapshotFloor,
@@ -448,8 +435,7 @@ impl Progress {
         self.send(append, cx);
     }
 
-    /// If the follower lags and was heard recently, sends it as many entries as its catch-up window
-    /// allows.
+    /// Sends a lagging but responsive follower as many entries as its window allows.
     pub(super) fn catch_up(&mut self, config: &NodeConfig, cx: &mut Context<'_>) {
         let now = cx.now;
         if self.in_step || !self.is_fresh(now, config.timing.fresh) {
@@ -458,6 +444,7 @@ impl Progress {
         let Some((matched, true)) = cx.raft.peer(self.member) else {
             return;
         };
+
         let log = cx.raft.log();
         self.needs_snapshot = matched + 1 < log.oldest();
         if self.needs_snapshot {
@@ -465,7 +452,7 @@ impl Progress {
         }
 
         if !self.timer.is_running() {
-            // No timeout watches the entries of a probe, so they do not count as sent.
+            // No timer covers the entries in a probe, so they don't count as sent.
             self.fall_out_of_step();
         }
         self.sent = self.sent.max(matched);
@@ -475,7 +462,7 @@ impl Progress {
         let range = self.sent + 1..=last.min(matched + limits.catch_up_entries_max);
         let entries = Entries {
             range,
-            bytes_max: self.catch_up.room(limits.held.bytes_max),
+            bytes_max: self.catch_up.available(limits.held.bytes_max),
         };
         let appends = self.build_appends(entries, config, cx);
 
@@ -498,7 +485,6 @@ impl Progress {
         }
     }
 
-    /// Sends the follower the `entries` that it has not acknowledged in time.
     pub(super) fn retransmit(
         &mut self,
         entries: Entries,
@@ -510,9 +496,10 @@ impl Progress {
         }
     }
 
-    /// Tells the follower that the log no longer has the entries that it needs.
+    /// Tells the follower that the entries it needs have been compacted.
     pub(super) fn send_behind(&mut self, floor: &SnapshotFloor, cx: &mut Context<'_>) {
-        // A transfer may last long. Its snapshot stays useful while the journal continues it.
+        // A transfer can take a long time. Its snapshot stays useful as long as the WAL continues
+        // from it.
         let held = self.hold.filter(|held| held + 1 >= cx.raft.log().oldest());
         let min = floor.index(cx.raft, held);
         self.hold(min);
@@ -526,9 +513,8 @@ impl Progress {
         cx.send(self.member.node(), &Message::Append(append));
     }
 
-    /// Retransmits the entries that the follower reports as a gap in its log. If they exceed the
-    /// congestion window, the leader instead resends the log from the follower's last
-    /// acknowledgement on.
+    /// Retransmits a reported gap. If it exceeds the congestion window, restarts catch-up from the
+    /// last acknowledged entry instead.
     fn repair(&mut self, gap: Reject, config: &NodeConfig, cx: &mut Context<'_>) {
         let now = cx.now;
         let log = cx.raft.log();
@@ -538,15 +524,15 @@ impl Progress {
             0
         };
         let prev = hint.max(self.matched);
-        self.catch_up.note_gap(gap.index);
+        self.catch_up.record_gap(gap.index);
 
-        // A follower that catches up receives the shared Appends too. It takes the entries before
-        // them for a gap, although they are in flight or not sent yet.
+        // A follower that is catching up also receives the shared Appends, and reports everything
+        // before them as a gap, even entries that are in flight or unsent.
         let end = gap
             .index
-            .min(self.catch_up.flying_after().unwrap_or(self.sent));
-        // The lookup makes the node read the entry from its journal, for the next report of the
-        // gap.
+            .min(self.catch_up.in_flight_after().unwrap_or(self.sent));
+
+        // A failed lookup starts reading the entry from the WAL, in time for the next report.
         let is_unread = || prev + 1 >= log.oldest() && log.read(prev + 1).is_none();
         if prev >= end || is_unread() {
             return;
@@ -564,30 +550,30 @@ impl Progress {
         let appends = self.build_appends(entries, config, cx);
 
         if !self.in_step {
-            appends
-                .iter()
-                .for_each(|append| self.catch_up.lost(now, append));
+            for append in &appends {
+                self.catch_up.lost(now, append);
+            }
         }
         if prev + 1 < log.oldest() || appends.last().map(Append::last) != Some(end) {
-            self.catch_up.note_restart(now);
+            self.catch_up.record_restart(now);
             self.fall_out_of_step();
             return;
         }
 
-        self.timer.note_retransmission();
+        self.timer.record_retransmission();
         if repaired == self.matched {
             self.start_waiting(now);
         }
-        appends.into_iter().for_each(|append| self.send(append, cx));
+        for append in appends {
+            self.send(append, cx);
+        }
     }
 
-    /// Builds the Appends with `entries` for this follower. Entries normally travel without their
-    /// request bodies, but these Appends include the short bodies that the follower probably lacks.
-    /// That saves the follower a round trip to fetch them.
+    /// Builds unicast Appends, inlining the small bodies that the follower has probably missed to
+    /// save it a round trip.
     ///
-    /// Long bodies are left for the follower to fetch in pieces, because only the follower knows
-    /// which ones it lacks. Sending them needlessly would fill a link that may already be
-    /// congested.
+    /// Large bodies are left for the follower to fetch, because only it knows which ones it needs,
+    /// and the link may already be congested.
     fn build_appends(
         &mut self,
         entries: Entries,
@@ -597,6 +583,7 @@ impl Progress {
         let now = cx.now;
         let raft = cx.raft;
         let kept_for = config.bodies_kept_for();
+
         let brings_body = |index, record: &LogRecord| {
             let is_old = raft.log().is_only_in_journal(index);
             let is_missed =
@@ -608,29 +595,30 @@ impl Progress {
                 return false;
             }
 
-            // The follower's own copy may expire while it fetches the bodies before this one.
+            // The follower's own copy may expire while it fetches earlier bodies.
             let is_waiting = self.is_fetching();
             let is_short = !self.in_step && record.body.len() <= SHORT_BODY_MAX;
-            // Other nodes may have dropped the entries that are kept only for a follower with a
-            // snapshot, so the follower would ask them in vain.
+
+            // Other nodes may have dropped the entries retained for a snapshot transfer, so the
+            // follower couldn't fetch those bodies from them.
             is_retransmitted_with(record, config)
                 || self.hold.is_some()
                 || is_missed
                 || is_waiting
                 || is_short
         };
+
         entries.into_appends(entries_budget(config, cx.out), brings_body, raft)
     }
 }
 
-/// Tells the operator that the multicast of node `me` has stopped reaching `member`, or reaches it
-/// again.
+/// Logs that multicast has stopped or resumed reaching `member`.
 fn log_reach(me: NodeId, member: NodeId, is_deaf: bool) {
     if is_deaf {
         tracing::warn!(
             node = %me,
             %member,
-            "multicast of this node does not reach a member, which gets copies instead; check \
+            "multicast from this node does not reach a member, falling back to unicast; check \
              `interface`, firewalls and switches (IGMP snooping)"
         );
     } else {

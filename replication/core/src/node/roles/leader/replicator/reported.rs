@@ -1,4 +1,4 @@
-//! What a follower says about itself in its acknowledgements.
+//! The state that a follower reports in its acknowledgements.
 
 use std::time::Duration;
 
@@ -16,11 +16,10 @@ pub(crate) struct Reported {
     service_wait: Duration,
     disk_size: Option<u64>,
     clock: Option<Reading>,
-    program: Option<Offer>,
+    offer: Option<Offer>,
 }
 
 impl Reported {
-    /// Highest index that the follower has applied.
     pub(crate) fn applied(&self) -> LogIndex {
         self.applied
     }
@@ -30,23 +29,20 @@ impl Reported {
         self.disk_size
     }
 
-    /// The follower's time of day.
     pub(crate) fn clock(&self) -> Option<Reading> {
         self.clock
     }
 
-    /// Mean time for which log entries wait to be executed on the follower.
+    /// Mean time that entries wait for execution on the follower.
     pub(super) fn service_wait(&self) -> Duration {
         self.service_wait
     }
 
-    /// The versions that the follower's executable could upgrade to: a version of the service, and
-    /// a version of the message and file format.
-    pub(super) fn program(&self) -> Option<Offer> {
-        self.program
+    pub(super) fn offer(&self) -> Option<Offer> {
+        self.offer
     }
 
-    /// Records the values in `ack`, which has arrived at the log time `time`.
+    /// Records an acknowledgement that arrived at log time `time`.
     pub(super) fn update(&mut self, time: Instant, ack: &AppendAck) {
         if ack.clock > 0 && (ack.heartbeat || self.clock.is_none()) {
             self.clock = Some(Reading::new(ack.clock, time));
@@ -55,11 +51,12 @@ impl Reported {
             self.service_wait = Duration::from_micros(ack.service_wait_us.into());
             self.disk_size = ack.disk_size;
         }
-        // The applied index may go back: a restarted node executes its log again, and is not a good
-        // replier meanwhile.
+
+        // This can regress: a restarted node replays its log, and makes a poor replier meanwhile.
         self.applied = ack.applied;
+
         if ack.version > 0 {
-            self.program = Some(Offer {
+            self.offer = Some(Offer {
                 version: ack.version,
                 format: ack.format,
                 fingerprint: ack.fingerprint,
@@ -67,8 +64,7 @@ impl Reported {
         }
     }
 
-    /// Records an applied index that the aggregator has relayed. It may be old, so it never lowers
-    /// the known one.
+    /// Records an applied index relayed by the aggregator, which may be stale.
     pub(super) fn raise_applied(&mut self, applied: LogIndex) {
         self.applied = self.applied.max(applied);
     }

@@ -1,15 +1,13 @@
-//! How recent a snapshot must be for a follower to catch up from it.
+//! The minimum snapshot from which a follower can catch up.
 
 use crate::consensus::Consensus;
 use crate::id::LogIndex;
 
-/// What the leader's own execution demands of the snapshot from which a follower continues.
+/// The parts of the leader's execution state that constrain a follower's snapshot.
 #[derive(Debug)]
 pub(super) struct SnapshotFloor {
-    /// Highest index that this node has executed.
     applied: LogIndex,
-    /// Whether the replicated service has panicked on this node. After a panic the node takes no
-    /// snapshots.
+    /// Whether the local service has panicked, after which the node takes no snapshots.
     is_halted: bool,
 }
 
@@ -29,21 +27,22 @@ impl SnapshotFloor {
         self.is_halted = is_halted;
     }
 
-    /// Returns the lowest log index that a snapshot must cover for a follower to catch up from it.
-    /// 0 means that even a follower with an empty log needs no snapshot. The leader retains the
-    /// entries after `held` for this follower.
+    /// The lowest index that a follower's snapshot must cover, or 0 if it needs none. The entries
+    /// after `held` are retained for this follower.
     ///
-    /// The snapshot must also include the last upgrade of the service, because the follower's
-    /// program may no longer support the previous version. This applies only if this node has
-    /// executed the upgrade and the service has not panicked. After a failed upgrade or a panic, no
-    /// node could take such a snapshot.
+    /// The snapshot must include the last service upgrade, because the follower's build may no
+    /// longer support the previous version. That is waived if the upgrade hasn't been executed here
+    /// or the service has panicked, since no node could then take such a snapshot.
     pub(super) fn index(&self, raft: &Consensus, held: Option<LogIndex>) -> LogIndex {
         let log = raft.log();
-        let changed = if self.is_halted {
+        let last_upgrade = if self.is_halted {
             0
         } else {
             log.settings_at(self.applied).version_since
         };
-        changed.max(held.unwrap_or(LogIndex::MAX).min(log.first() - 1))
+
+        let base = log.first() - 1;
+        let retained_after = held.map_or(base, |held| held.min(base));
+        last_upgrade.max(retained_after)
     }
 }

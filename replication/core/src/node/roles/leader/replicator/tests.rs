@@ -8,7 +8,7 @@ use crate::node::context::context;
 use crate::node::fixture::*;
 use crate::node::roles::leader::Leader;
 
-/// Receiver, previous index and last index of each message, which must be an Append.
+/// Maps each Append to its receiver, previous index and last index.
 fn appends(sent: Vec<(To, Message)>) -> Vec<(To, LogIndex, LogIndex)> {
     let range = |(to, message)| match message {
         Message::Append(append) => (to, append.prev, append.last()),
@@ -36,9 +36,10 @@ fn entries_are_repeated_by_unicast_if_only_one_follower_misses_them() {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         parts.extend(blanks(1));
         parts.replicate(START, &mut leader);
-        acknowledging
-            .into_iter()
-            .for_each(|from| parts.acknowledge(START, &mut leader, from));
+        if let Some(from) = acknowledging {
+            parts.acknowledge(START, &mut leader, from);
+        }
+
         let due = leader.followers().next_retransmission().unwrap();
         for (now, expected) in [
             (due - Duration::from_nanos(1), vec![]),
@@ -50,8 +51,8 @@ fn entries_are_repeated_by_unicast_if_only_one_follower_misses_them() {
     }
 }
 
-/// A leader that has just sent `count` uncommitted entries to member 3, which is not in step. Also
-/// returns these Appends.
+/// A leader that has just sent `count` uncommitted entries to the lagging member 3, and those
+/// Appends.
 fn catching_up(count: usize) -> (Parts, Leader, Vec<(To, LogIndex, LogIndex)>) {
     let (mut parts, mut leader) = Parts::leading(|config| config.limits.in_step_entries_max = 10);
     leader.replicator.note_exit(member(2));
@@ -60,8 +61,7 @@ fn catching_up(count: usize) -> (Parts, Leader, Vec<(To, LogIndex, LogIndex)>) {
     (parts, leader, sent)
 }
 
-/// Hands the leader an acknowledgement of member 3 for entry 1, and returns the Appends that
-/// follow.
+/// Delivers member 3's acknowledgement of entry 1, and returns the resulting Appends.
 fn answer(
     parts: &mut Parts,
     leader: &mut Leader,
@@ -96,37 +96,24 @@ fn a_gap_among_uncommitted_entries_in_flight_is_repaired_at_once() {
         hint: 1,
         hint_term: 1,
     });
-    assert_eq!(
-        answer(
-            &mut parts,
-            &mut leader,
-            at(2),
-            AppendAck {
-                reject,
-                ..AppendAck::default()
-            }
-        ),
-        sent[..1]
-    );
+    let ack = AppendAck {
+        reject,
+        ..AppendAck::default()
+    };
+    assert_eq!(answer(&mut parts, &mut leader, at(2), ack), sent[..1]);
 }
 
 #[test]
 fn a_timeout_repeats_one_append_if_all_have_arrived_and_wait_for_the_disk() {
     let (mut parts, mut leader, sent) = catching_up(100);
-    answer(
-        &mut parts,
-        &mut leader,
-        at(1),
-        AppendAck {
-            arrived: 101,
-            ..AppendAck::default()
-        },
-    );
-    leader.retransmit_unacknowledged(&mut Context::new(
-        leader.followers().next_retransmission().unwrap(),
-        parts.replica.raft(),
-        &mut parts.out,
-    ));
+    let ack = AppendAck {
+        arrived: 101,
+        ..AppendAck::default()
+    };
+    answer(&mut parts, &mut leader, at(1), ack);
+
+    let due = leader.followers().next_retransmission().unwrap();
+    leader.retransmit_unacknowledged(context!(parts, due));
     assert_eq!(appends(parts.sent()), sent[..1]);
 }
 
@@ -152,11 +139,13 @@ fn a_commit_notice_is_sent_only_if_a_follower_waits_for_it() {
         parts.extend(blanks(1));
         parts.replicate(START, &mut leader);
         parts.acknowledge(START, &mut leader, 2);
-        // Followers commit early only what the Append has stated as persisted by the leader.
+
+        // Followers commit early only up to the persisted index in the Append.
         leader
             .replicator
             .commit_notices
-            .note_append(1, if knows_persisted { 2 } else { 1 });
+            .record_append(1, if knows_persisted { 2 } else { 1 });
+
         let raft = parts.replica.raft();
         leader.replicator.replicate(
             START,
@@ -173,11 +162,12 @@ fn a_leader_that_hears_no_quorum_for_an_election_timeout_stops_its_heartbeats() 
     for (ticks, heartbeats) in [(Timing::ELECTION_TICKS - 1, 1), (Timing::ELECTION_TICKS, 0)] {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         let mut election = Election::new(&parts.config);
-        (0..ticks).for_each(|_| {
+        for _ in 0..ticks {
             leader
                 .replicator
-                .count_silence(START, &mut election, &mut parts.replica)
-        });
+                .count_silence(START, &mut election, &mut parts.replica);
+        }
+
         leader.replicator.owe_heartbeat();
         assert_eq!(parts.replicate(START, &mut leader).len(), heartbeats);
     }
@@ -192,6 +182,7 @@ fn check_finds_a_follower_that_was_sent_more_than_the_log_has() {
             .check(parts.peers.members(), parts.replica.raft()),
         Ok(())
     );
+
     leader
         .replicator
         .followers

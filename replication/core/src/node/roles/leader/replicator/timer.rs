@@ -8,15 +8,14 @@ use crate::config::Timing;
 use crate::flow::RoundTrip;
 use crate::id::LogIndex;
 
-/// Watches the entries in flight to a follower, and measures the round trip from which its timeout
-/// is derived.
+/// Times out the entries in flight to a follower, and measures the round trip.
 #[derive(Debug)]
 pub(super) struct RetransmitTimer {
-    /// When to retransmit the entries that the follower has not acknowledged.
+    /// `None` while stopped.
     due: Option<Instant>,
-    /// The current retransmission timeout, which ends at `due`.
+    /// The current timeout.
     wait: Duration,
-    /// Time from an Append to its acknowledgement, which includes the follower's disk.
+    /// Time from an Append to its acknowledgement, including the follower's disk write.
     round_trip: RoundTrip,
     sample: Option<Sample>,
 }
@@ -40,7 +39,6 @@ impl RetransmitTimer {
         }
     }
 
-    /// When the timer expires; `None` if it is stopped.
     pub(super) fn due(&self) -> Option<Instant> {
         self.due
     }
@@ -53,7 +51,7 @@ impl RetransmitTimer {
         &self.round_trip
     }
 
-    /// Whether entries had to be retransmitted during the current sample.
+    /// Whether anything was retransmitted during the current sample.
     pub(super) fn has_retransmitted(&self) -> bool {
         self.sample.is_some_and(|sample| sample.was_retransmitted)
     }
@@ -74,25 +72,24 @@ impl RetransmitTimer {
         }
     }
 
-    /// Restarts the expired timer with a longer timeout, for a retransmission.
+    /// Restarts the expired timer with a longer timeout.
     pub(super) fn back_off(&mut self, now: Instant) {
-        self.note_retransmission();
+        self.record_retransmission();
         let wait = self.round_trip.timed_out(self.wait);
         self.start(now, wait);
     }
 
     /// Keeps the current sample out of the round-trip estimate (Karn's algorithm).
     ///
-    /// Acknowledgements are cumulative, so the sample also includes the wait for any earlier entry
-    /// that was lost. Counting that wait would delay the next repair, and so lengthen the next
-    /// sample.
-    pub(super) fn note_retransmission(&mut self) {
+    /// Acknowledgements are cumulative, so the sample includes the wait for any earlier lost entry.
+    /// Counting that would delay the next repair, and in turn inflate the next sample.
+    pub(super) fn record_retransmission(&mut self) {
         if let Some(sample) = &mut self.sample {
             sample.was_retransmitted = true;
         }
     }
 
-    /// Times the acknowledgement of the entry at `index`, unless an earlier one is being timed.
+    /// Starts timing the entry at `index`, unless a sample is already in progress.
     pub(super) fn begin_sample(&mut self, now: Instant, index: LogIndex) {
         if self.sample.is_none() {
             self.sample = Some(Sample {
@@ -103,7 +100,7 @@ impl RetransmitTimer {
         }
     }
 
-    /// Records the round trip, if `matched` covers the entry that is being timed.
+    /// Completes the sample if `matched` covers its entry.
     pub(super) fn end_sample(&mut self, now: Instant, matched: LogIndex) {
         if let Some(sample) = self.sample
             && matched >= sample.index
