@@ -1,21 +1,17 @@
-//! Decides on changes of the membership, the settings and the leader
-//! (docs/internals/protocol/restart.md, docs/internals/protocol/membership.md#membership,
-//! docs/internals/protocol/upgrades.md#rolling-upgrade,
-//! docs/internals/protocol/upgrades.md#settings), whether an operator commands them or the leader
-//! begins them itself. Nothing here changes the node: each decision is a [`Change`], which the node
-//! carries out.
+//! Validates changes to the membership, settings and leadership, whether requested by an operator
+//! or initiated by the leader.
 //!
-//! [`crate::membership`] says what the next membership of a change is; this module decides when a
-//! leader proposes it.
+//! Each decision is returned as a [`Change`] for the node to carry out. [`crate::membership`]
+//! computes the next membership; this module decides when to propose it.
 //!
-//! The latest entry of kind [`Settings`](crate::log::entry::EntryKind::Settings) in the log says
-//! which settings are in force, so all replicas change over at the same index. The first leader of
-//! a cluster begins with those of its configuration, and draws the id.
+//! Settings are stored in [`Settings`](crate::log::entry::EntryKind::Settings) entries, so all
+//! replicas switch at the same index. A cluster's first leader generates the cluster id and
+//! proposes its own configured settings and service version. Later leaders raise the version once
+//! every member reports the same build, unless an operator holds the upgrade. The version never
+//! decreases, and a node stops rather than execute an entry with an incompatible one.
 //!
-//! Every [`crate::StateMachine`] has a version. The first leader of a cluster begins with its own
-//! version. Later leaders raise it to their own when every member has stated the same program in
-//! its acknowledgements, unless an operator holds the change back. The version is never lowered. A
-//! node stops before it executes an entry of a version that its program does not fit.
+//! See docs/internals/protocol/membership.md#membership and
+//! docs/internals/protocol/upgrades.md#settings.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,46 +40,38 @@ use crate::node::roles::leader::Leader;
 use crate::node::roles::time::Timekeeper;
 use crate::node::snapshots::Snapshots;
 
-/// Amount by which a node raises its Raft term when an operator makes it the only member, after the
-/// others were lost. The jump takes it past any terms in which the lost members may have elected
+/// Term increment for a recovery, to get past any terms in which the lost members may have elected
 /// leaders.
 const RECOVERY_TERMS: u64 = 1 << 20;
 
-/// Role of a learner that becomes a voter as soon as it has caught up.
+/// A learner that is promoted once it has caught up.
 const WANTS_VOTE: MemberRole = MemberRole::Learner { promote: true };
 
-/// The action that a node takes for a command, or of its own accord.
+/// An action for the node to carry out.
 #[derive(Debug)]
 pub(crate) enum Change {
-    /// No action, because the requested state has been reached, or the change is already in
-    /// progress.
+    /// The requested state is already reached, or the change is in progress.
     None,
-    /// No action, because the group has added the joining node as this member.
+    /// The applicant has already been added as this member.
     Admitted(MemberId),
-    /// The leader proposes this membership entry or settings entry.
     Propose(AppendEntry),
-    /// The leader transfers leadership to this member.
     Transfer(MemberId),
-    /// The leader was told to remove itself, which a leader never does. It refuses the command for
-    /// now, and transfers leadership to the given successor, if there is one.
+    /// The leader was asked to remove itself. It rejects the command for now and transfers
+    /// leadership to the successor, if any.
     StepDown(Option<MemberId>),
-    /// The node appends this record, a membership with only itself, and continues alone.
+    /// Append this single-member membership and continue alone.
     Recover(LogRecord),
-    /// The node accepts a large jump in wall-clock time, which it would reject without this command
-    /// from an operator.
+    /// Accept a large jump in wall-clock time.
     AcceptTime,
-    /// The node accepts the leader's state as correct, which resolves a divergence between the
-    /// replicas.
+    /// Resolve a divergence in favor of the leader's state.
     AcceptState,
-    /// An unreplicated node, which has no log, uses this quota.
+    /// Set the quota of an unreplicated node, which has no log.
     LocalQuota(Quota),
-    /// The node takes a snapshot, unless its last snapshot already covers the current state or
-    /// reaches this log index.
+    /// Take a snapshot, unless the latest one covers this index or the current state.
     Snapshot(LogIndex),
 }
 
-/// A read-only view of the parts of a node that are needed to decide on changes of membership,
-/// settings or leader.
+/// The node state needed to decide on a [`Change`].
 pub(crate) struct Changes<'a> {
     pub(crate) now: Instant,
     pub(crate) config: &'a NodeConfig,
@@ -94,13 +82,12 @@ pub(crate) struct Changes<'a> {
     pub(crate) snapshots: &'a Snapshots,
 }
 
-/// Methods that decide on operators' commands
-/// (docs/internals/protocol/membership.md#clients-and-a-group-that-changes).
+/// Operator commands. See docs/internals/protocol/membership.md#clients-and-a-group-that-changes.
 impl Changes<'_> {
-    /// Decides which action a command requires. `seen` is the state that its sender has read.
+    /// Decides how to carry out `command`, whose sender last read the state `seen`.
     ///
-    /// A command whose result exists already is accepted whatever its sender has seen, because it
-    /// may be a retransmission of the command that caused this result.
+    /// A command that has already taken effect is accepted regardless of `seen`, because it may be
+    /// a retransmission.
     pub(crate) fn command(
         &self,
         command: &AdminCommand,
@@ -130,6 +117,7 @@ impl Changes<'_> {
         ) {
             return Err(CommandError::Outdated("the membership or a setting"));
         }
+
         Ok(())
     }
 
@@ -140,6 +128,7 @@ impl Changes<'_> {
     ) -> Result<Change, CommandError> {
         let raft = self.raft();
         let leader = raft.leader().map(|leader| u32::from(leader.node()));
+
         match *command {
             AdminCommand::Add(ref application) => self.admit(&application.applicant()?),
             AdminCommand::Init(ref founders)
@@ -180,18 +169,18 @@ impl Changes<'_> {
             AdminCommand::AcceptState(node) if Some(node) == leader => Ok(Change::AcceptState),
             AdminCommand::AcceptState(_) => Err(CommandError::refused(
                 RefusalReason::Busy,
-                "the chosen node does not lead at present; try again",
+                "the chosen node is not currently the leader; try again",
             )),
-            AdminCommand::Skip(Operation { index, position }) => self.skip(
-                index,
-                u8::try_from(position).map_err(|_| InvalidCommand::Invalid { what: "position" })?,
-            ),
+            AdminCommand::Skip(Operation { index, position }) => {
+                let position = u8::try_from(position)
+                    .map_err(|_| InvalidCommand::Invalid { what: "position" })?;
+                self.skip(index, position)
+            }
             AdminCommand::Recover(node) if node_id(node)? != self.config.me.node() => {
                 Err(ChangeError::Unknown(node_id(node)?).into())
             }
             AdminCommand::Recover(_) => {
-                // A node that has just continued alone is not elected before its new term is
-                // stored.
+                // A freshly recovered node isn't elected until its new term is persisted.
                 let has_new_cluster = raft.is_leader() || seen.cluster() != self.peers.cluster();
                 let is_alone = raft.membership().members.len() == 1;
                 if is_alone && has_new_cluster {
@@ -206,50 +195,48 @@ impl Changes<'_> {
         }
     }
 
-    /// Returns the change that takes a snapshot up to at least the entry `enough`.
     fn snapshot(&self, enough: LogIndex) -> Result<Change, CommandError> {
         let divergence = self.execution.divergence();
         let missing = self.snapshots.missing_to_serve();
+
         if self.config.mode == Mode::Unreplicated {
-            Err(CommandError::refused(
-                RefusalReason::Unsupported,
-                "an unreplicated node takes no snapshots",
-            ))
-        } else if divergence.is_repair_held() {
-            let why = "this replica differs from the majority, and takes no snapshot; to save its \
-                       state, stop it and copy its data directory";
-            Err(CommandError::refused(RefusalReason::Unsupported, why))
-        } else if divergence.diverged_at().is_some() {
-            Err(CommandError::refused(
-                RefusalReason::Busy,
-                "the state of this replica has diverged; try again",
-            ))
-        } else if missing > 0 {
+            let why = "an unreplicated node takes no snapshots";
+            return Err(CommandError::refused(RefusalReason::Unsupported, why));
+        }
+        if divergence.is_repair_held() {
+            let why = "this replica differs from the majority and cannot take a snapshot; to save \
+                               its state, stop it and copy its data directory";
+            return Err(CommandError::refused(RefusalReason::Unsupported, why));
+        }
+        if divergence.diverged_at().is_some() {
+            let why = "the state of this replica has diverged; try again";
+            return Err(CommandError::refused(RefusalReason::Busy, why));
+        }
+        if missing > 0 {
             let why = format!(
-                "the disk of {} lacks at least {missing} bytes of room for a snapshot; make room \
-                 there, or choose another node",
+                "{} needs at least {missing} more bytes of disk space for a snapshot; free up \
+                         space there, or choose another node",
                 self.config.me.node()
             );
-            Err(CommandError::refused(RefusalReason::NoRoom, why))
-        } else if self.execution.halted().is_some() {
-            let why = "the service has panicked on this node, which takes no snapshot since then; \
-                       its log names the entry, and `hovercraft cluster skip` gets past it";
-            Err(CommandError::refused(RefusalReason::Conflict, why))
-        } else {
-            Ok(Change::Snapshot(enough))
+            return Err(CommandError::refused(RefusalReason::NoRoom, why));
         }
+        if self.execution.halted().is_some() {
+            let why = "the service has panicked on this node, so it cannot take a snapshot; find \
+                       the entry in its log output and skip it with `hovercraft cluster skip`";
+            return Err(CommandError::refused(RefusalReason::Conflict, why));
+        }
+
+        Ok(Change::Snapshot(enough))
     }
 
-    /// Builds the reply to an operator's command from its result, `done`. An acceptance carries the
-    /// member id in `done`, if any. A refusal carries the reason and a hint at the leader.
-    pub(crate) fn reply(&self, done: Result<Option<MemberId>, CommandError>) -> AdminReply {
-        match done {
+    pub(crate) fn reply(&self, result: Result<Option<MemberId>, CommandError>) -> AdminReply {
+        match result {
             Ok(member) => AdminReply::Accepted {
                 epoch: self.raft().membership().epoch,
                 member,
             },
             Err(error) => AdminReply::Refused(Refusal {
-                reason: reason(&error),
+                reason: refusal_reason(&error),
                 text: error.to_string(),
                 leader: self.leader_hint(),
             }),
@@ -273,8 +260,7 @@ impl Changes<'_> {
         self.replica.raft()
     }
 
-    /// Returns this node's leader state, or an error if the node is not the leader.
-    fn must_lead(&self) -> Result<&Leader, CommandError> {
+    fn require_leader(&self) -> Result<&Leader, CommandError> {
         if self.config.mode == Mode::Unreplicated {
             return Err(CommandError::Unreplicated);
         }
@@ -284,11 +270,11 @@ impl Changes<'_> {
     }
 }
 
-/// Decisions on membership changes and leader transfers.
 impl Changes<'_> {
-    /// Decides the next membership change for adding `applicant` as a learner
-    /// (docs/internals/protocol/restart.md). If the same node is still a member from before it lost
-    /// its storage, that old member is removed first.
+    /// Returns the next step in adding `applicant` as a learner.
+    ///
+    /// If the node is still a member from before it lost its storage, the old member is removed
+    /// first. See docs/internals/protocol/restart.md.
     pub(crate) fn admit(&self, applicant: &Applicant) -> Result<Change, CommandError> {
         self.may_change()?;
         let Applicant {
@@ -300,6 +286,7 @@ impl Changes<'_> {
             join,
             ..
         } = *applicant;
+
         let latest = self.raft().membership();
         let Some((id, member)) = latest.of_node(node) else {
             if !join && !latest.awaited.contains(&node) {
@@ -313,55 +300,53 @@ impl Changes<'_> {
             {
                 return Err(ChangeError::Outdated(node).into());
             }
+
             let (id, next) = latest.with_learner(node, addresses, !learner, after)?;
             return self.membership(&next.claimed_by(id, boot_id));
         };
+
         let owner = latest.boot_ids.get(&id).copied();
         if boot_id == UNCLAIMED && member.addresses != addresses {
             Err(ChangeError::AlreadyMember(id).into())
         } else if boot_id == UNCLAIMED || owner == Some(boot_id) {
-            Ok(self
-                .raft()
-                .committed_membership()
-                .get(id)
-                .map_or(Change::None, |_| Change::Admitted(id)))
+            match self.raft().committed_membership().get(id) {
+                Some(_) => Ok(Change::Admitted(id)),
+                None => Ok(Change::None),
+            }
         } else if guard!("join-over-later-incarnation", id.incarnation() > after) {
             Err(ChangeError::Outdated(node).into())
         } else if owner == Some(UNCLAIMED) {
-            // No process has had this identity, so it has no promises that this one could break.
-            self.membership(
-                &latest
-                    .with_addresses(&[(id, addresses)])?
-                    .claimed_by(id, boot_id),
-            )
+            // No process has used this identity yet, so there are no promises to break.
+            let next = latest
+                .with_addresses(&[(id, addresses)])?
+                .claimed_by(id, boot_id);
+            self.membership(&next)
         } else {
             self.may_replace(id, applicant)?;
             self.membership(&latest.without(node)?.awaiting([node]))
         }
     }
 
-    /// Checks that `applicant`, a process that asks to join the cluster, may take the place of the
-    /// existing member `id`.
+    /// Checks that `applicant` may replace the existing member `id`.
     fn may_replace(&self, id: MemberId, applicant: &Applicant) -> Result<(), CommandError> {
         let located = self.peers.located(self.raft().membership());
-        let at = located
-            .get(id)
-            .ok_or(ChangeError::Unknown(id.node()))?
-            .addresses
-            .peers;
-        let has_name =
+        let member = located.get(id).ok_or(ChangeError::Unknown(id.node()))?;
+        let address = member.addresses.peers;
+        let has_same_name =
             applicant.name.is_some() && located.names.get(&id) == applicant.name.as_ref();
-        let runs = id == self.config.me || self.must_lead()?.followers().may_run(self.now, id);
-        if !applicant.join && at != applicant.addresses.peers && !has_name {
-            Err(ChangeError::Elsewhere(id, at).into())
-        } else if runs {
-            Err(ChangeError::StillRuns(id, at).into())
-        } else {
-            Ok(())
+        let may_be_running =
+            id == self.config.me || self.require_leader()?.followers().may_run(self.now, id);
+
+        if !applicant.join && address != applicant.addresses.peers && !has_same_name {
+            return Err(ChangeError::Elsewhere(id, address).into());
         }
+        if may_be_running {
+            return Err(ChangeError::StillRuns(id, address).into());
+        }
+        Ok(())
     }
 
-    /// Begins to remove a node. A leader that would remove itself steps down instead.
+    /// Starts removing `node`. A leader steps down instead of removing itself.
     pub(crate) fn remove(&self, node: NodeId) -> Result<Change, CommandError> {
         self.may_change()?;
         let next = self.raft().membership().without(node)?;
@@ -372,8 +357,8 @@ impl Changes<'_> {
         }
     }
 
-    /// Returns the change with which this node continues as the only member, after the majority was
-    /// lost. Fails if the node knows a leader.
+    /// Makes this node the only member after the majority was lost. Fails if there is a known
+    /// leader.
     pub(crate) fn recover(&self) -> Result<Change, CommandError> {
         if self.config.mode == Mode::Unreplicated {
             return Err(CommandError::Unreplicated);
@@ -384,6 +369,7 @@ impl Changes<'_> {
                 leader: leader.node(),
             });
         }
+
         let me = self.config.me;
         let alone = self
             .raft()
@@ -391,10 +377,9 @@ impl Changes<'_> {
             .alone(me, self.peers.heard())
             .ok_or(ChangeError::Unknown(me.node()))?;
         let body = Bytes::from(alone.emit());
-        let entry = Entry::membership(
-            body.len(),
-            self.raft().log().time_at(self.raft().log().last()),
-        );
+        let log = self.raft().log();
+        let entry = Entry::membership(body.len(), log.time_at(log.last()));
+
         Ok(Change::Recover(LogRecord {
             term: self.raft().term() + RECOVERY_TERMS,
             entry,
@@ -403,35 +388,30 @@ impl Changes<'_> {
         }))
     }
 
-    /// Transfers leadership to a voter: to the node `to`, or to the follower with the longest log.
+    /// Transfers leadership to the voter `to`, or by default to the [successor](Self::successor).
     pub(crate) fn transfer(&self, to: Option<NodeId>) -> Result<Change, CommandError> {
-        self.must_lead()?;
-        match to {
-            None => Ok(self.successor().map_or(Change::None, Change::Transfer)),
-            Some(to) if to == self.config.me.node() => Ok(Change::None),
-            Some(to) => {
-                let (id, member) = self
-                    .raft()
-                    .membership()
-                    .of_node(to)
-                    .ok_or(ChangeError::Unknown(to))?;
-                if member.role.is_incoming() {
-                    Ok(Change::Transfer(id))
-                } else {
-                    Err(ChangeError::NotVoter(id).into())
-                }
-            }
+        self.require_leader()?;
+        let Some(to) = to else {
+            return Ok(self.successor().map_or(Change::None, Change::Transfer));
+        };
+        if to == self.config.me.node() {
+            return Ok(Change::None);
         }
+
+        let membership = self.raft().membership();
+        let (id, member) = membership.of_node(to).ok_or(ChangeError::Unknown(to))?;
+        if !member.role.is_incoming() {
+            return Err(ChangeError::NotVoter(id).into());
+        }
+        Ok(Change::Transfer(id))
     }
 
-    /// Returns the best target for a leader transfer: the follower with the longest log among those
-    /// that keep up and may lead. `None` if there is none, or if this node is not the leader.
+    /// Returns the follower with the longest log among those that keep up and may lead.
     pub(crate) fn successor(&self) -> Option<MemberId> {
         self.leader?.followers().successor(self.now, self.raft())
     }
 
-    /// Whether no membership change needs a further step: the membership is not joint, and no
-    /// learner waits for promotion.
+    /// Whether no membership change has steps left.
     pub(crate) fn is_idle(&self) -> bool {
         let membership = self.raft().membership();
         !membership.is_joint()
@@ -441,17 +421,17 @@ impl Changes<'_> {
                 .any(|member| member.role == WANTS_VOTE)
     }
 
-    /// Returns the leader's next step in the membership change that is under way. Without such a
-    /// change, returns the promotion of a learner that has caught up, if there is one.
+    /// Returns the next step of a joint membership change, or else promotes a learner that has
+    /// caught up.
     #[inline]
     pub(crate) fn next_step(&self) -> Option<Change> {
         let membership = self.raft().membership();
         if self.is_idle() || self.may_change().is_err() {
             return None;
         }
+
         if let Some(next) = membership.settled() {
-            // The leader would otherwise lead a group to which it does not belong, and the `raft`
-            // crate would panic.
+            // The `raft` crate panics if the leader isn't a member of its group.
             let is_leaving = next.get(self.config.me).is_none();
             return if guard!("leader-settles-own-removal", is_leaving) {
                 self.successor().map(Change::Transfer)
@@ -459,6 +439,7 @@ impl Changes<'_> {
                 self.membership(&next).ok()
             };
         }
+
         let followers = self.leader?.followers();
         let last = self.raft().log().last();
         let mut learners = membership
@@ -469,33 +450,30 @@ impl Changes<'_> {
         self.membership(&membership.promoting(*ready).ok()?).ok()
     }
 
-    /// Returns a proposal to change the membership to `next`. Fails unless this node is the leader
-    /// and has recently heard from a quorum of the voters in `next`.
+    /// Proposes `next`, provided that we've recently heard from a quorum of its voters.
     pub(crate) fn membership(&self, next: &Membership) -> Result<Change, CommandError> {
         let within = self.config.timing.election_min();
         let now = self.now;
-        let leader = self.must_lead()?;
+        let leader = self.require_leader()?;
         let heard: BTreeSet<MemberId> = leader
             .followers()
             .acknowledging(now, within)
             .chain([self.config.me])
             .collect();
+
         if !next.is_quorum(|id| heard.contains(&id)) {
-            let removed = self
-                .raft()
-                .membership()
-                .members
-                .iter()
-                .find(|(id, member)| {
-                    next.get(**id).is_none_or(|then| {
-                        then.role == MemberRole::Leaving && then.role != member.role
-                    })
-                });
+            let members = &self.raft().membership().members;
+            let removed = members.iter().find(|(id, member)| {
+                next.get(**id).is_none_or(|updated| {
+                    updated.role == MemberRole::Leaving && updated.role != member.role
+                })
+            });
             let voters: Vec<MemberId> = next.incoming().collect();
             let heard_voters = voters.iter().filter(|id| heard.contains(id)).count();
             let about = removed.map_or(self.config.me, |(id, _)| *id);
             return Err(ChangeError::NoQuorum(about, heard_voters, voters.len()).into());
         }
+
         let body = next.emit();
         let entry = Entry::membership(body.len(), leader.time(now));
         Ok(Change::Propose(AppendEntry {
@@ -506,35 +484,34 @@ impl Changes<'_> {
 
     /// Checks that this node may propose a membership.
     ///
-    /// Only one change may be under way, and an entry of this leader's term must be committed:
-    /// before that the leader does not know which changes earlier leaders have committed.
+    /// Only one change may be in flight. The leader must also have committed an entry in its own
+    /// term, or it can't know which changes its predecessors committed.
     pub(crate) fn may_change(&self) -> Result<(), CommandError> {
-        self.must_lead()?;
+        self.require_leader()?;
+
         let is_under_way = self.raft().is_membership_uncommitted() && !mutated!(TwoChangesAtOnce);
         let knows_changes = self.raft().commit_is_current() || mutated!(ChangeBeforeOwnEntry);
         if guard!("change-during-transfer", self.raft().is_transferring())
             || !self.replica.is_term_safe()
             || guard!("change-before-own-entry", !knows_changes)
-            // The entry would advance the log time, and fire timers with tokens of the former
-            // timeline.
+            // The entry would advance log time and fire timers with the old timeline's tokens.
             || guard!("change-before-own-timeline", !self.is_founded())
         {
             return Err(CommandError::NotNow);
         }
         if guard!("two-changes-at-once", is_under_way) {
-            Err(ChangeError::UnderWay.into())
-        } else {
-            Ok(())
+            return Err(ChangeError::UnderWay.into());
         }
+
+        Ok(())
     }
 }
 
-/// Decisions on changes of the cluster's settings.
 impl Changes<'_> {
-    /// Returns a proposal for the initial settings of a new cluster. The leader proposes them
-    /// before anything else. Returns `None` if the cluster already has its settings, or if this
-    /// node cannot propose them now. A cluster that starts from another cluster's state keeps the
-    /// service version of that state.
+    /// Proposes a new cluster's initial settings, which precede any other proposal.
+    ///
+    /// Returns `None` if the cluster already has settings or they can't be proposed yet. A cluster
+    /// that starts from another cluster's state keeps that state's service version.
     #[inline]
     pub(crate) fn founding_settings(&self, time: &Timekeeper) -> Option<Change> {
         if self.is_founded() {
@@ -555,8 +532,9 @@ impl Changes<'_> {
             _ if current.cluster.is_complete() => current.cluster,
             origin => origin.drawn(self.config.cluster_seed),
         };
+
         let (time, date) = time.time_of_founding(self.now, leader, self.raft())?;
-        // A backup may come from a cluster with other disks.
+        // A backup may come from a cluster with different disks.
         next.quota.derived = None;
         // The operator may have raised the lease wait after the backup was taken.
         let wait = next
@@ -567,24 +545,27 @@ impl Changes<'_> {
             .timeline
             .next(self.raft().log().last() + 1, time, date)
             .with_lease_wait_s(wait);
+
         Some(Change::Propose(self.settings_entry(&next, leader)))
     }
 
-    /// Returns the settings change that upgrades the cluster to the service version and data format
-    /// of this program. The change also lifts an operator's hold on upgrades. The caller has
-    /// checked that the members support the new version and format.
+    /// Upgrades the cluster to this build's service version and data format, and lifts any hold.
+    ///
+    /// The caller must have checked that the members support both.
     pub(crate) fn upgrade(&self) -> Result<Change, CommandError> {
         let current = self.raft().settings();
         let versions = &self.config.service;
-        // This node is about to stop at the settings in force, if it does not fit them.
+        // If we're incompatible with the current settings, we're about to stop.
         versions
             .check(&current.service)
             .map_err(|_| CommandError::NotNow)?;
-        // Without a new version no replica tells its service about the entry, so the schemas must
-        // stay.
-        let service = match versions.version() > current.service_version() {
-            true => Arc::clone(versions.own()),
-            false => Arc::new(current.service.with_format(versions.own().format())),
+
+        // Services are only notified of this entry if the version changes, so otherwise the schemas
+        // must stay the same.
+        let service = if versions.version() > current.service_version() {
+            Arc::clone(versions.own())
+        } else {
+            Arc::new(current.service.with_format(versions.own().format()))
         };
         let version_since = self.raft().log().last() + 1;
         self.settings(&Settings {
@@ -595,57 +576,60 @@ impl Changes<'_> {
         })
     }
 
-    /// Returns the settings change that blocks upgrades of the service's version until an operator
-    /// releases them.
+    /// Blocks service upgrades until an operator releases them.
     pub(crate) fn hold_upgrade(&self) -> Result<Change, CommandError> {
-        self.must_lead()?;
+        self.require_leader()?;
         self.settings(&Settings {
             is_upgrade_held: true,
             ..self.raft().settings().clone()
         })
     }
 
-    /// Allows upgrades of the service again, after an operator has put them on hold. `without`
-    /// lists unresponsive nodes that the upgrade should not wait for. If the list is not empty and
-    /// an upgrade is pending, the version changes at once or the command fails.
+    /// Lifts the hold on upgrades, without waiting for the unresponsive nodes in `without`.
+    ///
+    /// If any nodes are listed and an upgrade is pending, it either happens immediately or the
+    /// command fails.
     pub(crate) fn release_upgrade(&self, without: &[NodeId]) -> Result<Change, CommandError> {
-        let leader = self.must_lead()?;
+        let leader = self.require_leader()?;
         let membership = self.raft().membership();
         if let Some(unknown) = without.iter().find(|node| !membership.expects(**node)) {
             return Err(ChangeError::Unknown(*unknown).into());
         }
-        let upgrade = leader.upgrade(self.now, self.execution.agrees_to_upgrade(), self.raft());
-        let Some(upgrade) = upgrade.filter(|_| !without.is_empty()) else {
-            return self.settings(&Settings {
-                is_upgrade_held: false,
-                ..self.raft().settings().clone()
-            });
-        };
+
+        let upgrade =
+            match leader.upgrade(self.now, self.execution.agrees_to_upgrade(), self.raft()) {
+                Some(upgrade) if !without.is_empty() => upgrade,
+                _ => {
+                    return self.settings(&Settings {
+                        is_upgrade_held: false,
+                        ..self.raft().settings().clone()
+                    });
+                }
+            };
         let released = upgrade.clone().released(without);
         if !released.is_ready() {
             return Err(CommandError::CannotRelease(released.to_string()));
         }
         if let Some(node) = without.iter().find(|node| !upgrade.waits_for(**node)) {
             let why = format!(
-                "{node} answers, and has the new program; repeat the command without naming it"
+                "{node} is responding and runs the new build; repeat the command without it"
             );
             return Err(CommandError::CannotRelease(why));
         }
         if !membership.is_quorum(|id| !upgrade.waits_for(id.node())) {
-            let why = format!("no majority has a program of {}", upgrade.target());
+            let why = format!("no majority runs a build with {}", upgrade.target());
             return Err(CommandError::CannotRelease(why));
         }
+
         self.upgrade()
     }
 
-    /// Returns the change that sets the cluster setting `name` to `value`. Fails if this node is
-    /// not the leader.
     pub(crate) fn set(&self, name: &str, value: u64) -> Result<Change, CommandError> {
-        self.must_lead()?;
+        self.require_leader()?;
         self.settings(&self.raft().settings().with(name, value)?)
     }
 
-    /// Returns the change that sets the quota to `bytes`, or back to its default.
+    /// Sets the quota, or restores the default if `bytes` is `None`.
     pub(crate) fn set_quota(&self, bytes: Option<u64>) -> Result<Change, CommandError> {
         if self.config.mode == Mode::Unreplicated {
             return Ok(Change::LocalQuota(Quota {
@@ -653,16 +637,16 @@ impl Changes<'_> {
                 derived: None,
             }));
         }
-        self.must_lead()?;
+
+        self.require_leader()?;
         let mut next = self.raft().settings().clone();
         next.quota.explicit = bytes;
         self.settings(&next)
     }
 
-    /// Returns the change that adapts the default quota to the disks of the voters, if one is
-    /// needed.
+    /// Updates the default quota to match the voters' disk sizes.
     pub(crate) fn derive_quota(&self, own_disk_size: Option<u64>) -> Result<Change, CommandError> {
-        let followers = self.must_lead()?.followers();
+        let followers = self.require_leader()?.followers();
         let disk_size = |voter| {
             if voter == self.config.me {
                 own_disk_size
@@ -672,10 +656,8 @@ impl Changes<'_> {
         };
 
         let current = self.raft().settings();
-        match current
-            .quota
-            .derive(self.raft().membership().incoming().map(disk_size))
-        {
+        let disk_sizes = self.raft().membership().incoming().map(disk_size);
+        match current.quota.derive(disk_sizes) {
             Some(quota) => self.settings(&Settings {
                 quota,
                 ..current.clone()
@@ -684,115 +666,122 @@ impl Changes<'_> {
         }
     }
 
-    /// Returns a proposal to revoke the client authentication key with the number `key`
-    /// (docs/internals/protocol/keys.md). If `undo` is set, the proposal makes the key valid again.
+    /// Revokes a client key, or reinstates it if `undo` is set. See
+    /// docs/internals/protocol/keys.md.
     ///
-    /// A node refuses requests made with the key as soon as the revocation is in its log. The
-    /// leader appends no such requests after that entry. Every replica ends the key's sessions when
-    /// it executes the entry.
+    /// Nodes reject the key as soon as the revocation is in their log, so the leader appends no
+    /// more requests that use it. Its sessions end when the entry is executed.
     fn revoke(&self, key: u32, undo: bool) -> Result<Change, CommandError> {
-        self.must_lead()?;
+        self.require_leader()?;
         self.settings(&self.raft().settings().revoking(key, undo)?)
     }
 
-    /// Handles an operator's command that all nodes skip an operation on which the service panics.
-    /// The operation is at `position` within the log entry `index`. Returns the change of the
-    /// cluster settings that this needs, if any.
+    /// Makes all nodes skip the operation at `position` in entry `index`, on which the service
+    /// panics.
     pub(crate) fn skip(&self, index: LogIndex, position: u8) -> Result<Change, CommandError> {
-        let leader = self.must_lead()?;
+        let leader = self.require_leader()?;
         let halt = self
             .execution
             .halt()
             .filter(|halt| (halt.index, halt.position) == (index, position));
         let needed = halt.map(|halt| halt.skip(self.config.has_partitions));
-        if self
-            .raft()
-            .settings()
-            .skip(index)
-            .covers(needed.unwrap_or(Skip::least(position)))
-        {
+        let skipped = self.raft().settings().skip(index);
+        if skipped.covers(needed.unwrap_or(Skip::least(position))) {
             return Ok(Change::None);
         }
-        let refused = |reason: String| Err(CommandError::CannotSkip { index, reason });
-        let record = self
-            .raft()
-            .log()
-            .read(index)
-            .filter(|_| index <= self.raft().commit());
-        if index > 0 && self.raft().log().settings_at(index).version_since == index {
-            let why = "it changes the version of the service; restart the nodes one by one with a \
-                       corrected program";
-            return refused(why.to_owned());
-        }
-        if self.execution.applied() >= index {
-            return refused(format!("{} has executed it", self.config.me.node()));
-        }
-        if self.execution.was_executed_before(index) {
-            return refused(format!(
-                "a majority executed it before the nodes were restarted, so its client may have \
-                 got a reply. Start the previous program, or to lose that write, first start all \
-                 nodes with `accept_changed_replies = {index}` in their entries of `nodes`"
-            ));
-        }
-        if self.execution.halted().is_none_or(|at| at > index) {
-            return refused("the service has not panicked on it, or before it".to_owned());
-        }
-        if let Some(at) = self
-            .execution
-            .halted()
-            .filter(|at| *at < index && self.config.has_partitions)
-        {
-            return refused(format!(
-                "a node may have answered it already; skip entry {at} first"
-            ));
-        }
-        if !self.can_restore_before(index) {
-            return refused("no state from before it is left, so all nodes would stop".to_owned());
-        }
-        let is_in_journal = self.raft().log().is_only_in_journal(index);
+
+        // Reading may schedule a WAL read, so it happens even if a check below fails.
+        let log = self.raft().log();
+        let record = match log.read(index) {
+            Some(record) if index <= self.raft().commit() => Some(record),
+            _ => None,
+        };
+        self.check_safe_to_skip(index)?;
+
+        let is_in_wal = log.is_only_in_journal(index);
         let is_halted_there =
-            self.execution.halted() == Some(index) && (record.is_some() || is_in_journal);
-        if !is_halted_there && record.is_none() && is_in_journal {
+            self.execution.halted() == Some(index) && (record.is_some() || is_in_wal);
+        if !is_halted_there && record.is_none() && is_in_wal {
             return Err(CommandError::NotNow);
         }
         if !is_halted_there && record.is_none_or(|record| record.entry.kind != EntryKind::Request) {
-            return refused("it is no committed request".to_owned());
+            return Err(cannot_skip(index, "it is not a committed request"));
         }
         let is_bundle = record.is_some_and(|record| record.entry.request.operations() > 1);
         if needed.is_none() && (is_bundle || is_halted_there || position > 0) {
-            return refused(format!(
-                "the service has not panicked on its operation {position}"
-            ));
+            let why = format!("the service has not panicked on its operation {position}");
+            return Err(cannot_skip(index, why));
         }
-        for peer in self.peers.members() {
-            let follower = leader.followers().get(*peer);
-            match follower
-                .and_then(|follower| follower.heard().map(|_| follower.reported().applied()))
-            {
-                None => {
-                    let peer = peer.node();
-                    return refused(format!(
-                        "{peer} may have executed it, and does not answer; start or remove {peer}"
-                    ));
-                }
-                Some(applied) if applied >= index => {
-                    return refused(format!("{} has executed it", peer.node()));
-                }
-                Some(_) => {}
-            }
-        }
-        match self
-            .raft()
-            .settings()
-            .skipping(index, needed.unwrap_or(Skip::FIRST))
-        {
+        self.check_no_follower_executed(leader, index)?;
+
+        let skip = needed.unwrap_or(Skip::FIRST);
+        match self.raft().settings().skipping(index, skip) {
             Some(next) => self.settings(&next),
-            None => refused("too many entries are skipped already".to_owned()),
+            None => Err(cannot_skip(index, "too many entries are already skipped")),
         }
     }
 
-    /// Whether this node can return to a state before the entry at `index`, and execute its log
-    /// again while skipping that entry. A durable node can do so at least after a restart.
+    /// Checks that this node's own state allows skipping the entry at `index`.
+    fn check_safe_to_skip(&self, index: LogIndex) -> Result<(), CommandError> {
+        if index > 0 && self.raft().log().settings_at(index).version_since == index {
+            let why = "it changes the version of the service; restart the nodes one by one with a \
+                               fixed build";
+            return Err(cannot_skip(index, why));
+        }
+        if self.execution.applied() >= index {
+            let why = format!("{} has executed it", self.config.me.node());
+            return Err(cannot_skip(index, why));
+        }
+        if self.execution.was_executed_before(index) {
+            let why = format!(
+                "a majority executed it before the nodes were restarted, so its client may have \
+                 received a reply. Start the previous build, or to lose that write, first start \
+                 all nodes with `accept_changed_replies = {index}` in their entries of `nodes`"
+            );
+            return Err(cannot_skip(index, why));
+        }
+
+        let halted = self.execution.halted();
+        if halted.is_none_or(|at| at > index) {
+            let why = "the service has not panicked on it, or before it";
+            return Err(cannot_skip(index, why));
+        }
+        if let Some(at) = halted.filter(|at| *at < index && self.config.has_partitions) {
+            let why = format!("a node may have answered it already; skip entry {at} first");
+            return Err(cannot_skip(index, why));
+        }
+        if !self.can_restore_before(index) {
+            let why = "no state from before it is left, so all nodes would stop";
+            return Err(cannot_skip(index, why));
+        }
+
+        Ok(())
+    }
+
+    fn check_no_follower_executed(
+        &self,
+        leader: &Leader,
+        index: LogIndex,
+    ) -> Result<(), CommandError> {
+        for member in self.peers.members() {
+            let peer = member.node();
+            let follower = leader.followers().get(*member);
+            let Some(follower) = follower.filter(|follower| follower.heard().is_some()) else {
+                let why = format!(
+                    "{peer} may have executed it, and does not answer; start or remove {peer}"
+                );
+                return Err(cannot_skip(index, why));
+            };
+            if follower.reported().applied() >= index {
+                return Err(cannot_skip(index, format!("{peer} has executed it")));
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Whether this node can roll back to before `index` and replay its log without that entry. A
+    /// durable node always can, if necessary by restarting.
     fn can_restore_before(&self, index: LogIndex) -> bool {
         let first = self.raft().log().first();
         let at = self.execution.halted().unwrap_or(index);
@@ -802,21 +791,19 @@ impl Changes<'_> {
             || trusted.any(|info| info.index < at && info.index + 1 >= first)
     }
 
-    /// Returns the proposal of a log entry that changes the cluster's settings to `next`, or no
-    /// change if the log already has these settings.
+    /// Proposes `next`, unless the log already contains these settings.
     pub(crate) fn settings(&self, next: &Settings) -> Result<Change, CommandError> {
         if next == self.raft().settings() {
             return Ok(Change::None);
         }
+
         let leader = self
             .leader
-            .filter(|leader| self.is_founded() && self.may_propose_settings(leader));
-        Ok(Change::Propose(
-            self.settings_entry(next, leader.ok_or(CommandError::NotNow)?),
-        ))
+            .filter(|leader| self.is_founded() && self.may_propose_settings(leader))
+            .ok_or(CommandError::NotNow)?;
+        Ok(Change::Propose(self.settings_entry(next, leader)))
     }
 
-    /// Whether the leader may propose settings now. Only one change may be under way.
     fn may_propose_settings(&self, leader: &Leader) -> bool {
         let raft = self.raft();
         !guard!(
@@ -826,7 +813,7 @@ impl Changes<'_> {
             && leader.may_propose(self.now, self.replica)
     }
 
-    /// Whether the log has this cluster's own settings. Until then, no other change is proposed.
+    /// Whether the log contains this cluster's own settings, which must precede any other change.
     #[inline]
     fn is_founded(&self) -> bool {
         self.peers.has_own_settings(self.raft())
@@ -840,7 +827,6 @@ impl Changes<'_> {
         }
     }
 
-    /// The settings with which this node begins a new cluster.
     fn first_settings(&self) -> Settings {
         let limits = &self.config.limits;
         let own = self.config.service.own();
@@ -854,8 +840,14 @@ impl Changes<'_> {
     }
 }
 
-/// Maps an error to the machine-readable reason code of a refusal.
-fn reason(error: &CommandError) -> RefusalReason {
+fn cannot_skip(index: LogIndex, reason: impl Into<String>) -> CommandError {
+    CommandError::CannotSkip {
+        index,
+        reason: reason.into(),
+    }
+}
+
+fn refusal_reason(error: &CommandError) -> RefusalReason {
     match error {
         CommandError::NotLeader { .. } => RefusalReason::NotLeader,
         CommandError::NotNow
@@ -941,6 +933,7 @@ mod tests {
             Err(CommandError::NotNow)
         );
         parts.acknowledge(START, &mut leader, 2);
+
         let admitted = changes(&parts, Some(&leader), START).admit(&Applicant::announced(
             NodeId(4),
             addresses(4),
@@ -949,6 +942,7 @@ mod tests {
         let Ok(Change::Propose(entry)) = admitted else {
             panic!("{admitted:?}")
         };
+
         parts.extend(vec![entry]);
         assert_eq!(
             changes(&parts, Some(&leader), START).may_change(),
@@ -984,6 +978,7 @@ mod tests {
                 })
                 .map(drop)
         };
+
         assert_eq!(
             [
                 admit(3, 3, 1, false),
@@ -1045,7 +1040,7 @@ mod tests {
                 changes.command(command, seen),
                 Ok(Change::None | Change::Admitted(_))
             ));
-            // A retry that has seen the result may be late too.
+            // A retry sent after seeing the result can also be delayed.
             copies.extend([(command, seen), (command, current_state(&parts))]);
             for (copy, seen) in &copies {
                 assert!(
@@ -1155,9 +1150,11 @@ mod tests {
             }),
             &mut parts.out,
         );
+
         assert!(!may_skip(&parts, &leader), "member 3 was not heard");
         parts.acknowledge(START, &mut leader, 3);
         assert!(may_skip(&parts, &leader));
+
         parts.execution.handle_halted(None, &mut parts.out);
         assert!(!may_skip(&parts, &leader), "the service has not panicked");
     }

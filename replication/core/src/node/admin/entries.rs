@@ -1,7 +1,7 @@
-//! Serves executed entries to an archiver (docs/internals/protocol/archive.md#archive-and-replay).
+//! Serves executed entries to an archiver.
 //!
-//! The node keeps no state for it. So a slow or dead archiver costs nothing, and finds its entries
-//! compacted if it returns too late.
+//! The node keeps no state per archiver, so a slow or dead one costs nothing, but may find that its
+//! entries have been compacted. See docs/internals/protocol/archive.md#archive-and-replay.
 
 use bytes::Bytes;
 
@@ -15,7 +15,7 @@ use crate::service::AgreedClock;
 use crate::snapshot::CHUNK_LEN;
 use crate::storage::StoredRecord;
 
-/// The parts of a node that answer [`Entries`].
+/// The node state needed to answer an [`Entries`] query.
 pub(crate) struct EntrySource<'a> {
     pub(crate) config: &'a NodeConfig,
     pub(crate) raft: &'a Consensus,
@@ -25,7 +25,6 @@ pub(crate) struct EntrySource<'a> {
 }
 
 impl EntrySource<'_> {
-    /// Returns the report, or the refusal to send instead.
     pub(crate) fn report(&self, query: Entries) -> Result<EntriesReport, AdminReply> {
         if self.config.mode == Mode::Unreplicated {
             return Err(AdminReply::refused(
@@ -34,14 +33,14 @@ impl EntrySource<'_> {
             ));
         }
 
-        // After a restore or a recovery, the state belongs to the replaced cluster until the first
-        // settings of the new one are executed.
+        // After a restore or recovery, the state is the old cluster's until the new cluster's first
+        // settings are executed.
         let log = self.raft.log();
         let executed = self.execution.applied();
         let is_of_cluster =
             self.cluster.is_complete() && log.settings_at(executed).cluster == self.cluster;
-        // The applier reports the clock with executed entries, so a node that has only loaded a
-        // snapshot may not know it. A new cluster has no clock until its first request.
+        // The applier reports the clock along with executed entries, so we may not know it after
+        // only loading a snapshot. A new cluster has no clock until its first request.
         let knows_clock = self.clock.is_set() || log.term_at(executed) == Some(self.raft.term());
         if !is_of_cluster || !knows_clock || log.term_at(executed).is_none() {
             return Err(AdminReply::refused(
@@ -50,7 +49,7 @@ impl EntrySource<'_> {
             ));
         }
 
-        // Only execution shows whether an entry has to be skipped.
+        // We only know whether an entry must be skipped once it has been executed.
         let end = if mutated!(ArchiveOfUnexecuted) {
             log.last()
         } else {
@@ -62,6 +61,7 @@ impl EntrySource<'_> {
         } else {
             None
         };
+
         Ok(EntriesReport {
             cluster: self.cluster.0,
             piece: self.piece(query, last),
@@ -96,7 +96,7 @@ impl EntrySource<'_> {
 
     fn piece(&self, query: Entries, last: LogIndex) -> Bytes {
         let log = self.raft.log();
-        // Reads of the WAL for this node and its followers come first.
+        // WAL reads for this node and its followers take priority.
         let is_wal_free = !log.has_wishes();
         let records = (query.first..=last).map_while(|index| {
             if is_wal_free {
@@ -117,15 +117,13 @@ impl EntrySource<'_> {
                 continue;
             }
 
-            StoredRecord::from(record).write_piece(
-                std::mem::take(&mut to_skip),
-                CHUNK_LEN,
-                &mut piece,
-            );
+            let offset = std::mem::take(&mut to_skip);
+            StoredRecord::from(record).write_piece(offset, CHUNK_LEN, &mut piece);
             if piece.len() == CHUNK_LEN {
                 break;
             }
         }
+
         piece.into()
     }
 }

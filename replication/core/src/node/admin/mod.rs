@@ -1,7 +1,4 @@
-//! The node's side of [`crate::admin`]: views that read many parts and change none.
-//!
-//! [`changes`] decides on changes of the members, the settings and the leader, [`report`] describes
-//! the node to its operator, and [`entries`] serves its log to an archiver.
+//! The node's side of [`crate::admin`], implemented as read-only views of its state.
 
 pub(super) mod changes;
 pub(super) mod entries;

@@ -1,4 +1,4 @@
-//! Reports about a node, put together from its parts. Nothing here changes the node.
+//! Builds the node's status, service and membership reports.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::node::roles::election::Election;
 use crate::node::roles::leader::Leader;
 use crate::node::roles::time::Timekeeper;
 
-/// The parts of a node that appear in its reports.
+/// The node state that appears in reports.
 pub(crate) struct Report<'a> {
     pub(crate) config: &'a NodeConfig,
     pub(crate) raft: &'a Consensus,
@@ -36,51 +36,24 @@ pub(crate) struct Report<'a> {
     pub(crate) time: &'a Timekeeper,
     pub(crate) load: &'a Load,
     pub(crate) out: &'a Outbox,
-    /// Index of the newest snapshot; 0 if there is none.
+    /// Index of the latest snapshot, or 0 if there is none.
     pub(crate) snapshot: LogIndex,
     pub(crate) missing_room: Option<MissingRoom>,
     pub(crate) repair: Option<&'a Repair>,
 }
 
 impl Report<'_> {
-    /// The node's state and counters.
     pub(crate) fn status(&self, now: Instant) -> StatusReport {
         let raft = self.raft;
-        let divergence = self.execution.divergence();
         let log = raft.log();
-        let role = match raft.role() {
-            _ if self.config.mode == Mode::Unreplicated => "unreplicated",
-            Role::Follower => "follower",
-            Role::Candidate => "candidate",
-            Role::Leader => "leader",
-        };
-        let peers = self
-            .peers
-            .members()
-            .iter()
-            .filter_map(|member| self.leader?.status_of(now, *member));
-        let voters = raft
-            .committed_membership()
-            .voters()
-            .filter(|_| self.config.mode != Mode::Unreplicated);
-        let node_counters = self
-            .out
-            .counters()
-            .iter()
-            .map(|(name, value)| (format!("node.{name}"), value));
-        let server_counters = self
-            .intake
-            .server()
-            .counters()
-            .iter()
-            .map(|(name, value)| (format!("server.{name}"), value));
+        let divergence = self.execution.divergence();
         let settings = log.settings_at(raft.commit());
-        let values = settings.values().map(|(name, value)| CounterValue {
-            name: name.to_owned(),
-            value,
-        });
+        let committed = raft.committed_membership();
+        let cluster = self.peers.cluster();
         let own = self.config.service.own();
         let is_alone = self.config.mode == Mode::Unreplicated;
+
+        let active = if is_alone { own } else { &settings.service };
         let quota = if is_alone {
             self.intake.quota().setting()
         } else {
@@ -94,6 +67,16 @@ impl Report<'_> {
         let upgrade = self
             .leader
             .and_then(|leader| leader.upgrade(now, self.execution.agrees_to_upgrade(), raft));
+        let peers = self
+            .peers
+            .members()
+            .iter()
+            .filter_map(|member| self.leader?.status_of(now, *member));
+        let values = settings.values().map(|(name, value)| CounterValue {
+            name: name.to_owned(),
+            value,
+        });
+
         StatusReport {
             is_overloaded: self.load.is_overloaded(now) && (is_alone || self.leader.is_some()),
             waits: self.load.waits(now),
@@ -108,10 +91,7 @@ impl Report<'_> {
                 settings.service_version()
             },
             program_format: own.format().number().into(),
-            format_in_force: if is_alone { own } else { &settings.service }
-                .format()
-                .number()
-                .into(),
+            format_in_force: active.format().number().into(),
             version_since: settings.version_since,
             is_upgrade_held: settings.is_upgrade_held,
             needs_previous_version: restarts_from < settings.version_since,
@@ -119,11 +99,7 @@ impl Report<'_> {
                 .filter(|upgrade| !upgrade.is_ready())
                 .map(|upgrade| upgrade.to_string()),
             packet_max: self.out.packet_max() as u64,
-            cluster: if self.peers.cluster().is_complete() {
-                self.peers.cluster().0
-            } else {
-                0
-            },
+            cluster: if cluster.is_complete() { cluster.0 } else { 0 },
             settings: if settings.is_complete() {
                 values.into()
             } else {
@@ -152,7 +128,7 @@ impl Report<'_> {
             node: u32::from(self.config.me.node().0),
             incarnation: self.config.me.incarnation().0,
             mode: self.config.mode.name().to_owned(),
-            role: role.to_owned(),
+            role: self.role_name().to_owned(),
             term: raft.term(),
             leader: raft.leader().map_or(0, |leader| u32::from(leader.node().0)),
             first: log.first(),
@@ -163,19 +139,27 @@ impl Report<'_> {
             pending: self.leader.map_or(0, Leader::pending) as u64,
             missing: self.bodies.missing() as u64,
             peers: peers.collect(),
-            counters: node_counters
-                .chain(server_counters)
-                .map(|(name, value)| CounterValue { name, value })
-                .collect(),
+            counters: self.counters(),
             histograms: Vec::new(),
-            voters: voters.map(|voter| u32::from(voter.node().0)).collect(),
+            voters: if is_alone {
+                Vec::new()
+            } else {
+                committed
+                    .voters()
+                    .map(|voter| u32::from(voter.node().0))
+                    .collect()
+            },
             durability: String::new(),
             service: String::new(),
             group: self.config.group.0,
             state_hash: None,
             premature_pair: None,
-            epoch: raft.committed_membership().epoch,
-            election: (self.config.mode != Mode::Unreplicated).then(|| self.election.status(now)),
+            epoch: committed.epoch,
+            election: if is_alone {
+                None
+            } else {
+                Some(self.election.status(now))
+            },
             behind_us: self
                 .execution
                 .up_to_date_at()
@@ -185,18 +169,41 @@ impl Report<'_> {
             hears_data: false,
             has_heard_data: false,
             is_changing: raft.is_membership_uncommitted() || log.settings_since() > raft.commit(),
-            awaited: raft
-                .committed_membership()
-                .awaited
-                .iter()
-                .map(|node| node.0.into())
-                .collect(),
+            awaited: committed.awaited.iter().map(|node| node.0.into()).collect(),
         }
     }
 
-    /// Reports the version of the service that the log has activated last, even if the activating
-    /// entry is not committed. Using only committed entries would be no more accurate, because
-    /// after a restart the commit index starts far behind.
+    fn role_name(&self) -> &'static str {
+        match self.raft.role() {
+            _ if self.config.mode == Mode::Unreplicated => "unreplicated",
+            Role::Follower => "follower",
+            Role::Candidate => "candidate",
+            Role::Leader => "leader",
+        }
+    }
+
+    fn counters(&self) -> Vec<CounterValue> {
+        let node = self
+            .out
+            .counters()
+            .iter()
+            .map(|(name, value)| CounterValue {
+                name: format!("node.{name}"),
+                value,
+            });
+        let server = self
+            .intake
+            .server()
+            .counters()
+            .iter()
+            .map(|(name, value)| CounterValue {
+                name: format!("server.{name}"),
+                value,
+            });
+        node.chain(server).collect()
+    }
+    /// Reports the latest service version in the log, committed or not. The committed one would be
+    /// no more accurate, because the commit index lags far behind after a restart.
     pub(crate) fn service(&self) -> ServiceReport {
         let is_alone = self.config.mode == Mode::Unreplicated;
         let service = if is_alone {
@@ -204,20 +211,27 @@ impl Report<'_> {
         } else {
             &self.raft.settings().service
         };
-        ServiceReport {
-            in_force: (service.version() > 0).then(|| Arc::clone(service)),
-        }
+
+        let in_force = if service.version() > 0 {
+            Some(Arc::clone(service))
+        } else {
+            None
+        };
+        ServiceReport { in_force }
     }
 
-    /// Returns the time until which the node counts as ready, unless something changes; `None` if
-    /// it is not ready. A ready node is healthy, knows a leader, and has executed the committed
-    /// log, apart from a small lag.
+    /// Returns when the node's readiness lapses, or `None` if it isn't ready.
+    ///
+    /// A ready node is healthy, knows the leader, and lags the committed log only slightly.
     pub(crate) fn ready_until(&self) -> Option<Instant> {
         if self.config.mode == Mode::Unreplicated {
             return Some(Instant::FAR_FUTURE);
         }
-        let reached = self.execution.up_to_date_at()?;
-        self.not_ready().is_none().then(|| reached + LAG_MAX)
+        let up_to_date_at = self.execution.up_to_date_at()?;
+        if self.not_ready().is_some() {
+            return None;
+        }
+        Some(up_to_date_at + LAG_MAX)
     }
 
     /// See [`StatusReport::is_serving`].
@@ -228,18 +242,15 @@ impl Report<'_> {
         if self.config.mode == Mode::Unreplicated {
             return true;
         }
-        let is_intact_and_led = matches!(
+
+        let is_healthy = matches!(
             self.not_ready(),
             None | Some(NotReady::NoVote | NotReady::Leaving)
         );
-        is_intact_and_led
-            && self.raft.commit_is_current()
-            && self.execution.up_to_date_at().is_some()
+        is_healthy && self.raft.commit_is_current() && self.execution.up_to_date_at().is_some()
     }
 
-    /// Whether this node is out of contact with at least one member. That is the case if it knows
-    /// no leader, or has never heard from some member. On the leader, a member that has gone silent
-    /// also counts.
+    /// Whether we're out of contact with any member. Only a leader notices members that go silent.
     pub(crate) fn misses_a_member(&self, now: Instant) -> bool {
         let is_silent = Leader::silence(self.leader, now);
         let is_missed = |member| {
@@ -250,8 +261,7 @@ impl Report<'_> {
         self.peers.members().iter().copied().any(is_missed)
     }
 
-    /// The reason why the node is not ready, apart from lag in executing the log; `None` if there
-    /// is no such reason.
+    /// Returns why the node isn't ready, ignoring execution lag.
     pub(crate) fn not_ready(&self) -> Option<NotReady> {
         let in_membership = |membership| NotReady::in_membership(membership, self.config.me);
         if self.config.mode == Mode::Unreplicated {
@@ -274,21 +284,20 @@ impl Report<'_> {
         }
     }
 
-    /// The members of the group, by the latest committed membership in this node's log.
+    /// Reports the latest committed membership.
     pub(crate) fn members(&self) -> MembersReport {
         let is_alone = self.config.mode == Mode::Unreplicated;
         let leader = if is_alone {
             Some(self.config.me)
         } else {
             self.raft.leader()
-        }
-        .map(MemberId::node);
+        };
         let membership = self.peers.located(self.raft.committed_membership());
         MembersReport {
             group: self.config.group,
             cluster: self.peers.cluster(),
             membership,
-            leader,
+            leader: leader.map(MemberId::node),
             term: self.raft.term(),
             config_index: self.raft.log().config_index(),
             has_later_membership: self.raft.is_membership_uncommitted(),

@@ -1,20 +1,16 @@
-//! Changes on their way to the disk, and the messages that wait for them
-//! (docs/internals/protocol/invariants.md#rafts-guarantees,
-//! docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body). [`crate::storage`]
-//! describes the contract with the driver.
+//! Batches changes for the WAL, and holds back the messages that depend on them.
 //!
-//! Changes are collected while inputs are handled, and leave as one batch when the node settles.
-//! The following wait for the driver's report that a batch is persisted.
+//! Changes accumulate while the node handles inputs, and then go to the driver as one batch (see
+//! [`crate::storage`]). Until that batch is persisted:
 //!
-//! - Requests for votes, and replies to them, wait for the term and the vote.
-//! - Acknowledgements wait for the term and for the entries.
-//! - The leader's own count and the execution of entries wait for the entries, through Raft's
-//!   persisted index.
-//! - The PeerHello of this process waits for its start, and a PeerHelloAck for the start of the
-//!   accepted process.
+//! - Vote requests and replies wait for the term and vote.
+//! - Acknowledgements wait for the term and the entries.
+//! - Execution and the leader's own match wait for the entries, via Raft's persisted index.
+//! - A PeerHello waits for this process's start record, and a PeerHelloAck for the peer's.
 //!
-//! Nothing else has to wait. A reply to a heartbeat and a rejection promise nothing that a restart
-//! could break, because the leader of a term was elected by votes that were persisted.
+//! Heartbeat replies and rejections needn't wait. They promise nothing that a restart could break,
+//! because the leader was elected by persisted votes. See
+//! docs/internals/protocol/invariants.md#rafts-guarantees.
 
 use std::collections::VecDeque;
 
@@ -29,74 +25,55 @@ use crate::storage::hashes::Outcome;
 use crate::storage::starts::Starts;
 use crate::storage::{HardState, PeerStorage, Persist, StoredRecord};
 
-/// Maximum number of messages that wait until term and vote are persisted. Further messages are
-/// dropped; elections send them again.
+/// Limits the messages waiting for the term and vote. The excess is dropped, as elections retry.
 const PROMISES_MAX: usize = 256;
 
-/// Changes that must be persisted, and messages that wait for that.
 #[derive(Debug)]
 pub(super) struct Persistence {
     durable: bool,
-    /// Number of the last batch of changes that was given to the driver to persist.
+    /// Number of the last batch handed to the driver.
     number: u64,
-    /// Lowest log index whose entry was added or replaced since the last batch of writes went to
-    /// the disk; `None` if there is none.
+    /// Lowest log index added or replaced since the last batch.
     changed: Option<LogIndex>,
-    /// Members that this node has newly heard from, to be recorded in the next disk write. Each
-    /// comes with its boot id, the random number that it drew when it started without data.
+    /// Boot ids of newly contacted members, for the next batch.
     boot_ids: Vec<(MemberId, u64)>,
-    /// The history of the processes that were started on this node's data. It is held here until
-    /// the current process persists it with its first write to the journal.
+    /// This node's start history, until the first batch persists it.
     starts: Starts,
-    /// Sequence number of the disk write batch that records the latest process start, of this node
-    /// or of another member. While that record still waits for a batch, this is the number of the
-    /// next batch.
+    /// The batch, possibly the next one, that records the latest process start of any member.
     start_in: u64,
-    /// The current term and vote.
     hard_state: HardState,
-    /// Number of the batch of storage writes that contains the current term and vote. If term or
-    /// vote have changed since the last batch was handed to the storage, this is the number of the
-    /// next batch.
+    /// The batch, possibly the next one, that contains `hard_state`.
     hard_state_in: u64,
-    /// Number of the last batch that is persisted.
     persisted: u64,
-    /// Sequence number of this process's last completed disk write that other nodes rely on, such
-    /// as a vote or log entries. It is 0 if there has been no such write yet.
     promised: u64,
-    /// Sequence numbers of the journal writes (batches) that are not persisted yet and on which
-    /// other nodes will rely. Examples are those with a vote or log entries.
+    /// In-flight batches that other nodes will rely on, such as those with a vote or entries.
     promising: VecDeque<u64>,
-    /// New information about how far each other member has written its own write-ahead log. This
-    /// node saves it with its next disk write.
+    /// Updates on how much each peer has stored, for the next batch.
     peers: Vec<PeerStorage>,
-    /// State hashes that a quorum has confirmed, to be persisted with the next batch.
+    /// State hashes confirmed by a quorum, for the next batch.
     hashes: ConfirmedHashes,
-    /// Whether the updates in `peers` and `hashes` have waited too long, and now need their own
-    /// write to the write-ahead log. Normally they piggyback on the next write that happens anyway.
+    /// Whether `peers` and `hashes` have waited too long to piggyback on another write.
     is_overdue: bool,
-    /// Whether the next write begins a fresh part of the journal, because the earlier part is
-    /// damaged or its disk space is needed. See [`Persist::starts_afresh`].
+    /// See [`Persist::starts_afresh`].
     starts_afresh: bool,
-    /// Records that the storage had lost and that the next batch writes again, with the index of
-    /// the first one. `None` if the next batch is no repair.
-    repaired: Option<(LogIndex, Vec<StoredRecord>)>,
-    /// Batches with records that are not persisted yet.
+    /// Lost records for the next batch to rewrite.
+    repaired: Option<RepairedRecords>,
+    /// In-flight batches that contain records.
     in_flight: VecDeque<Written>,
-    /// Messages that must not be sent until the term and the vote are persisted.
     promises: VecDeque<Promise>,
 }
 
-/// The log records in the batch `number`: their first and last index, and the term of the last
-/// record.
+/// The range of log records in batch `number`.
 #[derive(Clone, Copy, Debug)]
 struct Written {
     number: u64,
     first: LogIndex,
     last: LogIndex,
+    /// Term of the last record.
     term: Term,
 }
 
-/// A message that must not leave before a batch is persisted.
+/// A message held back until batch `after` is persisted.
 #[derive(Debug)]
 struct Promise {
     after: u64,
@@ -105,10 +82,14 @@ struct Promise {
     message: Message,
 }
 
+#[derive(Debug)]
+struct RepairedRecords {
+    first: LogIndex,
+    records: Vec<StoredRecord>,
+}
+
 impl Persistence {
-    /// Creates the tracker of pending disk writes for a node that is starting. `starts` lists the
-    /// node's recent startups, and is the only data that has yet to be persisted. `number` is the
-    /// sequence number of the last write batch in storage.
+    /// Resumes after batch `number`, with only `starts` left to persist.
     pub(super) fn new(durable: bool, hard_state: HardState, number: u64, starts: Starts) -> Self {
         Self {
             durable,
@@ -132,8 +113,6 @@ impl Persistence {
         }
     }
 
-    /// Returns the length and the limit of the queue of messages that wait until term and vote are
-    /// persisted.
     pub(super) fn queue(&self) -> Queue {
         Queue::new(
             "messages that wait for the disk",
@@ -142,51 +121,42 @@ impl Persistence {
         )
     }
 
-    /// Notes that the records from `index` on have changed.
     pub(super) fn changed_from(&mut self, index: LogIndex) {
         if self.durable {
             self.changed = Some(self.changed.map_or(index, |changed| changed.min(index)));
         }
     }
 
-    /// Queues the boot id of `member` for the next write to disk, after the first message from that
-    /// member has arrived. A boot id is a random number that identifies a member's storage, or its
-    /// process if it has no disk.
-    pub(super) fn heard_first(&mut self, member: MemberId, boot_id: u64) {
+    pub(super) fn record_boot_id(&mut self, member: MemberId, boot_id: u64) {
         if self.durable {
             self.boot_ids.push((member, boot_id));
         }
     }
 
-    /// Notes that another member's process has started. The next batch written to the journal
-    /// records this, and is written even if it has no other contents.
-    pub(super) fn heard_start(&mut self, of: PeerStorage) {
+    /// Records that a peer's process has started, which forces a write.
+    pub(super) fn record_peer_start(&mut self, of: PeerStorage) {
         if self.durable && !mutated!(PeerHelloAckBeforeDisk) {
             PeerStorage::update(&mut self.peers, &[of]);
             self.start_in = self.number + 1;
         }
     }
 
-    /// Whether every process start that this node knows of is durably recorded on its disk. That
-    /// covers the starts of this node and of other members.
+    /// Whether every known process start, ours or a peer's, is persisted.
     pub(super) fn are_starts_safe(&self) -> bool {
         self.start_in <= self.persisted
     }
 
-    /// Queues `news`, a record of how much data other members have stored, to be saved with this
-    /// node's next log write. If an earlier such record or a state hash is still waiting, forces a
-    /// write even if there is nothing else to store.
-    pub(super) fn note_peers(&mut self, news: &[PeerStorage]) {
+    /// Queues updates on what peers have stored. They piggyback on the next batch, unless earlier
+    /// updates or hashes are still waiting, which forces a write.
+    pub(super) fn queue_peer_updates(&mut self, news: &[PeerStorage]) {
         if self.durable {
             self.is_overdue = !self.peers.is_empty() || !self.hashes.is_empty();
             PeerStorage::update(&mut self.peers, news);
         }
     }
 
-    /// Queues two things for the write-ahead log: `hash`, a state hash that a quorum has confirmed,
-    /// and `news`, the other members' reports of how much they have stored. Both are persisted with
-    /// the next write, but do not trigger one.
-    pub(super) fn note_hash(
+    /// Queues a confirmed hash and peer updates without forcing a write.
+    pub(super) fn queue_hash(
         &mut self,
         (hash, outcome): (StateHash, Outcome),
         news: &[PeerStorage],
@@ -197,32 +167,25 @@ impl Persistence {
         }
     }
 
-    /// Makes a disk write due at once if hashes of the replicated state are waiting to be
-    /// persisted. Called when the node is stopping.
+    /// Forces a write of any pending hashes, for shutdown.
     pub(super) fn hurry_hashes(&mut self) {
         self.is_overdue |= !self.hashes.is_empty();
     }
 
-    /// Makes the next write begin a new section of the write-ahead log, stored separately from all
-    /// earlier writes. This is used when the earlier section is damaged or its disk space is
-    /// needed. The write happens even if there is nothing else to persist.
     pub(super) fn start_afresh(&mut self) {
         self.starts_afresh = true;
     }
 
-    /// Adds `records`, which replace log entries that the disk has lost from the index `first` on,
-    /// to the next batch of journal writes. Returns the number of that batch.
+    /// Adds lost `records` to the next batch, and returns its number.
     pub(super) fn repair(&mut self, first: LogIndex, records: Vec<StoredRecord>) -> u64 {
         verify!(
             self.repaired.is_none() && self.changed.is_none(),
             "a batch has one run of records"
         );
-        self.repaired = Some((first, records));
+        self.repaired = Some(RepairedRecords { first, records });
         self.number + 1
     }
 
-    /// Number of the last batch of storage writes (log entries, term and vote) that has been
-    /// persisted.
     pub(super) fn persisted(&self) -> u64 {
         self.persisted
     }
@@ -231,34 +194,32 @@ impl Persistence {
         self.number + 1
     }
 
-    /// Returns the sequence number of the last persisted write batch on which other nodes rely.
-    /// This node must still have that batch after a restart. The result is 0 until this process has
-    /// recorded its own start on disk.
+    /// Returns the last persisted batch that other nodes rely on to survive a restart, or 0 until
+    /// this process's start is persisted.
     ///
-    /// Members also persist each other's sequence numbers. A batch that contains only such numbers
-    /// does not advance the result. Otherwise each of these batches would trigger another one on
-    /// the other members, endlessly.
+    /// Members persist each other's batch numbers. Batches that contain nothing else don't count,
+    /// or they would trigger each other endlessly.
     pub(super) fn promised(&self) -> u64 {
         self.promised
     }
 
-    /// Notes the current term and vote.
-    pub(super) fn hard_state_is(&mut self, hard_state: HardState) {
-        if self.hard_state != hard_state {
-            let HardState { term, vote } = self.hard_state;
-            let is_later = hard_state.term > term || hard_state.term == term && vote.is_none();
-            assert!(
-                is_later,
-                "a node keeps its term and its vote: {hard_state:?} follows {:?}",
-                self.hard_state
-            );
-            self.hard_state = hard_state;
-            self.hard_state_in = self.number + 1;
+    pub(super) fn set_hard_state(&mut self, hard_state: HardState) {
+        if self.hard_state == hard_state {
+            return;
         }
+
+        let HardState { term, vote } = self.hard_state;
+        let is_later = hard_state.term > term || hard_state.term == term && vote.is_none();
+        assert!(
+            is_later,
+            "a node keeps its term and its vote: {hard_state:?} follows {:?}",
+            self.hard_state
+        );
+        self.hard_state = hard_state;
+        self.hard_state_in = self.number + 1;
     }
 
-    /// Notes that a snapshot has replaced the log, which is empty now. Reports about older records
-    /// no longer matter.
+    /// Forgets all pending records, because a snapshot has replaced the log.
     pub(super) fn log_replaced(&mut self) {
         self.changed = None;
         guard!("persisted-of-replaced-log", !self.in_flight.is_empty());
@@ -266,25 +227,19 @@ impl Persistence {
         self.await_new_base();
     }
 
-    /// Holds back acknowledgements to the leader until the next write to the write-ahead log is
-    /// durable, as after a change of term. That write records that the log now starts after a
-    /// snapshot. Without the record, a node that restarts with a damaged snapshot would not notice
-    /// that the snapshot is missing.
+    /// Delays acknowledgements, as a term change does, until the next batch records the log's new
+    /// base. Otherwise a node restarting with a damaged snapshot wouldn't notice that it's missing.
     pub(super) fn await_new_base(&mut self) {
         if self.durable {
             self.hard_state_in = self.number + 1;
         }
     }
 
-    /// Whether the current term and vote are persisted. After a snapshot has replaced the log, the
-    /// log's new start must be persisted too.
     pub(super) fn is_term_safe(&self) -> bool {
         self.hard_state_in <= self.persisted
     }
 
-    /// Sends a message whose receiver will rely on this node's term or vote. The message is held
-    /// back until the term and the vote are persisted, and dropped if too many messages are already
-    /// waiting.
+    /// Sends a message that relies on our term or vote, once those are persisted.
     pub(super) fn promise(&mut self, to: NodeId, term: Term, message: Message, out: &mut Outbox) {
         if self.is_term_safe() || mutated!(PromiseBeforeDisk) {
             out.send(to, term, &message);
@@ -301,28 +256,19 @@ impl Persistence {
         }
     }
 
-    /// Sends the queued votes and vote requests for which this node's term and vote have now been
-    /// persisted. If `may_promise` is false, drops those messages instead.
+    /// Sends the held messages whose batch is now persisted, or drops them unless `may_promise`.
     pub(super) fn release_promises(&mut self, may_promise: bool, out: &mut Outbox) {
-        while self
-            .promises
-            .front()
-            .is_some_and(|promise| promise.after <= self.persisted)
+        while let Some(next) = self.promises.front()
+            && next.after <= self.persisted
         {
-            if let Some(Promise {
-                to, term, message, ..
-            }) = self
-                .promises
-                .pop_front()
-                .filter(|_| !guard!("promise-by-stale-store", !may_promise))
+            if let Some(promise) = self.promises.pop_front()
+                && !guard!("promise-by-stale-store", !may_promise)
             {
-                out.send(to, term, &message);
+                out.send(promise.to, promise.term, &promise.message);
             }
         }
     }
 
-    /// Gives the driver all changes to persist, as one batch. `compacted` is the index and term up
-    /// to which the journal may drop its entries, if that point has advanced.
     pub(super) fn persist(
         &mut self,
         raft: &Consensus,
@@ -331,13 +277,18 @@ impl Persistence {
         out: &mut Outbox,
     ) {
         let number = self.number + 1;
-        let hard_state = (self.hard_state_in == number).then_some(self.hard_state);
-        let hard_state = hard_state.map(|hard_state| HardState {
-            vote: hard_state.vote.filter(|_| !mutated!(VoteNotPersisted)),
-            ..hard_state
-        });
+        let hard_state = if self.hard_state_in == number {
+            let mut hard_state = self.hard_state;
+            if hard_state.vote.is_some() && mutated!(VoteNotPersisted) {
+                hard_state.vote = None;
+            }
+            Some(hard_state)
+        } else {
+            None
+        };
         let changed = self.changed.take();
         let boot_ids = std::mem::take(&mut self.boot_ids);
+
         let is_promise = hard_state.is_some()
             || changed.is_some()
             || !boot_ids.is_empty()
@@ -348,11 +299,13 @@ impl Persistence {
         if !is_promise && !is_repair && compacted.is_none() && !is_due {
             return;
         }
+
         self.number = number;
         self.is_overdue = false;
         let peers = std::mem::take(&mut self.peers);
         let starts = std::mem::take(&mut self.starts);
         let hashes = std::mem::take(&mut self.hashes);
+
         let log = raft.log();
         let last = log.last();
         let first = changed.unwrap_or(last + 1);
@@ -364,6 +317,7 @@ impl Persistence {
         if is_promise {
             self.promising.push_back(number);
         }
+
         verify!(
             records.is_empty() || compacted.is_none_or(|(index, _)| index < first),
             "a batch never compacts its own records"
@@ -379,9 +333,12 @@ impl Persistence {
         );
         verify!(
             compacted.is_none_or(|(index, _)| index <= raft.commit()),
-            "the journal drops only committed entries"
+            "the WAL drops only committed entries"
         );
-        if let Some(term) = log.term_at(last).filter(|_| first <= last) {
+
+        if first <= last
+            && let Some(term) = log.term_at(last)
+        {
             self.in_flight.push_back(Written {
                 number,
                 first,
@@ -389,9 +346,13 @@ impl Persistence {
                 term,
             });
         }
+
         out.counters_mut().batches_persisted += 1;
         let starts_afresh = std::mem::take(&mut self.starts_afresh);
-        let (first, records) = self.repaired.take().unwrap_or((first, records));
+        let (first, records) = match self.repaired.take() {
+            Some(repaired) => (repaired.first, repaired.records),
+            None => (first, records),
+        };
         let batch = Persist {
             number,
             hard_state,
@@ -409,34 +370,30 @@ impl Persistence {
         out.push(Output::Persist(batch));
     }
 
-    /// Notes that the batches up to `number` are persisted. Returns the index up to which the log
-    /// is persisted, and the term of that entry if it is known; `None` if no records were
-    /// persisted.
+    /// Marks the batches up to `number` as persisted. If they contained records, returns the log's
+    /// new persisted index and, if known, its term.
     pub(super) fn persisted_up_to(&mut self, number: u64) -> Option<(LogIndex, Option<Term>)> {
         assert!(number <= self.number, "only existing batches are persisted");
         self.persisted = self.persisted.max(number);
-        while let Some(promised) = self
-            .promising
-            .front()
-            .copied()
-            .filter(|batch| *batch <= number)
+
+        while let Some(&batch) = self.promising.front()
+            && batch <= number
         {
             self.promising.pop_front();
-            self.promised = promised;
+            self.promised = batch;
         }
+
         let mut reached = None;
-        while let Some(written) = self
-            .in_flight
-            .front()
-            .copied()
-            .filter(|written| written.number <= number)
+        while let Some(&written) = self.in_flight.front()
+            && written.number <= number
         {
             self.in_flight.pop_front();
             reached = Some(written);
         }
         let Written { last, term, .. } = reached?;
-        // A later batch may replace some of these records. They disappear from the disk before the
-        // new ones are persisted.
+
+        // A later batch may replace some of these records, and they vanish from the disk before
+        // their replacements are persisted.
         let replaced = self
             .in_flight
             .iter()
@@ -451,9 +408,6 @@ impl Persistence {
         }
     }
 
-    /// Checks the invariants of the numbered batches in which changes are written to disk. Batches
-    /// must be persisted in order. A batch that is already persisted must not count as in flight,
-    /// and no message may still be waiting for it.
     pub(super) fn check(&self) -> Result<(), String> {
         let Self {
             promised,
@@ -465,6 +419,7 @@ impl Persistence {
             promised <= persisted && persisted <= number,
             "batches {promised}, {persisted}, {number} are not in order"
         );
+
         let in_flight = || self.in_flight.iter().map(|written| written.number);
         invariant!(
             in_flight().is_sorted() && in_flight().all(|at| at > persisted),
@@ -489,10 +444,10 @@ mod tests {
     use super::*;
     use crate::node::fixture::*;
 
-    /// A node that has entered term 1, and written that as batch 1.
+    /// Enters term 1, and writes that as batch 1.
     fn in_new_term(parts: &mut Parts) -> Persistence {
         let mut persistence = Persistence::new(true, HardState::default(), 0, Starts::default());
-        persistence.hard_state_is(HardState {
+        persistence.set_hard_state(HardState {
             term: 1,
             vote: None,
         });
@@ -567,13 +522,13 @@ mod tests {
     fn news_about_other_members_wait_one_round_and_promise_nothing() {
         let mut parts = Parts::new(|_| {});
         let mut persistence = in_new_term(&mut parts);
-        persistence.note_peers(&[PeerStorage {
+        persistence.queue_peer_updates(&[PeerStorage {
             member: member(2),
             process: 1,
             stored: 9,
         }]);
         assert!(!write(&mut persistence, &mut parts));
-        persistence.note_peers(&[]);
+        persistence.queue_peer_updates(&[]);
         assert!(write(&mut persistence, &mut parts));
         persistence.persisted_up_to(2);
         assert_eq!(persistence.promised(), 1);
@@ -584,7 +539,7 @@ mod tests {
         for is_busy in [false, true] {
             let mut parts = Parts::new(|_| {});
             let mut persistence = in_new_term(&mut parts);
-            persistence.note_hash(
+            persistence.queue_hash(
                 (
                     StateHash {
                         index: 1,
@@ -595,14 +550,14 @@ mod tests {
                 &[],
             );
             if is_busy {
-                persistence.hard_state_is(HardState {
+                persistence.set_hard_state(HardState {
                     term: 2,
                     vote: None,
                 });
             }
             assert_eq!(write(&mut persistence, &mut parts), is_busy);
             for writes in [!is_busy, false] {
-                persistence.note_peers(&[]);
+                persistence.queue_peer_updates(&[]);
                 assert_eq!(write(&mut persistence, &mut parts), writes);
             }
         }

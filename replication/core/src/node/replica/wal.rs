@@ -1,9 +1,8 @@
-//! How far the WAL has grown, and how far it may be compacted
-//! (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins,
-//! docs/internals/protocol/snapshots.md#tables).
+//! Tracks the WAL's growth and decides how far to compact it.
 //!
-//! Checkpoints are frequent, and a follower that misses compacted entries has to fetch all tables.
-//! So the WAL retains entries for a while after a checkpoint has covered them.
+//! Checkpoints are frequent, and a follower that misses compacted entries must fetch all tables, so
+//! the WAL retains entries for a while after a checkpoint covers them. See
+//! docs/internals/protocol/snapshots.md#tables.
 
 use std::collections::VecDeque;
 
@@ -16,7 +15,7 @@ use crate::storage::{Journal, Terms};
 
 /// How much WAL is retained for followers, as a multiple of the growth that triggers a checkpoint.
 const RETAINED: u64 = 8;
-/// Maximum number of compaction points. At this limit, every second one is forgotten.
+/// When there are this many compaction points, every other one is dropped.
 const POINTS_MAX: usize = 1024;
 
 /// The size of a range of log entries.
@@ -27,7 +26,7 @@ pub(crate) struct Growth {
 }
 
 impl Growth {
-    /// Whether this is at least `times` the threshold in `limits`, in bytes or in entries.
+    /// Whether the bytes or the entries reach `times` their threshold.
     pub(crate) fn reaches(self, limits: &SnapshotLimits, times: u64) -> bool {
         self.bytes >= (limits.after_bytes as u64).saturating_mul(times)
             || self.entries >= limits.after_entries.saturating_mul(times)
@@ -39,35 +38,32 @@ impl Growth {
     }
 }
 
-/// An entry up to which the WAL can be compacted, because a saved state covers it.
+/// An entry covered by a saved state, up to which the WAL can be compacted.
 #[derive(Clone, Copy, Debug)]
 struct Point {
     index: LogIndex,
     term: Term,
-    /// The entries between this one and the newest saved state.
+    /// Growth between this entry and the latest saved state.
     later: Growth,
 }
 
-/// The core's account of its WAL: the replica adds what it writes, and saved states cover that.
 #[derive(Debug, Default)]
 pub(crate) struct Wal {
-    /// The entries written since the last successful save started.
+    /// Growth since the last successful save started.
     unsaved: Growth,
     /// Sorted by index.
     points: VecDeque<Point>,
     /// Entries up to this index are no longer retained for followers.
     released: LogIndex,
-    /// The storage was told to drop the entries up to this index.
+    /// Storage has been told to drop entries up to this index.
     compacted: LogIndex,
-    /// The last index of a damaged part, which a saved state has to replace.
+    /// End of a damaged range, which a saved state must replace.
     damaged_up_to: LogIndex,
     /// Whether a checkpoint was saved since the last batch.
     has_new_checkpoint: bool,
 }
 
 impl Wal {
-    /// Creates the account of a WAL with these `terms`, for a node that starts from the state
-    /// `saved`.
     pub(crate) fn new(terms: &Terms, saved: Option<SnapshotInfo>) -> Self {
         let mut wal = Self {
             compacted: terms.base().0,
@@ -82,16 +78,14 @@ impl Wal {
         wal
     }
 
-    /// Adds compaction points among the entries that earlier processes have retained, so that these
-    /// age as if the node had kept running. Otherwise the WAL would grow with every restart.
+    /// Adds compaction points among the entries retained before a restart, so that they keep aging.
+    /// Otherwise the WAL would grow with every restart.
     pub(crate) fn measure_retained(&mut self, terms: &Terms, journal: &dyn Journal) {
-        let Some(&Point { index: saved, .. }) = self
-            .points
-            .front()
-            .filter(|point| point.index > self.released)
-        else {
-            return;
+        let saved = match self.points.front() {
+            Some(point) if point.index > self.released => point.index,
+            _ => return,
         };
+
         let unsaved_bytes = journal.size_after(saved);
         for step in 1..RETAINED {
             let entries = (saved - self.compacted) * step / RETAINED;
@@ -119,8 +113,8 @@ impl Wal {
         self.unsaved
     }
 
-    /// Whether execution must wait for a running save. Overwrites of the same rows add no changes
-    /// in memory, so nothing else would stop the WAL from filling the disk.
+    /// Whether execution must wait for a running save. Overwriting the same rows uses no extra
+    /// memory, so nothing else would keep the WAL from filling the disk.
     pub(crate) fn is_at_limit(&self, limits: &SnapshotLimits) -> bool {
         self.unsaved.bytes >= limits.unsaved_wal_max
     }
@@ -129,8 +123,8 @@ impl Wal {
         self.compacted
     }
 
-    /// Counts the entries `covered` as saved, and releases those that have been retained for long
-    /// enough. `limits` are those for checkpoints.
+    /// Counts `covered` as saved, and releases entries that were retained long enough under the
+    /// checkpoint `limits`.
     pub(crate) fn cover(&mut self, covered: Growth, limits: &SnapshotLimits) {
         self.unsaved.bytes = self.unsaved.bytes.saturating_sub(covered.bytes);
         self.unsaved.entries = self.unsaved.entries.saturating_sub(covered.entries);
@@ -154,36 +148,32 @@ impl Wal {
             self.points = self.points.iter().copied().skip(1).step_by(2).collect();
         }
 
-        let at = self
+        let point = Point {
+            index: info.index,
+            term: info.term,
+            later: Growth::default(),
+        };
+        let position = self
             .points
             .partition_point(|point| point.index < info.index);
-        self.points.insert(
-            at,
-            Point {
-                index: info.index,
-                term: info.term,
-                later: Growth::default(),
-            },
-        );
+        self.points.insert(position, point);
         if !info.is_checkpoint() || self.is_damaged() {
             self.released = self.released.max(info.index);
         }
     }
 
-    pub(crate) fn note_checkpoint(&mut self) {
+    pub(crate) fn record_checkpoint(&mut self) {
         self.has_new_checkpoint = true;
     }
 
-    /// Whether a checkpoint was saved since the last call.
     pub(super) fn take_new_checkpoint(&mut self) -> bool {
         std::mem::take(&mut self.has_new_checkpoint)
     }
 
     /// Stops retaining the entries that are covered so far.
     pub(crate) fn release(&mut self) {
-        self.released = self
-            .released
-            .max(self.points.back().map_or(0, |point| point.index));
+        let last_covered = self.points.back().map_or(0, |point| point.index);
+        self.released = self.released.max(last_covered);
     }
 
     /// Whether [`Self::compact`] may find anything.
@@ -192,7 +182,7 @@ impl Wal {
         self.released > self.compacted
     }
 
-    /// Returns the last entry to drop, if there is a new one at or before `limit`.
+    /// Advances compaction no further than `limit`, and returns the last entry to drop.
     pub(crate) fn compact(&mut self, limit: LogIndex) -> Option<(LogIndex, Term)> {
         let count = self
             .points
@@ -215,7 +205,7 @@ impl Wal {
         self.damaged_up_to
     }
 
-    /// Notes that the log ends at `last`, since a new leader may have shortened the damaged part.
+    /// Clamps the damaged range to `last`, since a new leader may have truncated the log.
     pub(crate) fn set_last(&mut self, last: LogIndex) {
         self.damaged_up_to = self.damaged_up_to.min(last);
     }
@@ -239,8 +229,7 @@ mod tests {
         }
     }
 
-    /// Saves a checkpoint of 10 more entries without bytes, and returns the index of the
-    /// compaction.
+    /// Saves a checkpoint of 10 more empty entries, and returns the compacted index.
     fn save(wal: &mut Wal, index: LogIndex, journal_kept_min: usize) -> Option<LogIndex> {
         let limits = SnapshotLimits {
             after_entries: 10,

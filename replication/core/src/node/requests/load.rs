@@ -1,16 +1,15 @@
-//! Measures how long work waits on this node, and detects overload and stalls
-//! (docs/internals/protocol/flow-control.md).
+//! Measures how long work waits on this node, and detects overload and stalls.
 //!
-//! The waits steer direct reads (docs/internals/protocol/normal-case.md#direct-reads) and the
-//! choice of repliers. Overload and stalls only inform operators: clients react to the marks of
-//! single requests.
+//! The waits steer direct reads and the choice of repliers. Overload and stalls are only reported
+//! to operators, since clients react to the marks on individual requests.
 //!
-//! Time is cut into periods of 250 ms. A period counts if the leader has executed entries, and has
-//! marked or refused requests, or if clients have reported that they hold operations back. It
-//! counts half if clients have only reported a full link. The group is overloaded when three of the
-//! last eight periods count, so one burst or pause is no overload. Half as many keep that verdict,
-//! because clients drain the queues from time to time. Slow disks stall for seconds, and the
-//! periods of such a stall are not among the eight.
+//! A 250 ms period counts as congested if the leader executed entries and either marked or rejected
+//! requests, or clients reported holding operations back. Reports of a full link alone count half.
+//! The group is overloaded once three of the last eight periods count, which rules out a single
+//! burst or pause. It stays so at half that, because clients drain the queues now and then. Slow
+//! disks can stall for seconds, so stalled periods aren't among the eight.
+//!
+//! See docs/internals/protocol/flow-control.md.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -24,100 +23,74 @@ use crate::message::AppendAck;
 use crate::node::output::Counters;
 use crate::node::output::status::Waits;
 
-/// Length of the periods in which evidence of overload is collected.
 const PERIOD: Duration = Duration::from_millis(250);
-/// Number of recent periods whose evidence counts for the overload verdict. Periods in which a disk
-/// stalled are kept in addition.
+/// Number of recent periods that are scored, not counting stalled ones.
 const PERIODS_KEPT: u32 = 8;
-/// Points that one measurement period adds to the overload score if it showed congestion.
-/// Congestion means that requests met a standing queue, were refused, or were held back by clients.
-/// A short burst of load spans at most two periods, so it adds these points at most twice.
+/// Score of a period with marked, rejected or held-back requests. A short burst spans at most two
+/// periods.
 const WEIGHT_OF_MARKS: u32 = 2;
-/// Points that a measurement period adds to the overload score if clients reported a congested link
-/// during it. A client repeats its report for a second, so a short burst of congestion scores in at
-/// most five periods.
+/// Score of a period with reports of a full link. Clients repeat these for a second, so a short
+/// burst scores in at most five periods.
 const WEIGHT_OF_REPORTS: u32 = 1;
-/// Score at which the cluster counts as overloaded. Each recent measurement period with signs of
-/// overload adds its weight to the score. The cluster stays overloaded while the score is at least
-/// half of this.
+/// Total score at which overload begins. It ends below half of this.
 const WEIGHT_MIN: u32 = 6;
-/// Minimum number of congestion signals in one measurement period that can indicate overload; fewer
-/// may be chance. The minimum applies separately to requests that were marked or refused, and to
-/// clients' reports of a congested link.
+/// Fewer marks or link reports than this in a period may be chance.
 const REQUESTS_MIN: u64 = 4;
-/// Minimum percentage of requests that must be refused or marked as congested for a measurement
-/// period to indicate overload. Clients slow down after the first congestion marks and the queue
-/// drains, so even under overload most requests are not marked.
+/// Minimum share of marked or rejected requests. Clients back off after the first marks, so even
+/// under overload most requests are unmarked.
 const SLOWED_PERCENT: u64 = 1;
-/// Minimum percentage of requests that must carry a client's congestion report before such reports
-/// indicate overload. A client reports that its link is congested, or that it had to wait before
-/// sending. The threshold exists because one client behind its own slow link does not mean that a
-/// busy group is overloaded.
+/// Minimum share of requests with a client's congestion report, so that one client on a slow link
+/// doesn't make a busy group look overloaded.
 const REPORTS_PERCENT: u64 = 10;
-/// Minimum wait that counts as a stall. Usual CPU limits pause a process for under 100 ms.
+/// Minimum wait that counts as a stall. Typical CPU limits pause a process for under 100 ms.
 const STALL: Duration = Duration::from_millis(125);
-/// Maximum number of past measurement periods that overload detection keeps, including those in
-/// which a disk stalled. A longer stall is a failure, not overload.
+/// Limit on periods kept, including stalled ones. A longer stall is a failure, not overload.
 const PERIODS_MAX: usize = 32;
-/// Number of received datagrams over which this node averages the queueing delay at its socket. It
-/// reports that moving average to clients as its load.
+/// Number of datagrams over which the socket delay is averaged.
 const MARKS_OVER: u32 = 32;
 
-/// Measures how long requests and entries wait on this node, and decides from the last periods
-/// whether the group is overloaded.
 #[derive(Debug)]
 pub(crate) struct Load {
     period: Period,
-    /// Measures how long entries take from being appended to the log until they are persisted.
+    /// From append until persisted.
     disk: Stage,
-    /// Times entries from the moment when the applier gets them until they are executed.
+    /// From dispatch until executed.
     service: Stage,
-    /// Mean time for which entries wait for the applier; see [`Self::service_wait`].
     service_wait: Duration,
-    /// Moving average of the time that datagrams wait in this node's sockets. Each sample is a
-    /// six-bit code for the delay, not a duration. The field holds the average code multiplied by
-    /// [`MARKS_OVER`].
+    /// Moving average of the socket delay as a six-bit [`Mark`], scaled by [`MARKS_OVER`].
     marks: u32,
-    /// When this node last read a datagram and added its waiting time in the socket to the moving
-    /// average `marks`.
+    /// When `marks` was last sampled.
     read_at: Instant,
-    /// Since when work has been waiting without any being executed.
     stalled_since: Option<Instant>,
-    /// The waits of the last period.
+    /// The waits in the last period.
     waits: Waits,
-    /// The signs of overload from each of the recent measurement periods, oldest first.
+    /// Recent periods, oldest first.
     past: VecDeque<Evidence>,
     is_overloaded: bool,
 }
 
-/// Input to the overload detection: how far a node has come in executing log entries, and how many
-/// requests still wait for an entry.
+/// A node's execution progress.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Progress {
-    /// Highest index that this node has to execute, whether it is committed yet or not.
+    /// Highest index to execute, committed or not.
     pub(crate) last: LogIndex,
-    /// Highest index that the applier was given.
     pub(crate) dispatched: LogIndex,
-    /// Highest index that the applier has executed.
     pub(crate) applied: LogIndex,
-    /// Number of requests that wait for this node to give them a log entry. `Some` only on a
-    /// leader, or on a node that runs without replication.
+    /// Requests waiting to be ordered. `None` unless the node leads or is unreplicated.
     pub(crate) pending: Option<usize>,
 }
 
-/// The measurements of the current period, from which overload is judged.
 #[derive(Debug, Default)]
 struct Period {
     end: Instant,
-    /// Index of the last applied log entry at the start of this measurement period. The field
-    /// `counts` holds the request counters from the same moment.
+    /// The applied index at the start of the period.
     applied: LogIndex,
+    /// The totals at the start of the period.
     counts: Counts,
     socket: Mean,
 }
 
-/// Numbers of client requests since the node's start: those received, and those affected by each
-/// kind of backpressure. They serve to detect overload.
+/// Running totals of requests, by the kind of backpressure they met.
 #[derive(Clone, Copy, Debug, Default)]
 struct Counts {
     received: u64,
@@ -138,18 +111,38 @@ impl Counts {
             held: counters.requests_held_by_client,
         }
     }
+
+    /// Scores the period that started with the totals `start`.
+    fn weight_since(self, start: Self) -> u32 {
+        let received = self.received - start.received;
+        let slowed = self.slowed - start.slowed;
+        let held = self.held - start.held;
+        let over_full_link = self.over_full_link - start.over_full_link;
+        let is_frequent =
+            |count: u64, min: u64, percent: u64| count >= min && count * 100 >= received * percent;
+
+        // One held request is enough: a long wait in a client isn't chance, and a narrow link
+        // carries few large requests.
+        if is_frequent(slowed, REQUESTS_MIN, SLOWED_PERCENT)
+            || is_frequent(held, 1, REPORTS_PERCENT)
+        {
+            WEIGHT_OF_MARKS
+        } else if is_frequent(over_full_link, REQUESTS_MIN, REPORTS_PERCENT) {
+            WEIGHT_OF_REPORTS
+        } else {
+            0
+        }
+    }
 }
 
-/// The contribution of one period to the detection of overload.
 #[derive(Clone, Copy, Debug)]
 struct Evidence {
     weight: u32,
-    /// Whether work was waiting, and none was executed in the period.
+    /// Whether work was waiting but none was executed.
     is_stall: bool,
 }
 
 impl Load {
-    /// Creates the load measurement for a node that has seen no request yet.
     pub(crate) fn new(now: Instant) -> Self {
         Self {
             period: Period {
@@ -168,57 +161,59 @@ impl Load {
         }
     }
 
-    /// Records that a client's datagram spent `wait` in the socket's receive queue. If `is_load` is
-    /// true, the wait also counts towards the load that this node reports to clients.
+    /// Records a datagram's wait in the socket. If `is_load`, it also counts towards
+    /// [`Self::stated`].
     #[inline]
     pub(crate) fn note_socket_wait(&mut self, now: Instant, wait: Duration, is_load: bool) {
         self.period.socket.add(wait);
         if is_load {
-            // The first datagram of a batch has only waited for this thread to wake up.
+            // The first datagram of a batch only waited for this thread to wake up.
             let is_queued = std::mem::replace(&mut self.read_at, now) == now;
-            let mark = Mark::of(is_queued.then_some(wait)).to_bits();
-            self.marks = self.marks - self.marks / MARKS_OVER + u32::from(mark);
+            let mark = if is_queued {
+                Mark::of(Some(wait))
+            } else {
+                Mark::NONE
+            };
+            self.marks = self.marks - self.marks / MARKS_OVER + u32::from(mark.to_bits());
         }
     }
 
-    /// Returns the load that this node reports to clients: the geometric mean of the times for
-    /// which datagrams have recently waited in its sockets. One long pause of the process hardly
-    /// changes this mean.
+    /// Returns the load to report to clients: the geometric mean of recent socket waits, which one
+    /// long pause hardly changes.
     pub(crate) fn stated(&self) -> Mark {
         Mark::from_bits((self.marks / MARKS_OVER) as u8)
     }
 
-    /// Records that the applier finished the entries up to `index` at the time `at`.
     pub(crate) fn note_applied(&mut self, at: Instant, index: LogIndex) {
         self.service.leave(at, index);
         self.stalled_since = None;
     }
 
-    /// Mean time for which entries have waited for the applier, in the last period that had any.
+    /// Mean wait for the applier, in the last period that had any entries.
     pub(crate) fn service_wait(&self) -> Duration {
         self.service_wait
     }
 
-    /// Writes the waits for this node's disk and service into its reply to a heartbeat.
+    /// Adds our disk and service waits to a heartbeat reply.
     pub(crate) fn state_waits(&self, ack: &mut AppendAck) {
         ack.disk_wait_us = self.waits.disk_us;
         ack.service_wait_us = micros(self.service_wait);
     }
 
-    /// Measures how long entries take to be persisted and executed, and checks for overload when a
-    /// period has ended. The node calls this after each batch of inputs.
+    /// Samples the waits and ends the period when due. Called after each batch of inputs.
     #[inline]
     pub(crate) fn observe(
         &mut self,
         now: Instant,
-        at: Progress,
+        progress: Progress,
         raft: &Consensus,
         counters: &Counters,
     ) {
         self.disk.observe(now, raft.log().last(), raft.persisted());
-        self.service.observe(now, at.dispatched, at.applied);
+        self.service
+            .observe(now, progress.dispatched, progress.applied);
 
-        let has_work = at.last > at.applied || at.pending > Some(0);
+        let has_work = progress.last > progress.applied || progress.pending > Some(0);
         if !has_work {
             self.stalled_since = None;
         } else if self.stalled_since.is_none() {
@@ -226,11 +221,11 @@ impl Load {
         }
 
         if now >= self.period.end {
-            self.end_period(now, at, Counts::of(counters));
+            self.end_period(now, progress, Counts::of(counters));
         }
     }
 
-    /// Returns how long work has been waiting without any being executed. Zero on an idle node.
+    /// Returns how long work has been waiting without any progress.
     pub(crate) fn stalled_for(&self, now: Instant) -> Duration {
         self.stalled_since
             .map_or(Duration::ZERO, |since| now.since(since))
@@ -248,25 +243,27 @@ impl Load {
         }
     }
 
-    /// Whether the past periods still count. An unreplicated node ends none while it is idle.
+    /// Whether the past periods still count. An idle unreplicated node doesn't end any.
     fn is_recent(&self, now: Instant) -> bool {
         now.since(self.period.end) < PERIOD * PERIODS_KEPT
     }
 
     #[cold]
-    fn end_period(&mut self, now: Instant, at: Progress, counts: Counts) {
-        if at.pending.is_none() || !self.is_recent(now) {
+    fn end_period(&mut self, now: Instant, progress: Progress, counts: Counts) {
+        if progress.pending.is_none() || !self.is_recent(now) {
             self.past.clear();
         }
         let next = Period {
             end: now + PERIOD,
-            applied: at.applied,
+            applied: progress.applied,
             counts,
             ..Period::default()
         };
         let period = std::mem::replace(&mut self.period, next);
-        // The many short waits after a stall of the disk would hide it in the mean. A stall of the
-        // whole process shows in the socket too.
+        let has_executed = progress.applied != period.applied;
+
+        // The many short waits after a disk stall would hide it in the mean. If the whole process
+        // stalled instead, the socket shows it too.
         let longest = self.disk.longest(now);
         let mean = self.disk.take(now);
         let has_stalled = longest >= STALL.max(period.socket.longest * 2);
@@ -277,46 +274,22 @@ impl Load {
             disk_us: micros(disk),
             service_us: micros(service),
         };
-        self.service_wait = if service.is_zero() && at.applied == period.applied {
-            self.service_wait
-        } else {
-            service
-        };
+        if has_executed || !service.is_zero() {
+            self.service_wait = service;
+        }
 
-        let received = counts.received - period.counts.received;
-        let frequent = |count: u64, least, percent| {
-            if count >= least && count * 100 >= received * percent {
-                count
-            } else {
-                0
-            }
-        };
-        let slowed = frequent(
-            counts.slowed - period.counts.slowed,
-            REQUESTS_MIN,
-            SLOWED_PERCENT,
-        );
-        let over_full_link = counts.over_full_link - period.counts.over_full_link;
-        // A long wait in a client is no chance, and a narrow link passes few long requests.
-        let held = frequent(counts.held - period.counts.held, 1, REPORTS_PERCENT);
-        // A group that executes nothing has failed, however many requests it refuses.
-        let executes = at.applied != period.applied;
-        let weight = if at.pending.is_none() || !executes {
-            0
-        } else if slowed + held > 0 {
-            WEIGHT_OF_MARKS
+        // A group that executes nothing has failed, however many requests it rejects.
+        let weight = if progress.pending.is_some() && has_executed {
+            counts.weight_since(period.counts)
         } else {
-            WEIGHT_OF_REPORTS
-                * u32::from(frequent(over_full_link, REQUESTS_MIN, REPORTS_PERCENT) > 0)
+            0
         };
         self.keep(Evidence {
             weight,
-            is_stall: !executes && self.stalled_for(now) >= STALL,
+            is_stall: !has_executed && self.stalled_for(now) >= STALL,
         });
     }
 
-    /// Adds a finished period to the recent ones, and decides again whether the group is
-    /// overloaded.
     fn keep(&mut self, period: Evidence) {
         self.past.push_back(period);
         while self.past.len() > PERIODS_MAX
@@ -339,58 +312,59 @@ fn micros(wait: Duration) -> u32 {
     u32::try_from(wait.as_micros()).unwrap_or(u32::MAX)
 }
 
-/// Measures how long entries take for one stage: persisting or executing. It times only one entry
-/// at a time, so its cost does not grow with their number.
+/// Times the persisting or executing of entries, sampling one at a time to keep the cost constant.
 #[derive(Debug, Default)]
 struct Stage {
-    /// Index of the one log entry whose wait is being measured, and the time at which it began to
-    /// wait to be persisted, committed or executed.
-    timed: Option<(LogIndex, Instant)>,
+    timed: Option<Sample>,
     waits: Mean,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    index: LogIndex,
+    since: Instant,
+}
+
 impl Stage {
-    /// Notes the highest log indexes that have entered and left the timed stage: persisting or
-    /// executing.
+    /// Records the highest indexes that have entered and left the stage.
     #[inline]
     fn observe(&mut self, now: Instant, entered: LogIndex, left: LogIndex) {
-        // Another leader may have removed the entry.
+        // Another leader may have removed the sampled entry.
         self.leave(now, if entered <= left { LogIndex::MAX } else { left });
         if entered > left && self.timed.is_none() {
-            self.timed = Some((entered, now));
+            self.timed = Some(Sample {
+                index: entered,
+                since: now,
+            });
         }
     }
 
-    /// Notes that the log entries up to index `left` have passed this stage, which is persisting or
-    /// executing. If the entry that is being timed is among them, records how long it took.
     #[inline]
     fn leave(&mut self, now: Instant, left: LogIndex) {
-        if let Some((_, since)) = self.timed.take_if(|(index, _)| *index <= left) {
-            self.waits.add(now.since(since));
+        if let Some(sample) = self.timed.take_if(|sample| sample.index <= left) {
+            self.waits.add(now.since(sample.since));
         }
     }
 
-    /// Returns the longest time that a sampled log entry has spent in this stage (persisting or
-    /// executing) since the last [`take`](Self::take). An entry that is still in the stage counts
-    /// too.
+    /// Returns the longest wait since the last [`take`](Self::take), including one still in
+    /// progress.
     fn longest(&self, now: Instant) -> Duration {
         self.timed
-            .map_or(Duration::ZERO, |(_, since)| now.since(since))
+            .map_or(Duration::ZERO, |sample| now.since(sample.since))
             .max(self.waits.longest)
     }
 
-    /// Returns the mean time that log entries have spent in this stage (persisting or executing)
-    /// since the last call. If none has left the stage, returns how long the entry that is being
-    /// timed has waited so far.
+    /// Returns the mean wait since the last call, or the current sample's wait if none has
+    /// finished.
     fn take(&mut self, now: Instant) -> Duration {
-        match (std::mem::take(&mut self.waits), self.timed) {
-            (Mean { count: 0, .. }, Some((_, since))) => now.since(since),
-            (waits, _) => waits.get(),
+        let waits = std::mem::take(&mut self.waits);
+        match self.timed {
+            Some(sample) if waits.count == 0 => now.since(sample.since),
+            _ => waits.get(),
         }
     }
 }
 
-/// The mean and the maximum of a series of durations.
 #[derive(Clone, Copy, Debug, Default)]
 struct Mean {
     sum_ns: u64,
@@ -406,7 +380,6 @@ impl Mean {
         self.longest = self.longest.max(time);
     }
 
-    /// Returns the mean of the recorded durations, or zero if none was recorded.
     fn get(self) -> Duration {
         Duration::from_nanos(self.sum_ns / self.count.max(1))
     }
@@ -417,8 +390,8 @@ mod tests {
     use super::*;
     use crate::node::fixture::*;
 
-    /// Lets a leader receive 1000 requests in each of some periods, of which `count` counts some.
-    /// Returns the verdict after each period.
+    /// Runs a leader with 1,000 requests per period, letting `count` adjust the counters, and
+    /// returns each period's verdict.
     fn verdicts(periods: u64, executes: bool, count: impl Fn(u64, &mut Counters)) -> Vec<bool> {
         let (parts, _) = Parts::leading(|_| {});
         let mut counters = Counters::default();
@@ -478,9 +451,9 @@ mod tests {
     fn short_waits_do_not_hide_a_stall_of_the_disk_unless_the_whole_process_has_stalled() {
         let stated = |socket| {
             let mut load = Load::new(START);
-            [200, 1, 1, 2]
-                .into_iter()
-                .for_each(|millis| load.disk.waits.add(Duration::from_millis(millis)));
+            for millis in [200, 1, 1, 2] {
+                load.disk.waits.add(Duration::from_millis(millis));
+            }
             load.note_socket_wait(Instant::ZERO, Duration::from_millis(socket), false);
             let progress = Progress {
                 last: 0,
@@ -523,6 +496,7 @@ mod tests {
             );
             load.stalled_for(at(millis)).as_millis()
         };
+
         assert_eq!(stalled_ms(&mut load, 1000, 5, 5, 0), 0);
         assert_eq!(
             stalled_ms(&mut load, 9000, 5, 5, 1),

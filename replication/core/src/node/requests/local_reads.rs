@@ -1,8 +1,7 @@
-//! Decides whether a local read is executed, waits or fails
-//! (docs/internals/protocol/services.md#local-reads).
+//! Queues, dispatches and expires local reads. See docs/internals/protocol/services.md#local-reads.
 //!
-//! The applier executes its work in order. So a read has reached its position as soon as the entry
-//! at that position has been dispatched, and the node need not wait until it is applied.
+//! The applier executes work in order, so a read can go as soon as the entry at its position has
+//! been dispatched, without waiting for it to be applied.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -20,15 +19,14 @@ use crate::node::output::{Outbox, Output};
 use crate::position::Position;
 use crate::service::{Class, Descriptor, Fit, is_read};
 
-/// Maximum number of pending local reads of a node.
+/// Maximum number of pending local reads per node.
 pub const LOCAL_READS_MAX: usize = 4096;
 
-/// Maximum number of local reads that wait for their position. Positions may come from the
-/// application's users, and forged ones must not crowd out other reads. So at this limit, the read
-/// that is furthest ahead fails.
+/// Limits the reads waiting for their position. Positions may come from end users, and forged ones
+/// must not crowd out other reads, so the read furthest ahead is evicted.
 const AHEAD_MAX: usize = LOCAL_READS_MAX / 2;
 
-/// Maximum number of local reads that the applier has. A log entry never waits for more than these.
+/// Limits the reads queued in the applier, and so how long they can delay a log entry.
 const EXECUTING_MAX: usize = 16;
 
 /// A read of this node's own replica; see [`Node::read_locally`](crate::Node::read_locally).
@@ -40,27 +38,25 @@ pub struct LocalRead {
     pub query: LocalQuery,
     /// The position that the replica must have reached.
     pub after: Position,
-    /// Time at which the read fails if it has no result yet.
+    /// When the read fails if it's still unanswered.
     pub deadline: Instant,
 }
 
-/// The pending local reads of a node.
 #[derive(Debug)]
 pub(crate) struct LocalReads {
     config: Arc<NodeConfig>,
     classify: fn(u32, &[u8]) -> Class,
-    /// Reads that wait for their position, by its index.
+    /// Reads waiting for their position.
     ahead: BTreeMap<(LogIndex, LocalReadId), LocalRead>,
-    /// Reads that wait until the applier has fewer than [`EXECUTING_MAX`].
+    /// Reads waiting for a free slot in the applier.
     ready: VecDeque<LocalRead>,
     executing: Vec<Executing>,
-    /// No pending read expires before this time. `None` if no deadline is pending.
+    /// Lower bound on the deadlines of all pending reads.
     next_deadline: Option<Instant>,
-    /// The latest comparison with an active version, which is too slow to repeat for each read.
+    /// Cached, because the comparison is too slow to repeat for each read.
     compared: Option<Comparison>,
 }
 
-/// A read that the applier has.
 #[derive(Debug)]
 struct Executing {
     id: LocalReadId,
@@ -68,7 +64,7 @@ struct Executing {
     deadline: Option<Instant>,
 }
 
-/// Whether the requests and replies of this build have the same meaning for an active version.
+/// Whether this build's requests and replies are compatible with an active version.
 #[derive(Clone, Copy, Debug)]
 struct Comparison {
     version: u32,
@@ -76,7 +72,6 @@ struct Comparison {
 }
 
 impl LocalReads {
-    /// Creates the state without pending reads. `classify` tells reads from writes.
     pub(crate) fn new(config: &Arc<NodeConfig>, classify: fn(u32, &[u8]) -> Class) -> Self {
         Self {
             config: Arc::clone(config),
@@ -89,7 +84,7 @@ impl LocalReads {
         }
     }
 
-    /// Queues `read`, or fails it. `readable` is whether the replica's state may be read.
+    /// Queues `read`, or fails it.
     pub(crate) fn add(
         &mut self,
         read: LocalRead,
@@ -103,10 +98,8 @@ impl LocalReads {
             return;
         }
 
-        self.next_deadline = Some(
-            self.next_deadline
-                .map_or(read.deadline, |next| next.min(read.deadline)),
-        );
+        let next = self.next_deadline.unwrap_or(read.deadline);
+        self.next_deadline = Some(next.min(read.deadline));
         let is_ahead = read.after.index() > execution.dispatched();
         self.ahead.insert((read.after.index(), read.id), read);
 
@@ -139,7 +132,7 @@ impl LocalReads {
         Ok(())
     }
 
-    /// Applies the checks that a client's request passes on its way to the service.
+    /// Applies the same checks as for a client's request.
     fn check_request(&mut self, request: &[u8], settings: &Settings) -> Result<(), LocalReadError> {
         let is_replicated = self.config.mode != Mode::Unreplicated;
         let limit = if is_replicated {
@@ -156,25 +149,22 @@ impl LocalReads {
             return Err(LocalReadError::Incompatible(version));
         }
 
-        if is_read(self.classify, version, request) {
-            Ok(())
-        } else {
-            Err(LocalReadError::NotARead)
+        if !is_read(self.classify, version, request) {
+            return Err(LocalReadError::NotARead);
         }
+        Ok(())
     }
 
-    /// Whether the `active` version would accept a client of this build. It does not before a
-    /// migration that changes the requests.
+    /// Whether `active` would accept a client of this build. It won't before a migration that
+    /// changes the requests.
     fn is_compatible(&mut self, active: &Descriptor) -> bool {
         let version = active.version();
         if let Some(known) = self.compared.filter(|known| known.version == version) {
             return known.is_compatible;
         }
 
-        let is_compatible = !matches!(
-            self.config.service.own().client_hello().fit(active),
-            Fit::Foreign(_)
-        );
+        let fit = self.config.service.own().client_hello().fit(active);
+        let is_compatible = !matches!(fit, Fit::Foreign(_));
         self.compared = Some(Comparison {
             version,
             is_compatible,
@@ -188,8 +178,7 @@ impl LocalReads {
         self.next_deadline.is_some()
     }
 
-    /// Fails the reads that have expired or cannot be answered, and gives the applier those that
-    /// have reached their position.
+    /// Fails expired and unanswerable reads, and dispatches those that have reached their position.
     pub(crate) fn advance(
         &mut self,
         readable: Result<(), Unavailable>,
@@ -204,10 +193,8 @@ impl LocalReads {
         }
 
         if let Err(reason) = readable {
-            for read in std::mem::take(&mut self.ahead)
-                .into_values()
-                .chain(self.ready.drain(..))
-            {
+            let ahead = std::mem::take(&mut self.ahead).into_values();
+            for read in ahead.chain(self.ready.drain(..)) {
                 fail(read.id, LocalReadError::Unavailable(reason), cx.out);
             }
         }
@@ -219,13 +206,14 @@ impl LocalReads {
         }
 
         while self.executing.len() < EXECUTING_MAX
-            && let Some(LocalRead {
+            && let Some(read) = self.ready.pop_front()
+        {
+            let LocalRead {
                 id,
                 query,
                 after,
                 deadline,
-            }) = self.ready.pop_front()
-        {
+            } = read;
             // A recovery may have replaced the cluster while the read was waiting.
             if !cx.out.cluster().agrees_with(after.cluster()) {
                 fail(id, LocalReadError::ForeignPosition(after), cx.out);
@@ -255,40 +243,36 @@ impl LocalReads {
         };
 
         self.ahead.retain(|_, read| {
-            survives(
-                read.id,
-                read.deadline,
-                LocalReadError::PositionNotReached(read.after),
-            )
+            let error = LocalReadError::PositionNotReached(read.after);
+            survives(read.id, read.deadline, error)
         });
         self.ready
             .retain(|read| survives(read.id, read.deadline, LocalReadError::Timeout));
-        // The applier still has these reads, so they keep their slots.
+        // These reads are still queued in the applier, so they keep their slots.
         for read in &mut self.executing {
-            read.deadline = read
-                .deadline
-                .filter(|deadline| survives(read.id, *deadline, LocalReadError::Timeout));
+            if let Some(deadline) = read.deadline
+                && !survives(read.id, deadline, LocalReadError::Timeout)
+            {
+                read.deadline = None;
+            }
         }
         self.next_deadline = next_deadline;
     }
 
-    /// Forgets reads whose results are no longer needed, unless the applier already has them.
+    /// Drops these reads, unless they're already dispatched.
     pub(crate) fn cancel(&mut self, ids: &BTreeSet<LocalReadId>) {
         self.ahead.retain(|_, read| !ids.contains(&read.id));
         self.ready.retain(|read| !ids.contains(&read.id));
     }
 
-    /// Frees the slot of a read that the applier has finished.
     pub(crate) fn finish(&mut self, id: LocalReadId) {
         self.executing.retain(|read| read.id != id);
     }
 
-    /// Returns a time that is not after the deadline of any pending read.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.next_deadline
     }
 
-    /// Returns the number of pending reads, and its limit.
     pub(crate) fn queue(&self) -> Queue {
         Queue::new("local reads", self.len(), LOCAL_READS_MAX)
     }

@@ -1,15 +1,15 @@
-//! A request's way through a node, apart from its ordering and replication.
+//! Request handling, apart from ordering and replication.
 //!
-//! | Part | Owns |
+//! | Module | Owns |
 //! |---|---|
-//! | [`bodies`] | bodies that wait for an entry, and missing ones |
-//! | [`execution`] | the progress of the applier, panics, comparison of states |
-//! | [`intake`] | requests of clients, refusals, the quota, reports to gateways |
-//! | [`reads`] | reads without an entry of their own |
-//! | [`local_reads`] | reads that the node's own process makes |
-//! | [`load`] | how long work waits, and whether the group is overloaded |
+//! | [`bodies`] | unordered and missing bodies |
+//! | [`execution`] | applier progress, panics, state comparison |
+//! | [`intake`] | admission, the quota, gateway feedback |
+//! | [`reads`] | direct reads |
+//! | [`local_reads`] | local reads |
+//! | [`load`] | queueing delay and overload detection |
 //!
-//! A part uses only those above it.
+//! Each module depends only on those above it.
 
 pub(super) mod bodies;
 pub(super) mod execution;

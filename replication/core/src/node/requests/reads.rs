@@ -1,16 +1,15 @@
-//! Direct reads: linearizable reads without a log entry
-//! (docs/internals/protocol/normal-case.md#direct-reads).
+//! Direct reads, which are linearizable without a log entry.
 //!
-//! The reply to a read must reflect every write that was acknowledged before the read. So the node
-//! asks the leader for a *read index*, and executes the read once it has applied that entry. The
-//! leader asks itself in the same way.
+//! A read must see every write acknowledged before it, so the node asks the leader for a *read
+//! index* and executes the read after that entry. A follower keeps one query in flight, and reads
+//! that arrive meanwhile share the next one, which amortizes the cost. If a message is lost, the
+//! next query also covers the earlier reads, though by then their clients have usually retried
+//! through the log.
 //!
-//! A follower has one query in flight, and reads that arrive meanwhile share the next one. So the
-//! cost per read falls with their number. If a message is lost, the next query covers the earlier
-//! reads too. Usually their clients have sent them through the log by then.
+//! Only entries advance log time. If a read turns out to depend on the time, the applier returns it
+//! unanswered, and the next query asks for a new entry.
 //!
-//! Only entries advance the log time. If a read turns out to depend on the time, the applier
-//! returns it unanswered, and the next query asks for a new entry.
+//! See docs/internals/protocol/normal-case.md#direct-reads.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,18 +28,18 @@ use crate::node::context::Context;
 use crate::node::output::Outbox;
 use crate::node::output::status::Queue;
 
-/// Time after which an unanswered query no longer delays the next one.
+/// How long an unanswered query delays the next one.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(2);
 
-/// Time after which a node asks again without new reads. Otherwise the reads of a lost query could
-/// fill all slots, and so keep out the new reads that would cause the next query.
+/// When to repeat a query even without new reads. Otherwise a lost query's reads could fill every
+/// slot, locking out the new reads that would trigger the next one.
 const REPEAT_AFTER: Duration = Duration::from_millis(25);
 
-/// Limit on the total execution time of a node's direct reads. No log entries are applied while
-/// these reads run, so a longer time would make the service appear to hang.
+/// Limits the total execution time of queued direct reads. No entries are applied meanwhile, so any
+/// more would make the service appear to hang.
 pub(crate) const WORK_MAX: Duration = Duration::from_millis(100);
 
-/// The direct reads of a node, from their arrival until the applier has executed them.
+/// Direct reads, from arrival until they're executed.
 #[derive(Debug)]
 pub(crate) struct Reads {
     config: Arc<NodeConfig>,
@@ -52,31 +51,30 @@ pub(crate) struct Reads {
     /// Whether the last query has been unanswered for [`REPEAT_AFTER`].
     is_repeat_due: bool,
     indexed: Vec<Indexed>,
-    /// The reads that the applier has, in the order of their numbers.
+    /// Reads queued in the applier, in order.
     dispatched: VecDeque<Dispatched>,
-    /// The reads in all stages, by client key.
+    /// Reads in all stages, by client key.
     counts: Shares,
-    /// The bytes of their requests, by client key.
+    /// Their request bytes, by client key.
     bytes: Shares,
     last_query: u64,
-    /// The number of the last read that the applier was given.
     last_dispatched: u64,
-    /// The leader's latest round, until this follower has confirmed it.
+    /// The leader's latest round, until we've confirmed it.
     unconfirmed_round: Option<u64>,
 }
 
-/// Reads that wait for the reply to one query.
+/// Reads waiting for the reply to one query.
 #[derive(Debug)]
 struct Asked {
     query: ReadQuery,
-    /// Whether one of these reads needs a new entry. The query may also ask for one for earlier
-    /// reads.
+    /// Whether one of these reads needs a new entry. `query` may also ask for one on behalf of
+    /// earlier reads.
     needs_entry: bool,
     since: Instant,
     reads: Vec<DirectRead>,
 }
 
-/// Reads that wait for the entry at their read index.
+/// Reads waiting for the entry at their read index.
 #[derive(Debug)]
 struct Indexed {
     index: LogIndex,
@@ -110,10 +108,9 @@ impl Reads {
         }
     }
 
-    /// Queues the reads of a request, whose replies will carry the congestion signal `mark`.
+    /// Queues the reads in `request`, dropping any beyond the limits.
     ///
-    /// Reads beyond the limits are dropped and counted. `capacity` is the number of reads that the
-    /// node can execute in [`WORK_MAX`].
+    /// `capacity` is how many reads can be executed within [`WORK_MAX`].
     pub(crate) fn admit(
         &mut self,
         request: &mut ClientRequest,
@@ -124,18 +121,15 @@ impl Reads {
         let received = request.arrival.began;
         let body = request.take_body();
         request.head.for_each_operation(body, |request, body| {
-            if self.add(
-                DirectRead {
-                    request,
-                    body,
-                    received,
-                    mark,
-                    number: 0,
-                    leader_time: None,
-                },
-                capacity,
-                out,
-            ) {
+            let read = DirectRead {
+                request,
+                body,
+                received,
+                mark,
+                number: 0,
+                leader_time: None,
+            };
+            if self.add(read, capacity, out) {
                 out.counters_mut().direct_reads_received += 1;
             }
         });
@@ -146,11 +140,11 @@ impl Reads {
         let limits = &self.config.limits;
         let key = read.request.key;
         let bytes = read.body.len();
-        let fits = self
-            .counts
-            .admits(key, 1, capacity.min(limits.direct_reads_max))
+
+        let count_max = capacity.min(limits.direct_reads_max);
+        let fits = self.counts.admits(key, 1, count_max)
             && self.bytes.admits(key, bytes, limits.window_bytes_max);
-        // A single read may be larger than the limit on all of them.
+        // A single read may exceed the total limit.
         if !fits && self.counts.total() > 0 {
             out.counters_mut().direct_reads_dropped_full += 1;
             return false;
@@ -162,12 +156,10 @@ impl Reads {
         true
     }
 
-    /// Gives the applier the reads whose read index is at most `last_entry`, the last entry that it
-    /// was given. Returns their number.
+    /// Dispatches the reads whose read index is at most `last_entry`, and returns how many.
     #[inline]
     pub(crate) fn dispatch(&mut self, last_entry: LogIndex, out: &mut Outbox) -> u64 {
-        // Only the applier's report frees the slot of a read, so a read that it never gets would
-        // leak.
+        // Only the applier's report frees a slot, so a withheld read would leak one.
         if self.indexed.is_empty() || guard!("read-of-withheld-state", out.is_withholding()) {
             return 0;
         }
@@ -175,11 +167,8 @@ impl Reads {
         let before = self.last_dispatched;
         let is_ready =
             |indexed: &mut Indexed| !guard!("read-before-its-index", indexed.index > last_entry);
-        for Indexed {
-            leader_time, reads, ..
-        } in self.indexed.extract_if(.., is_ready)
-        {
-            for read in reads {
+        for indexed in self.indexed.extract_if(.., is_ready) {
+            for read in indexed.reads {
                 self.last_dispatched += 1;
                 self.dispatched.push_back(Dispatched {
                     key: read.request.key,
@@ -187,7 +176,7 @@ impl Reads {
                 });
                 out.apply(Work::Query(DirectRead {
                     number: self.last_dispatched,
-                    leader_time,
+                    leader_time: indexed.leader_time,
                     ..read
                 }));
             }
@@ -195,7 +184,7 @@ impl Reads {
         self.last_dispatched - before
     }
 
-    /// Frees the slots of the reads up to the number `last`, which the applier has finished.
+    /// Frees the slots of the reads up to number `last`.
     pub(crate) fn handle_executed(&mut self, last: u64) {
         let unfinished = self.last_dispatched.saturating_sub(last) as usize;
         let finished = self.dispatched.len().saturating_sub(unfinished);
@@ -205,13 +194,13 @@ impl Reads {
         }
     }
 
-    /// Takes back a read that depends on the time, to execute it again after a new entry.
+    /// Requeues a time-dependent read, to be retried after a new entry.
     pub(crate) fn handle_postponed(&mut self, read: DirectRead, out: &mut Outbox) {
         out.counters_mut().direct_reads_postponed += 1;
         self.needs_entry |= self.add(read, usize::MAX, out);
     }
 
-    /// Drops the reads that have waited too long, and notices a lost query.
+    /// Expires old reads and detects a lost query.
     pub(crate) fn tick(&mut self, now: Instant) {
         if self.counts.total() > 0 {
             self.expire(now - self.config.timing.order_age_max);
@@ -222,7 +211,7 @@ impl Reads {
             .is_some_and(|last| now.since(last.since) >= REPEAT_AFTER);
     }
 
-    /// Drops all reads that the applier has not been given.
+    /// Drops all reads that aren't dispatched yet.
     pub(crate) fn discard_waiting(&mut self) {
         self.expire(Instant::FAR_FUTURE);
         self.is_repeat_due = false;
@@ -243,7 +232,8 @@ impl Reads {
         for asked in &mut self.asked {
             asked.reads.retain(&mut is_young);
         }
-        // A query without reads of its own still asks for the earlier ones.
+
+        // A query with no reads left still covers the earlier ones.
         while self
             .asked
             .front()
@@ -251,6 +241,7 @@ impl Reads {
         {
             self.asked.pop_front();
         }
+
         self.indexed.retain_mut(|indexed| {
             indexed.reads.retain(&mut is_young);
             !indexed.reads.is_empty()
@@ -265,7 +256,6 @@ impl Reads {
         )
     }
 
-    /// Checks that the counted reads and bytes are those that the node holds.
     pub(crate) fn check(&self) -> Result<(), String> {
         let asked = self.asked.iter().flat_map(|asked| &asked.reads);
         let indexed = self.indexed.iter().flat_map(|indexed| &indexed.reads);
@@ -294,7 +284,7 @@ impl Reads {
         !self.fresh.is_empty() || self.is_repeat_due
     }
 
-    /// Starts a query, if any read needs one. The caller passes it to the leader.
+    /// Starts a query if any read needs one. The caller passes it to the leader.
     #[inline]
     pub(crate) fn start_query(&mut self, cx: &mut Context<'_>) -> Option<ReadQuery> {
         if !self.needs_query() {
@@ -320,25 +310,24 @@ impl Reads {
         Some(query)
     }
 
-    /// When this follower sends its next query, if nothing else happens.
+    /// Returns when this follower's next query is due.
     #[inline]
     pub(crate) fn next_query(&self, now: Instant, raft: &Consensus) -> Option<Instant> {
         if !self.needs_query() || raft.other_leader().is_none() {
             return None;
         }
-        Some(
-            self.asked
-                .back()
-                .map_or(now, |last| last.since + QUERY_TIMEOUT),
-        )
+
+        match self.asked.back() {
+            Some(last) => Some(last.since + QUERY_TIMEOUT),
+            None => Some(now),
+        }
     }
 
-    /// Records a round of the current leader, for [`Self::send_to_leader`] to confirm.
+    /// Records a leader's round, for [`Self::send_to_leader`] to confirm.
     pub(crate) fn handle_round(&mut self, round: u64) {
         self.unconfirmed_round = self.unconfirmed_round.max(Some(round));
     }
 
-    /// Whether a round or a read waits for [`Self::send_to_leader`].
     #[inline]
     pub(crate) fn has_work_for_leader(&self) -> bool {
         self.unconfirmed_round.is_some() || self.needs_query()
@@ -371,9 +360,8 @@ impl Reads {
         cx.send(leader.node(), &Message::ReadAck(ReadAck { round, query }));
     }
 
-    /// Handles the current leader's reply to a query of this node.
     pub(crate) fn handle_read_index(&mut self, reply: &ReadIndex, out: &mut Outbox) {
-        // The reply to an earlier process of this node is too old for the reads of this one.
+        // A reply meant for our previous process predates our reads.
         if guard!(
             "read-index-of-earlier-process",
             reply.process != self.config.process()
@@ -387,6 +375,7 @@ impl Reads {
             .iter()
             .any(|asked| asked.query.number == reply.query && asked.query.needs_entry);
         let leader_time = if is_new_entry { None } else { Some(reply.time) };
+
         let is_answered = |asked: &Asked| {
             !guard!(
                 "read-index-of-earlier-query",
@@ -407,33 +396,28 @@ impl Reads {
         }
     }
 
-    /// Makes all waiting reads ask again, because the term or this node's role has changed.
+    /// Makes all waiting reads query again, after a change of term or role.
     ///
-    /// A read index would stay valid, but the next leader may have a shorter log, and an idle
-    /// cluster would never reach it.
+    /// Their read indexes would stay valid, but the next leader may have a shorter log, and an idle
+    /// cluster would never reach them.
     pub(crate) fn restart_queries(&mut self) {
         guard!(
             "query-outlives-term",
             !self.asked.is_empty() || !self.indexed.is_empty()
         );
         self.unconfirmed_round = None;
-        for Indexed {
-            leader_time, reads, ..
-        } in self.indexed.drain(..)
-        {
-            self.needs_entry |= leader_time.is_none();
-            self.fresh.extend(reads);
+
+        for indexed in self.indexed.drain(..) {
+            self.needs_entry |= indexed.leader_time.is_none();
+            self.fresh.extend(indexed.reads);
         }
-        for Asked {
-            needs_entry, reads, ..
-        } in self.asked.drain(..)
-        {
-            self.needs_entry |= needs_entry;
-            self.fresh.extend(reads);
+        for asked in self.asked.drain(..) {
+            self.needs_entry |= asked.needs_entry;
+            self.fresh.extend(asked.reads);
         }
     }
 
-    /// Whether anything refers to the current leader: a query, a read index, or a round.
+    /// Whether any state refers to the current leader.
     pub(crate) fn depends_on_leader(&self) -> bool {
         !self.asked.is_empty() || !self.indexed.is_empty() || self.unconfirmed_round.is_some()
     }
@@ -515,7 +499,9 @@ mod tests {
     #[test]
     fn reads_count_towards_the_limit_until_they_are_executed_or_expired() {
         let mut f = Fixture::new();
-        (0..5).for_each(|millis| f.admit(at(millis)));
+        for millis in 0..5 {
+            f.admit(at(millis));
+        }
         assert_eq!(f.parts.out.counters().direct_reads_dropped_full, 1);
         f.reads.expire(at(1));
         assert_eq!(f.reads.queue().len, 3);
@@ -604,6 +590,7 @@ mod tests {
                 needs_entry: true
             })
         );
+
         f.admit(at(2));
         assert_eq!(
             f.ask(at(2)),
@@ -612,6 +599,7 @@ mod tests {
                 needs_entry: true
             })
         );
+
         f.answer(3, 2);
         assert_eq!(
             f.dispatch(2)
@@ -673,7 +661,9 @@ mod tests {
     #[test]
     fn a_lost_query_is_repeated_although_its_reads_leave_no_slot_for_a_new_one() {
         let mut f = Fixture::new();
-        (0..4).for_each(|_| f.admit(START));
+        for _ in 0..4 {
+            f.admit(START);
+        }
         f.ask(START);
 
         let repeated = [24, 25, 49, 50].map(|millis| {

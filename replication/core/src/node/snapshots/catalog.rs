@@ -1,5 +1,4 @@
-//! The saved states of a node, and the pins that keep them
-//! (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
+//! Tracks a node's saved states and the pins that keep them.
 
 use r2p2::Instant;
 
@@ -12,16 +11,16 @@ pub(super) const SNAPSHOTS_MAX: usize = 4;
 
 /// The states in the snapshot store.
 ///
-/// A state is removed when it is neither the newest durable one nor *pinned*. The pins of peers and
-/// backups expire, because their owners may vanish. The applier's pin does not.
+/// A state is removed unless it's the latest durable one or *pinned*. Pins by peers and backups
+/// expire, because their owners may vanish; the applier's doesn't.
 #[derive(Debug)]
 pub(super) struct Catalog {
     is_durable: bool,
-    /// The newest checkpoint. Each one replaces its predecessor in place.
+    /// The latest checkpoint, which replaces its predecessor in place.
     checkpoint: Option<SnapshotInfo>,
-    /// The states that others can fetch, sorted by index: files, and views of checkpoints.
+    /// Snapshot files and checkpoint views that others can fetch, sorted by index.
     snapshots: Vec<Snapshot>,
-    /// Unreadable snapshots. They stay until their successor is durable, because the error may be
+    /// Unreadable snapshots, kept until their successor is durable because the error may be
     /// transient.
     damaged: Vec<SnapshotInfo>,
 }
@@ -60,7 +59,6 @@ impl Catalog {
         self.checkpoint
     }
 
-    /// The states that others can fetch, sorted by index.
     pub(super) fn snapshots(
         &self,
     ) -> impl DoubleEndedIterator<Item = SnapshotInfo> + ExactSizeIterator {
@@ -71,8 +69,7 @@ impl Catalog {
         &self.damaged
     }
 
-    /// The states that the applier can load, sorted by index. It cannot go back before the
-    /// checkpoint.
+    /// The states that the applier can load, sorted by index. It can't go back past the checkpoint.
     pub(super) fn restorable(&self) -> impl Iterator<Item = SnapshotInfo> {
         let later = self
             .snapshots()
@@ -80,19 +77,17 @@ impl Catalog {
         self.checkpoint.into_iter().chain(later)
     }
 
-    /// Index of the checkpoint, or 0.
     pub(super) fn checkpoint_index(&self) -> LogIndex {
         self.checkpoint.map_or(0, |info| info.index)
     }
 
-    /// Index of the newest state that others can fetch, or 0.
     pub(super) fn snapshot_index(&self) -> LogIndex {
         self.snapshots
             .last()
             .map_or(0, |snapshot| snapshot.info.index)
     }
 
-    /// Index of the newest intact state, or 0.
+    /// Index of the latest intact state, or 0.
     pub(super) fn newest_index(&self) -> LogIndex {
         self.checkpoint_index().max(self.snapshot_index())
     }
@@ -101,9 +96,8 @@ impl Catalog {
         self.snapshots.len() >= SNAPSHOTS_MAX
     }
 
-    /// Adds a state that the store has completed.
     pub(super) fn insert(&mut self, info: SnapshotInfo) {
-        // An equal snapshot overwrites the damaged file.
+        // An identical snapshot overwrites the damaged file.
         self.damaged.retain(|damaged| *damaged != info);
         if info.is_checkpoint() {
             self.checkpoint = Some(info);
@@ -131,8 +125,8 @@ impl Catalog {
         }
     }
 
-    /// Releases the pins of peers and backups on the snapshots before `index`. Returns whether one
-    /// of them was keeping its snapshot.
+    /// Releases the expiring pins before `index`. Returns whether any was keeping its snapshot
+    /// alive.
     pub(super) fn unpin_before(&mut self, now: Instant, index: LogIndex) -> bool {
         let count = self
             .snapshots
@@ -142,14 +136,14 @@ impl Catalog {
             .iter()
             .take(count)
             .any(|snapshot| now < snapshot.pinned_until());
+
         for snapshot in &mut self.snapshots[..count] {
             snapshot.pins = [Instant::ZERO; 2];
         }
         was_keeping
     }
 
-    /// Removes the states that nobody needs. `is_in_use` tells which indexes this node itself has
-    /// pinned.
+    /// Removes unneeded states. `is_in_use` reports the indexes that this node itself has pinned.
     pub(super) fn remove_unused(
         &mut self,
         now: Instant,
@@ -157,10 +151,9 @@ impl Catalog {
         out: &mut Outbox,
     ) {
         let newest = self.newest_index();
-        for info in self
-            .damaged
-            .extract_if(.., |info| info.index <= newest && !is_in_use(info.index))
-        {
+        let is_superseded =
+            |info: &mut SnapshotInfo| info.index <= newest && !is_in_use(info.index);
+        for info in self.damaged.extract_if(.., is_superseded) {
             out.snapshot_store(SnapshotStoreWork::Remove(info.id));
         }
 
@@ -183,7 +176,7 @@ impl Catalog {
         }
     }
 
-    /// Removes all snapshots before `index`, including the unlisted ones of earlier processes.
+    /// Removes all snapshots before `index`, including unlisted ones left by earlier processes.
     pub(super) fn remove_before(&mut self, index: LogIndex, out: &mut Outbox) {
         self.snapshots
             .retain(|snapshot| snapshot.info.index >= index);
@@ -223,11 +216,13 @@ mod tests {
 
     fn catalog(count: u64) -> Catalog {
         let mut catalog = Catalog::new(true);
-        (1..=count).for_each(|index| catalog.insert(info(index)));
+        for index in 1..=count {
+            catalog.insert(info(index));
+        }
         catalog
     }
 
-    /// Returns the snapshots that are removed at this time, while the applier loads `in_use`.
+    /// Returns the snapshots removed at this time, while the applier is loading `in_use`.
     fn removed(catalog: &mut Catalog, millis: u64, in_use: Option<LogIndex>) -> Vec<u64> {
         let mut parts = Parts::new(|_| ());
         catalog.remove_unused(at(millis), |index| Some(index) == in_use, &mut parts.out);

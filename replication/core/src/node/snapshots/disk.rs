@@ -1,5 +1,5 @@
-//! The free space on a node's disk, and the log that the node holds for other members
-//! (docs/internals/protocol/snapshots.md#disk-space).
+//! Tracks free disk space and the log held for other members. See
+//! docs/internals/protocol/snapshots.md#disk-space.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::storage::DiskSpace;
 pub(crate) struct Disk {
     space: Option<DiskSpace>,
     holds: BTreeMap<MemberId, Hold>,
-    /// The lowest index in `holds` if they are granted, cached for the write path.
+    /// The lowest granted hold, cached for the write path.
     held: Option<LogIndex>,
     refusal: Option<Refusal>,
 }
@@ -25,8 +25,8 @@ struct Hold {
     until: Instant,
 }
 
-/// A period in which the node keeps nothing for others, because it has just dropped what it kept.
-/// Another attempt would use the freed space immediately and fail in the same way.
+/// A period of keeping nothing for others, after dropping it all. An immediate retry would use up
+/// the freed space and fail the same way.
 #[derive(Clone, Copy, Debug)]
 struct Refusal {
     missing_bytes: u64,
@@ -38,24 +38,22 @@ impl Disk {
         self.space = Some(space);
     }
 
-    /// Returns how many bytes are missing to write `bytes` and stay above the floor.
+    /// Returns the shortfall in bytes for writing `bytes` and staying above the floor.
     pub(crate) fn missing_above_floor(&self, bytes: u64) -> u64 {
         self.space.map_or(0, |space| space.missing_for(bytes))
     }
 
-    /// Returns how many bytes are missing to write `bytes` and stay above the reserve.
     pub(super) fn missing_above_reserve(&self, bytes: u64) -> u64 {
         self.space
             .map_or(0, |space| space.missing_above_reserve(bytes))
     }
 
-    /// Returns how many bytes are missing to keep anything for other members or backups.
+    /// Returns the shortfall in bytes for keeping anything for peers or backups.
     pub(crate) fn missing_for_others(&self) -> u64 {
         let refused = self.refusal.map_or(0, |refusal| refusal.missing_bytes);
         self.missing_above_reserve(0).max(refused)
     }
 
-    /// Stops granting holds and pins until the given time.
     pub(super) fn refuse(&mut self, missing_bytes: u64, until: Instant) {
         self.refusal = Some(Refusal {
             missing_bytes,
@@ -64,13 +62,13 @@ impl Disk {
         self.held = None;
     }
 
-    /// The index after which this node keeps all log entries for other members.
+    /// The index after which all entries are kept for other members.
     #[inline]
     pub(crate) fn held(&self) -> Option<LogIndex> {
         self.held
     }
 
-    /// The requested holds, whether or not they are granted.
+    /// The requested holds, granted or not.
     pub(crate) fn holds(&self) -> impl Iterator<Item = (MemberId, LogIndex)> {
         self.holds
             .iter()
@@ -86,7 +84,6 @@ impl Disk {
         self.grant_holds();
     }
 
-    /// Expires the holds and the refusal.
     pub(super) fn tick(&mut self, now: Instant) {
         self.holds.retain(|_, hold| now < hold.until);
         self.refusal.take_if(|refusal| now >= refusal.until);

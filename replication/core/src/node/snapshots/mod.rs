@@ -1,18 +1,16 @@
-//! The lifecycle of a node's saved states: when one is saved, how long it stays, and who may read
-//! it (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins,
-//! docs/internals/protocol/snapshots.md#tables, docs/internals/protocol/snapshots.md#disk-space).
-//! [`crate::snapshot`] describes their format and their store.
+//! Decides when the state is saved, how long it's kept, and who may read it.
 //!
-//! The core asks the applier to freeze its state at one index, and execution continues while the
-//! store writes a snapshot file, or a [checkpoint](crate::table) if the service has tables. Others
-//! cannot read a checkpoint directly, so the node *exports* it as a view when they ask for it.
+//! The applier freezes its state at one index and keeps executing while the store writes a snapshot
+//! file, or a [checkpoint](crate::table) if the service has tables. Peers and backups can't read a
+//! checkpoint directly, so it's *exported* as a view on demand. See [`crate::snapshot`] for the
+//! format, and docs/internals/protocol/snapshots.md#tables.
 //!
-//! | Part | Decides |
+//! | Type | Decides |
 //! |---|---|
 //! | [`Snapshots`] | when to save or export the state, and which chunks to serve |
-//! | [`Catalog`] | which saved states stay |
-//! | [`Wal`] | which entries the WAL may drop, and when its size makes execution wait for a save |
-//! | [`Pacer`] | when the changes in memory make execution wait for a checkpoint |
+//! | [`Catalog`] | which saved states to keep |
+//! | [`Wal`] | which entries the WAL may drop, and when its size pauses execution |
+//! | [`Pacer`] | when unsaved changes pause execution |
 //! | [`Disk`] | what fits on the disk |
 //! | [`Transfer`] | how this node fetches a snapshot |
 
@@ -53,31 +51,30 @@ use crate::storage::{DiskSpace, StorageError};
 pub use self::meta::{Meta, cluster_of_snapshot, for_new_group, service_of_snapshot};
 pub(super) use self::transfer::Transfer;
 
-/// Maximum number of wanted indexes. Beyond it the second highest is dropped, since the highest
-/// covers it.
+/// Beyond this many wanted indexes we drop the second highest, which the highest covers.
 const WANTED_MAX: usize = 16;
 
-/// An unfinished backup pins a view this many times as long as a peer does, so that an operator has
-/// time to resume it.
+/// An unfinished backup pins a view this many times longer than a peer, so that an operator can
+/// resume it.
 const UNFINISHED_BACKUP_PIN: u32 = 10;
 
-/// Saves the replicated state, and serves it to peers and backups. See the [module](self).
+/// Saves the replicated state, and serves it to peers and backups.
 #[derive(Debug)]
 pub(super) struct Snapshots {
     config: Arc<NodeConfig>,
     checkpoint_limits: SnapshotLimits,
     state: State,
-    /// The indexes that a snapshot was asked to cover. A high one must not hide a low one, because
-    /// a peer may need its snapshot before it can help to commit the higher index.
+    /// Indexes that a snapshot must cover. A high one must not hide a low one, because a peer may
+    /// need its snapshot before it can help commit the higher index.
     wanted: BTreeSet<LogIndex>,
-    /// The running export. It reads all tables, so later checkpoints cannot wait for it.
+    /// The running export. It reads all tables, so later checkpoints can't wait for it.
     export: Option<Progress>,
     catalog: Catalog,
     wal: Wal,
     pacer: Pacer,
     disk: Disk,
     is_execution_paused: bool,
-    /// Number of chunks that the store is reading. It is limited because replication has priority.
+    /// Chunk reads in flight, which are limited so that replication takes priority.
     reads: usize,
 }
 
@@ -88,7 +85,7 @@ enum State {
         progress: Progress,
         covered: Growth,
     },
-    /// The last save has failed.
+    /// The last save failed.
     Backoff {
         until: Instant,
     },
@@ -96,17 +93,15 @@ enum State {
     Suspended,
 }
 
-/// How far the state at `index` has been saved or exported.
+/// Progress of a save or export.
 #[derive(Clone, Copy, Debug)]
 struct Progress {
     index: LogIndex,
     bytes: u64,
 }
 
-/// The saved states.
 impl Snapshots {
-    /// Creates the part for a node whose newest intact state is `saved`. It saves nothing before
-    /// [`Self::resume`].
+    /// Starts from the latest intact state, `saved`. Nothing is saved until [`Self::resume`].
     pub(super) fn new(now: Instant, config: &Arc<NodeConfig>, saved: Option<SnapshotInfo>) -> Self {
         let checkpoint_limits = config.limits.snapshots.for_checkpoints();
         let mut catalog = Catalog::new(config.durable);
@@ -129,19 +124,22 @@ impl Snapshots {
         }
     }
 
-    /// Permits saves, because the log is complete.
+    /// Enables saving once the log is complete.
     pub(super) fn resume(&mut self, wal: Wal) {
         self.state = State::Idle;
         self.wal = wal;
     }
 
-    /// Removes the snapshots that the state from which the node has started supersedes.
+    /// Removes the snapshots superseded by the state we started from.
     pub(super) fn remove_leftovers(&mut self, started_from: SnapshotInfo, out: &mut Outbox) {
-        // A checkpoint also supersedes a snapshot of its own index. A listed one may be pinned, and
-        // is removed in the usual way.
+        // A checkpoint also supersedes a snapshot at its own index, but a listed one may be pinned
+        // and is left to `remove_unused`.
         let is_listed = self.kept().any(|info| info.index == started_from.index);
-        let first_needed =
-            started_from.index + LogIndex::from(started_from.is_checkpoint() && !is_listed);
+        let first_needed = if started_from.is_checkpoint() && !is_listed {
+            started_from.index + 1
+        } else {
+            started_from.index
+        };
         let exported = self.export.map_or(LogIndex::MAX, |export| export.index);
         self.catalog.remove_before(first_needed.min(exported), out);
     }
@@ -156,7 +154,8 @@ impl Snapshots {
         self.catalog.restorable()
     }
 
-    /// Index of the newest state that a restart might find, even a damaged or unfinished one, or 0.
+    /// Returns the latest index that a restart might find saved, even if damaged or unfinished,
+    /// or 0.
     pub(super) fn newest_begun(&self) -> LogIndex {
         let damaged = self.catalog.damaged().iter().map(|info| info.index);
         let saving = self.saving().map(|progress| progress.index);
@@ -171,7 +170,7 @@ impl Snapshots {
         if self.config.durable {
             self.wal.add_point(info);
         } else {
-            // Nothing else keeps it until its reader arrives.
+            // Pin it, or it would be removed before its reader arrives.
             self.pin(now, info.id, Pin::Peer, 1);
         }
     }
@@ -183,28 +182,28 @@ impl Snapshots {
         }
         self.pacer.tick(now);
         self.disk.tick(now);
-        self.catalog
-            .unpin_before(now, execution.divergence().trusted_from());
+
+        let trusted_from = execution.divergence().trusted_from();
+        self.catalog.unpin_before(now, trusted_from);
         self.remove_unused(now, execution, out);
     }
 
-    /// Removes the saved states that nobody needs.
     pub(super) fn remove_unused(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
         let is_in_use = |index| {
             let is_installed = execution
                 .installs()
                 .is_some_and(|installs| installs.contains(&index));
-            // An export reads the store's newest state, which may be a snapshot received meanwhile.
+            // An export reads the store's latest state, which may be a snapshot received since.
             is_installed || self.export.is_some_and(|export| index >= export.index)
         };
         self.catalog.remove_unused(now, is_in_use, out);
         verify!(
             self.covers_compacted(),
-            "the snapshot before the journal is never removed"
+            "the snapshot before the WAL is never removed"
         );
     }
 
-    /// Stops offering a snapshot that cannot be read, and saves another one in its place.
+    /// Stops offering an unreadable snapshot, and saves a replacement.
     pub(super) fn handle_damaged(&mut self, id: u64, error: &StorageError, out: &mut Outbox) {
         let Some(info) = self.kept().find(|info| info.id == id) else {
             return;
@@ -252,12 +251,12 @@ impl Snapshots {
         );
         invariant!(
             self.config.durable || compacted == 0,
-            "a node without a disk has compacted its journal"
+            "a node without a disk has compacted its WAL"
         );
         Ok(())
     }
 
-    /// Whether a restart would find a state for all compacted entries, apart from known damage.
+    /// Whether a saved state covers all compacted entries, barring known damage.
     fn covers_compacted(&self) -> bool {
         self.wal.compacted() <= self.catalog.newest_index() || !self.catalog.damaged().is_empty()
     }
@@ -265,22 +264,20 @@ impl Snapshots {
     /// Pins a snapshot for `periods` times `keep_after_use`, unless disk space is short.
     fn pin(&mut self, now: Instant, id: u64, owner: Pin, periods: u32) {
         if self.disk.missing_for_others() == 0 {
-            self.catalog.pin(
-                id,
-                owner,
-                now + self.config.limits.snapshots.keep_after_use * periods,
-            );
+            let until = now + self.config.limits.snapshots.keep_after_use * periods;
+            self.catalog.pin(id, owner, until);
         }
     }
 }
 
 /// Saving the state.
 impl Snapshots {
-    /// Requests a snapshot that covers `index`, even during a backoff. Returns false if one exists.
+    /// Requests a snapshot that covers `index`, ending any backoff. Returns `false` if one exists.
     pub(super) fn want(&mut self, index: LogIndex) -> bool {
         if index <= self.catalog.snapshot_index() {
             return false;
         }
+
         if let State::Backoff { .. } = self.state {
             self.state = State::Idle;
         }
@@ -321,6 +318,7 @@ impl Snapshots {
         } else {
             self.catalog.snapshot_index()
         };
+
         let unsaved = saved + 1..=index;
         if unsaved.is_empty() {
             return false;
@@ -330,16 +328,15 @@ impl Snapshots {
         }
 
         let has_grown = self.is_wal_due() || has_tables && self.pacer.is_checkpoint_due(now);
-        // After an upgrade, a restart must not need the previous version.
+        // After an upgrade, a restart must not depend on the previous version.
         let is_upgraded =
             unsaved.contains(&log.settings().version_since) && !mutated!(NoSnapshotAtChange);
-        // A received snapshot keeps the space of all its rows until a checkpoint replaces it.
+        // A received snapshot holds on to the space of all its rows until a checkpoint replaces it.
         let is_received = unsaved.contains(&self.catalog.snapshot_index());
         let is_damaged = unsaved.contains(&self.wal.damaged_up_to());
         self.config.durable && (has_grown || is_upgraded || is_received || is_damaged)
     }
 
-    /// Whether the WAL has grown enough for a save.
     fn is_wal_due(&self) -> bool {
         self.wal.unsaved().reaches(self.limits(), 1)
     }
@@ -353,7 +350,7 @@ impl Snapshots {
         }
     }
 
-    /// Asks the applier to freeze its state, if that state is sound and its file would fit.
+    /// Asks the applier to freeze its state, if it's sound and the file would fit.
     #[cold]
     fn save(&mut self, execution: &Execution, bodies: &Bodies, cx: &mut Context<'_>) {
         let index = execution.dispatched();
@@ -365,8 +362,8 @@ impl Snapshots {
         }
         if !self.has_tables() {
             self.protect_reserve(cx.now, self.file_len(), cx.out);
-            // The state may have shrunk since the last snapshot, and nothing else can free the WAL.
-            // So once that is due, the store has the last word on what fits.
+            // The state may have shrunk since the last snapshot, and nothing else can free the WAL,
+            // so once that's due we let the store decide what fits.
             if self.catalog.is_full() || self.missing_for_file() > 0 && !self.is_wal_due() {
                 return;
             }
@@ -377,19 +374,17 @@ impl Snapshots {
             covered: self.wal.unsaved(),
         };
         self.pacer.start(cx.now);
-        let meta = meta_at(cx.now, (index, term), cx.raft, bodies).emit();
+        let meta = meta_at(cx.now, index, term, cx.raft, bodies).emit();
         cx.out
             .apply(Work::Snapshot(SnapshotWanted { index, term, meta }));
     }
 
-    /// Handles [`SnapshotStoreEvent::Saving`](crate::snapshot::SnapshotStoreEvent::Saving).
     pub(super) fn handle_saving(&mut self, bytes: u64) {
         if let State::Saving { progress, .. } = &mut self.state {
             progress.bytes = bytes;
         }
     }
 
-    /// Handles [`SnapshotStoreEvent::Saved`](crate::snapshot::SnapshotStoreEvent::Saved).
     pub(super) fn handle_saved(
         &mut self,
         now: Instant,
@@ -404,14 +399,13 @@ impl Snapshots {
         if info.is_checkpoint() {
             out.counters_mut().checkpoints_saved += 1;
             self.pacer.finish(now, growth);
-            self.wal.note_checkpoint();
+            self.wal.record_checkpoint();
         } else {
             out.counters_mut().snapshots_taken += 1;
         }
         self.keep(now, info);
     }
 
-    /// Handles [`SnapshotStoreEvent::NotSaved`](crate::snapshot::SnapshotStoreEvent::NotSaved).
     pub(super) fn handle_not_saved(
         &mut self,
         now: Instant,
@@ -455,11 +449,10 @@ impl Snapshots {
         }
     }
 
-    /// Whether the applier may get more entries, or has to wait for a save.
+    /// Whether entries may be dispatched, or must wait for a save.
     #[inline]
     pub(super) fn permits_execution(&mut self, execution: &Execution, out: &mut Outbox) -> bool {
-        // A service that has panicked restarts from the newest state, which a running save
-        // replaces.
+        // A halted service restarts from the latest state, which a running save is replacing.
         let is_paused = match self.state {
             State::Idle | State::Suspended => false,
             State::Saving { .. } => {
@@ -476,8 +469,7 @@ impl Snapshots {
         !is_paused
     }
 
-    /// Adapts the pacer to the `applied` index. Returns the last entry that the applier may get
-    /// before it has reported the changes of earlier ones.
+    /// Returns the last entry that may be dispatched before the applier reports more changes.
     #[inline]
     pub(super) fn update_execution_limit(&mut self, applied: LogIndex) -> LogIndex {
         if self.config.durable {
@@ -502,8 +494,7 @@ impl Snapshots {
 
 /// Exporting checkpoints.
 impl Snapshots {
-    /// Exports the checkpoint if it covers a wanted index. This needs neither the applier nor the
-    /// log.
+    /// Exports the checkpoint if it covers a wanted index.
     fn export_if_wanted(&mut self, execution: &Execution, out: &mut Outbox) {
         self.wanted
             .retain(|wanted| *wanted > self.catalog.snapshot_index());
@@ -520,14 +511,14 @@ impl Snapshots {
         }
     }
 
-    /// Whether the checkpoint covers `min` and may be offered. A view writes nothing, but it needs
-    /// the reserve because it keeps the rows that later checkpoints replace.
+    /// Whether the checkpoint covers `min` and may be offered. A view writes nothing, but needs the
+    /// reserve because it pins rows that later checkpoints replace.
     fn can_export(&self, min: LogIndex, execution: &Execution) -> bool {
         let mut trusted = execution.trusted(self.catalog.checkpoint().into_iter());
         trusted.any(|checkpoint| checkpoint.index >= min) && self.disk.missing_for_others() == 0
     }
 
-    /// Continues the export after a step, or cancels it if disk space has become short.
+    /// Continues the export, or cancels it if disk space has run low.
     pub(super) fn handle_exporting(&mut self, bytes: u64, out: &mut Outbox) {
         match &mut self.export {
             Some(export) if self.disk.missing_for_others() == 0 => {
@@ -551,7 +542,6 @@ impl Snapshots {
 
 /// The WAL.
 impl Snapshots {
-    /// The account in which the replica counts the records that it gives to the storage.
     #[inline]
     pub(super) fn wal_mut(&mut self) -> &mut Wal {
         &mut self.wal
@@ -559,8 +549,7 @@ impl Snapshots {
 
     /// Returns the last entry that the WAL may now drop, if that has advanced.
     ///
-    /// The index is at most `limit`, which must be persisted, because one batch must not both write
-    /// and drop an entry.
+    /// `limit` must be persisted, because one batch must not both write and drop an entry.
     #[inline]
     pub(super) fn compaction(&mut self, limit: LogIndex, log: &Log) -> Option<(LogIndex, Term)> {
         if !self.wal.has_released() {
@@ -570,32 +559,29 @@ impl Snapshots {
             Some(held) if !self.wal.is_damaged() => held.max(log.oldest() - 1),
             _ => LogIndex::MAX,
         };
+        let limit = limit.min(held);
+        let newest = self.catalog.newest_index();
+        let mut damaged = self.catalog.damaged().iter();
         guard!(
             "compaction-to-damaged-snapshot",
-            self.catalog
-                .damaged()
-                .iter()
-                .any(|info| self.catalog.newest_index() < info.index
-                    && info.index <= limit.min(held))
+            damaged.any(|info| newest < info.index && info.index <= limit)
         );
 
-        let compacted = self
-            .wal
-            .compact(limit.min(held).min(self.catalog.newest_index()));
+        let compacted = self.wal.compact(limit.min(newest));
         verify!(
             compacted.is_none_or(|(index, _)| self.restorable().any(|it| it.index >= index)),
-            "the journal drops only entries that a snapshot has"
+            "the WAL drops only entries that a snapshot covers"
         );
         compacted
     }
 
-    /// Notes that a received snapshot has replaced the whole log.
+    /// Records that a received snapshot has replaced the whole log.
     pub(super) fn log_replaced(&mut self) {
         self.wal.cover(self.wal.unsaved(), &self.checkpoint_limits);
     }
 
-    /// Arranges for a saved state to replace a damaged WAL that ends at `last`. Returns true if the
-    /// caller must start a new segment, and false if a replacement is already under way.
+    /// Arranges for a saved state to replace the damaged WAL up to `last`. Returns `true` if the
+    /// caller must start a new segment, or `false` if that's already in progress.
     pub(super) fn handle_damaged_journal(
         &mut self,
         last: LogIndex,
@@ -605,24 +591,26 @@ impl Snapshots {
         if self.wal.is_damaged() {
             return false;
         }
+
         tracing::warn!(
             node = %self.config.me.node(), reason = error.detail(),
-            "a part of the journal cannot be read. The state in memory is intact, and a new \
+            "a part of the WAL cannot be read. The state in memory is intact, and a new \
              snapshot replaces that part. Check the disk"
         );
+
         out.counters_mut().journal_damaged += 1;
         self.wal.mark_damaged(last);
         true
     }
 }
 
-/// Disk space (docs/internals/protocol/snapshots.md#disk-space).
+/// Disk space. See docs/internals/protocol/snapshots.md#disk-space.
 impl Snapshots {
     pub(super) fn disk(&self) -> &Disk {
         &self.disk
     }
 
-    /// Acts on a measurement: frees space below the reserve, and stops the node below the floor.
+    /// Frees space when it falls below the reserve, and stops the node below the floor.
     pub(super) fn handle_disk_space(&mut self, now: Instant, space: DiskSpace, out: &mut Outbox) {
         if space.available < space.floor() {
             let detail = format!(
@@ -647,16 +635,12 @@ impl Snapshots {
     }
 
     pub(super) fn handle_hold(&mut self, now: Instant, from: MemberId, hold: Hold) {
-        let lifetime = self
-            .config
-            .limits
-            .snapshots
-            .keep_after_use
-            .max(transfer::HOLD_LIFETIME_MIN);
+        let keep_after_use = self.config.limits.snapshots.keep_after_use;
+        let lifetime = keep_after_use.max(transfer::HOLD_LIFETIME_MIN);
         self.disk.set_hold(from, hold.after, now + lifetime);
     }
 
-    /// Returns how many bytes are missing to start the next snapshot file.
+    /// Returns the shortfall in bytes for the next snapshot file.
     pub(super) fn missing_for_file(&self) -> u64 {
         if self.has_tables() || self.saving().is_some() {
             return 0;
@@ -664,7 +648,7 @@ impl Snapshots {
         self.disk.missing_above_floor(self.file_len())
     }
 
-    /// Returns how many bytes are missing to give a peer or a backup a new snapshot.
+    /// Returns the shortfall in bytes for serving a new snapshot to a peer or backup.
     pub(super) fn missing_to_serve(&self) -> u64 {
         if self.has_tables() {
             self.disk.missing_for_others()
@@ -673,15 +657,15 @@ impl Snapshots {
         }
     }
 
-    /// The expected disk space for the next snapshot file.
+    /// Estimates the disk space for the next snapshot file.
     fn file_len(&self) -> u64 {
         self.catalog
             .snapshots()
             .next_back()
-            .map_or(0, transfer::room_for)
+            .map_or(0, transfer::space_for)
     }
 
-    /// Drops everything that this node keeps for others, unless `bytes` fit above the reserve.
+    /// Drops everything kept for others, unless `bytes` fit above the reserve.
     fn protect_reserve(&mut self, now: Instant, bytes: u64, out: &mut Outbox) {
         let missing_bytes = self.disk.missing_above_reserve(bytes);
         if missing_bytes == 0 {
@@ -689,13 +673,13 @@ impl Snapshots {
         }
 
         self.wal.release();
-        // A reader that still needs a view asks again.
+        // A reader that still needs a view will ask again.
+        let checkpoint = self.catalog.checkpoint_index();
         let had_request = self
             .wanted
             .first()
-            .is_some_and(|wanted| *wanted <= self.catalog.checkpoint_index());
-        self.wanted
-            .retain(|wanted| *wanted > self.catalog.checkpoint_index());
+            .is_some_and(|wanted| *wanted <= checkpoint);
+        self.wanted.retain(|wanted| *wanted > checkpoint);
         let had_pin = self.catalog.unpin_before(now, LogIndex::MAX);
 
         if had_request || had_pin || self.disk.held().is_some() {
@@ -705,18 +689,16 @@ impl Snapshots {
                  that it kept for a transfer or a backup. Free some space or enlarge the disk"
             );
             out.counters_mut().holds_given_up += 1;
-            self.disk.refuse(
-                missing_bytes,
-                now + self.config.limits.snapshots.retry_after,
-            );
+            let until = now + self.config.limits.snapshots.retry_after;
+            self.disk.refuse(missing_bytes, until);
         }
     }
 }
 
 /// Serving chunks to peers and backups.
 impl Snapshots {
-    /// Whether the leader must propose an entry before a snapshot can satisfy `fetch`. This happens
-    /// in an idle group, when a diverged node asks for a snapshot newer than its own state.
+    /// Whether `fetch` can't be satisfied without a new entry, as when a diverged node in an idle
+    /// group needs a snapshot newer than its own state.
     pub(super) fn needs_entry(
         &self,
         fetch: &SnapshotFetch,
@@ -726,7 +708,7 @@ impl Snapshots {
         fetch.id == 0 && fetch.min == raft.log().last() + 1 && self.find(fetch, execution).is_none()
     }
 
-    /// Reads the chunks that a peer asks for, or tells it that the snapshot is missing.
+    /// Starts reading the requested chunks, or replies that the snapshot is missing.
     pub(super) fn handle_fetch(
         &mut self,
         from: MemberId,
@@ -740,20 +722,18 @@ impl Snapshots {
             first,
             count,
         } = *fetch;
+
         let Some(info) = self.find(fetch, execution) else {
             let soon = id == 0
                 && (self.can_export(min, execution) || self.can_save(min, execution, cx.raft));
             if soon {
                 self.add_wanted(min);
             }
-            let written = self
-                .export
-                .or(self.saving())
-                .map_or(0, |progress| progress.bytes);
-            cx.send(
-                from.node(),
-                &Message::SnapshotMissing(SnapshotMissing { id, written, soon }),
-            );
+
+            let progress = self.export.or(self.saving());
+            let written = progress.map_or(0, |progress| progress.bytes);
+            let missing = SnapshotMissing { id, written, soon };
+            cx.send(from.node(), &Message::SnapshotMissing(missing));
             return;
         };
 
@@ -765,7 +745,6 @@ impl Snapshots {
         }
     }
 
-    /// Reads a chunk for a backup.
     pub(super) fn read_for_operator(
         &mut self,
         now: Instant,
@@ -793,8 +772,7 @@ impl Snapshots {
         self.start_read(to, id, number, out);
     }
 
-    /// Returns false if too many reads are in flight. The reader then gets no reply, and asks
-    /// again.
+    /// Returns `false` if too many reads are in flight, in which case the reader has to retry.
     fn start_read(&mut self, to: Reader, id: u64, number: u64, out: &mut Outbox) -> bool {
         if self.reads >= self.config.limits.snapshots.reads_in_flight_max {
             out.counters_mut().snapshot_chunks_refused += 1;
@@ -805,8 +783,6 @@ impl Snapshots {
         true
     }
 
-    /// Sends a snapshot chunk, just read from the snapshot store, to the node or admin client that
-    /// requested it.
     pub(super) fn send_chunk(
         &mut self,
         to: Reader,
@@ -817,7 +793,8 @@ impl Snapshots {
     ) {
         if info.index < execution.divergence().trusted_from() {
             guard!("chunk-of-diverged-state");
-            return self.refuse_chunk(to, info.id, cx);
+            self.refuse_chunk(to, info.id, cx);
+            return;
         }
         self.reads = self.reads.saturating_sub(1);
         cx.counters().snapshot_chunks_sent += 1;
@@ -839,15 +816,14 @@ impl Snapshots {
                     nonce,
                     body: Bytes::new(),
                 };
-                cx.out
-                    .respond_to_admin(&request, cx.raft.committed_membership().epoch, &reply);
+                let epoch = cx.raft.committed_membership().epoch;
+                cx.out.respond_to_admin(&request, epoch, &reply);
             }
         }
     }
 
-    /// Tells `to`, a node or an operator, that the chunk it requested from snapshot `id` cannot be
-    /// sent. The snapshot is damaged, may contain a diverged state, or was removed before the chunk
-    /// could be read.
+    /// Tells `to` that snapshot `id` is unavailable, because it's damaged, possibly diverged, or
+    /// gone.
     pub(super) fn refuse_chunk(&mut self, to: Reader, id: u64, cx: &mut Context<'_>) {
         self.reads = self.reads.saturating_sub(1);
         match to {
@@ -876,19 +852,16 @@ impl Snapshots {
                     nonce,
                     body: Bytes::new(),
                 };
-                cx.out.respond_to_admin(
-                    &request,
-                    cx.raft.committed_membership().epoch,
-                    &refused.encode(),
-                );
+                let epoch = cx.raft.committed_membership().epoch;
+                cx.out.respond_to_admin(&request, epoch, &refused.encode());
             }
         }
     }
 
-    /// Returns the newest snapshot that satisfies `fetch`.
+    /// Returns the latest snapshot that satisfies `fetch`.
     ///
-    /// A node that cannot save a new one also offers a damaged snapshot, whose intact chunks may
-    /// fill the gaps in another member's copy.
+    /// If we can't save a new one, we also offer damaged ones, whose intact chunks may fill the
+    /// gaps in a peer's copy.
     fn find(&self, fetch: &SnapshotFetch, execution: &Execution) -> Option<SnapshotInfo> {
         let damaged = if matches!(self.state, State::Suspended) {
             self.catalog.damaged()
@@ -914,15 +887,16 @@ impl Snapshots {
     }
 }
 
-/// Whether this node may save its state, as a snapshot or incrementally, as of the last log entry
-/// that it has dispatched for execution.
+/// Whether the state at the dispatched index may be saved.
 fn may_freeze(log: &Log, execution: &Execution) -> bool {
     let index = execution.dispatched();
-    // A node that has not seen the decision to skip an entry may have executed the entry.
+    // Until we've dispatched the decision to skip an entry, we may have executed that entry.
     let knows_skips = log.settings().skipped.is_empty() || log.settings_since() <= index;
-    // A snapshot removes the entries from which the previous program could restore the state. The
-    // metadata needs the entries around the index, which a replay may not have in memory.
+    // The metadata needs the entries around the index, which may not be in memory during a replay.
     let is_in_memory = index + 1 >= log.first();
+
+    // An unverified snapshot would remove the entries from which the previous build could restore
+    // the state.
     is_in_memory
         && !guard!("snapshot-of-unsound-state", !execution.is_sound())
         && !guard!("snapshot-of-unverified-replay", !execution.is_verified())
@@ -933,14 +907,7 @@ fn may_freeze(log: &Log, execution: &Execution) -> bool {
         )
 }
 
-/// Builds the metadata for a snapshot at the log index `index`. A node needs this metadata to
-/// resume from the snapshot.
-fn meta_at(
-    now: Instant,
-    (index, term): (LogIndex, Term),
-    raft: &Consensus,
-    bodies: &Bodies,
-) -> Meta {
+fn meta_at(now: Instant, index: LogIndex, term: Term, raft: &Consensus, bodies: &Bodies) -> Meta {
     let log = raft.log();
     assert!(
         index <= raft.applicable(),
@@ -950,8 +917,8 @@ fn meta_at(
         !log.precedes_version(index),
         "no snapshot is taken before the first settings"
     );
-    // Later entries may still be replaced. Their requests would then count as ordered although they
-    // are not.
+
+    // Later entries may still be replaced, and their requests would then wrongly count as ordered.
     let later: BTreeSet<_> = (index + 1..=log.last())
         .filter_map(|at| log.get(at))
         .filter(|record| record.entry.is_request() && record.entry.request.session.is_none())
@@ -962,6 +929,7 @@ fn meta_at(
         guard!("snapshot-remembers-later-request", later.contains(identity))
             && !mutated!(SnapshotRemembersLater)
     };
+
     Meta {
         index,
         term,

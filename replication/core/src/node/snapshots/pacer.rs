@@ -1,5 +1,5 @@
-//! Bounds the table changes that wait in memory for a checkpoint
-//! (docs/internals/protocol/snapshots.md#tables).
+//! Bounds the table changes waiting in memory for a checkpoint. See
+//! docs/internals/protocol/snapshots.md#tables.
 
 use std::time::Duration;
 
@@ -7,28 +7,25 @@ use r2p2::Instant;
 
 use crate::id::LogIndex;
 
-/// Limit on the unsaved changes, as a multiple of the amount that triggers a checkpoint.
+/// Limit on unsaved changes, as a multiple of the checkpoint threshold.
 const UNSAVED_MAX: u64 = 4;
-/// A checkpoint is due after this time however little has changed, because deleted rows occupy disk
-/// space until then.
+/// Checkpoint at least this often, because deleted rows occupy disk space until then.
 const UNSAVED_FOR_MAX: Duration = Duration::from_secs(60);
 
-/// Number of entries that the applier gets at once while nothing is known about their changes.
+/// The window while nothing is known about the changes per entry.
 const WINDOW_AT_START: u64 = 32;
-/// Bounds on that number for a service with tables. The upper one keeps workers and prefetching
-/// busy.
+/// Window bounds for a service with tables. The upper one keeps workers and prefetching busy.
 const WINDOW_MIN: u64 = 4;
 const WINDOW_MAX: u64 = 256;
 
-/// Slows execution down to the speed at which checkpoints are written.
+/// Throttles execution to the speed at which checkpoints are written.
 ///
 /// While a checkpoint runs, a quarter of the remaining allowance is available immediately, and the
 /// rest is released ever more slowly. With a fixed limit, execution would run at full speed and
-/// then stall until the checkpoint ends.
+/// then stall.
 ///
-/// A checkpoint queues behind the entries that the applier already has, and a small request may
-/// change many rows. So the applier gets only a *window* of entries, whose changes should fit into
-/// one checkpoint.
+/// A checkpoint queues behind the dispatched entries, and a small request may change many rows, so
+/// the applier gets only a *window* of entries whose changes should fit in one checkpoint.
 #[derive(Debug)]
 pub(super) struct Pacer {
     /// Bytes of changes that trigger a checkpoint.
@@ -40,11 +37,12 @@ pub(super) struct Pacer {
     started: Instant,
     unsaved_at_start: u64,
     last_duration: Duration,
-    /// Bytes of unsaved changes at which execution currently pauses.
+    /// Bytes of unsaved changes at which execution pauses.
     limit: u64,
     window: u64,
-    /// The applied index and the growth when the window was last adapted.
-    measured: (LogIndex, u64),
+    /// The applied index when the window was last adapted.
+    measured_index: LogIndex,
+    measured_growth: u64,
 }
 
 impl Pacer {
@@ -58,12 +56,12 @@ impl Pacer {
             last_duration: Duration::ZERO,
             limit: u64::MAX,
             window: WINDOW_AT_START,
-            measured: (0, 0),
+            measured_index: 0,
+            measured_growth: 0,
         }
     }
 
-    /// Ignores a lower value, because the reports of the applier and the store can overtake each
-    /// other.
+    /// Ignores a lower value, because reports from the applier and the store can be reordered.
     pub(super) fn set_growth(&mut self, growth: u64) {
         self.growth = self.growth.max(growth);
     }
@@ -80,28 +78,27 @@ impl Pacer {
         self.unsaved() >= self.limit
     }
 
-    /// Adapts the window to the entries applied since the last call. Returns how many entries the
-    /// applier may have after the `applied` one.
+    /// Adapts the window to the entries applied since the last call, and returns it.
     ///
-    /// The window has no upper bound until a table has grown, because [`WINDOW_MAX`] would throttle
-    /// a service without tables. So the first entries that change a table may overfill a
-    /// checkpoint.
+    /// It's unbounded until a table has grown, because [`WINDOW_MAX`] would throttle a service
+    /// without tables. The first entries that change a table may therefore overfill a checkpoint.
     #[inline]
     pub(super) fn adapt_window(&mut self, applied: LogIndex) -> u64 {
-        let (index, growth) = self.measured;
-        if applied > index {
-            let entries = applied - index;
-            // A snapshot advances the index by any amount, so the window at most doubles.
-            self.window = self.window.saturating_add(entries.min(self.window));
-            if self.growth > 0 {
-                let per_entry = ((self.growth - growth) / entries).max(1);
-                self.window = self
-                    .window
-                    .min(self.threshold / per_entry)
-                    .clamp(WINDOW_MIN, WINDOW_MAX);
-            }
-            self.measured = (applied, self.growth);
+        if applied <= self.measured_index {
+            return self.window;
         }
+
+        let entries = applied - self.measured_index;
+        // At most double, since a snapshot can advance the index by any amount.
+        self.window = self.window.saturating_add(entries.min(self.window));
+        if self.growth > 0 {
+            let per_entry = ((self.growth - self.measured_growth) / entries).max(1);
+            let fitting = self.threshold / per_entry;
+            self.window = self.window.min(fitting).clamp(WINDOW_MIN, WINDOW_MAX);
+        }
+
+        self.measured_index = applied;
+        self.measured_growth = self.growth;
         self.window
     }
 
@@ -116,8 +113,8 @@ impl Pacer {
         let unsaved_max = self.threshold.saturating_mul(UNSAVED_MAX);
         let usual = self.last_duration.as_secs_f64() + 0.01;
         let elapsed = now.since(self.started).as_secs_f64();
-        let withheld = unsaved_max.saturating_sub(self.unsaved_at_start) as f64 * 0.75 * usual
-            / (usual + elapsed);
+        let allowance = unsaved_max.saturating_sub(self.unsaved_at_start) as f64;
+        let withheld = allowance * 0.75 * usual / (usual + elapsed);
         self.limit = unsaved_max - withheld as u64;
     }
 

@@ -57,6 +57,7 @@ fn a_state_that_cannot_be_written_does_not_stop_the_node() {
             Err(std::io::Error::other("a new variant"))
         }
     }
+
     let wanted = SnapshotWanted {
         index: 3,
         term: 1,
@@ -67,6 +68,7 @@ fn a_state_that_cannot_be_written_does_not_stop_the_node() {
         &wanted,
         Box::new(Unwritable),
     );
+
     assert_eq!(
         event,
         Ok(SnapshotStoreEvent::NotSaved(Some(StorageError::State(
@@ -206,7 +208,7 @@ fn a_snapshot_file_starts_only_if_it_fits_above_the_floor() {
     for missing in [1, 0] {
         measure(
             &mut parts,
-            DISK.floor() + transfer::room_for(INFO) - missing,
+            DISK.floor() + transfer::space_for(INFO) - missing,
         );
         assert_eq!(parts.snapshots.missing_for_file(), missing);
         assert_eq!(saves(&mut parts, START), missing == 0);
@@ -281,7 +283,7 @@ fn check_finds_a_snapshot_of_uncommitted_entries() {
     );
 }
 
-/// A durable follower that has executed so many entries, and takes a snapshot after three.
+/// A durable follower that has executed `entries` entries, and takes a snapshot after three.
 fn executed(entries: usize) -> Parts {
     let mut parts = Parts::following(|config| {
         config.durable = true;
@@ -318,12 +320,9 @@ fn saves(parts: &mut Parts, now: Instant) -> bool {
 
 fn store_work(parts: &mut Parts, now: Instant) -> Vec<SnapshotStoreWork> {
     tick(parts, now);
-    let work = |output| {
-        if let Output::SnapshotStore(work) = output {
-            Some(work)
-        } else {
-            None
-        }
+    let work = |output| match output {
+        Output::SnapshotStore(work) => Some(work),
+        _ => None,
     };
     parts.outputs().into_iter().filter_map(work).collect()
 }

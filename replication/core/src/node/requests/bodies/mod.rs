@@ -1,10 +1,9 @@
-//! The bodies of requests on their way into the log
-//! (docs/internals/protocol/normal-case.md#unordered-set,
-//! docs/internals/protocol/loss.md#missing-body).
+//! Request bodies on their way into the log.
 //!
 //! The log orders only metadata. A body arrives by multicast, waits in the unordered set, and moves
-//! into the log with its entry. If multicast has lost it, this part fetches it from another member.
-//! It also recognises copies of requests, so that no request is ordered twice.
+//! into the log with its entry. This module also detects duplicate requests, and fetches lost
+//! bodies from other members. See docs/internals/protocol/normal-case.md#unordered-set and
+//! docs/internals/protocol/loss.md#missing-body.
 
 mod return_paths;
 
@@ -29,52 +28,42 @@ use crate::requests::fetcher::{Fetched, Fetcher, Missing};
 use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::requests::unordered::{Arrival, UnorderedSet, Waiting};
 
-/// The request bodies that a node holds outside its log, and the missing bodies that it must fetch.
 pub(crate) struct Bodies {
     config: Arc<NodeConfig>,
-    /// Requests that this node has received, and that have no log entry yet.
     unordered: UnorderedSet,
-    /// Fetches the request bodies that this node lacks from other members.
     fetcher: Fetcher,
-    /// Writes of clients without a session that recently got a log entry. They are remembered to
-    /// detect duplicates.
+    /// Recently ordered sessionless writes, for deduplication.
     sessionless: SessionlessDedup,
     return_paths: ReturnPaths,
-    /// For each member, the pieces of request bodies that it has asked this node for, and that must
-    /// first be read from the on-disk log.
+    /// Pieces that members have asked for, waiting on a WAL read.
     deferred: BTreeMap<MemberId, Vec<FetchItem>>,
 }
 
 /// Whether a node has seen a request before.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Known {
-    /// The request is new, and must be ordered.
     No,
-    /// The request is a duplicate. Either an earlier copy is already waiting for a log entry, or
-    /// the request has no session and was recently appended to the log.
+    /// A copy is already in the unordered set, or the request is sessionless and was ordered
+    /// recently.
     Copy,
-    /// The request has a session, and the log has its entry at this index.
+    /// The request has a session and is in the log at this index.
     Logged(LogIndex),
 }
 
-/// A request that was just added to the unordered set (requests without a log entry), and that a
-/// leader has to order.
+/// A request that was just added to the unordered set, for the leader to order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Queued {
-    /// Id of the key with which the client has authenticated itself. The leader uses it to share
-    /// its capacity among clients.
+    /// The client key, by which the leader shares its capacity among clients.
     pub(crate) key: u32,
     pub(crate) identity: Digest,
-    /// Serial number of this insertion into the set of requests without a log entry. The same
-    /// request gets a new number if it is removed and inserted again.
+    /// Serial number of this insertion, which changes if the request is removed and inserted again.
     pub(crate) stay: u64,
     pub(crate) size: Size,
 }
 
-/// Operations on the unordered set: the requests that no log entry names yet.
+/// The unordered set.
 impl Bodies {
-    /// Creates the state with no bodies. `sessionless` has the sessionless requests of the restored
-    /// log, for deduplication.
+    /// `sessionless` holds the sessionless requests of the restored log.
     pub(crate) fn new(config: &Arc<NodeConfig>, sessionless: SessionlessDedup) -> Self {
         Self {
             config: Arc::clone(config),
@@ -86,31 +75,27 @@ impl Bodies {
         }
     }
 
-    /// The requests that no log entry names yet.
     pub(crate) fn unordered(&self) -> &UnorderedSet {
         &self.unordered
     }
 
-    /// The record of recently ordered requests from clients without a session, which serves to
-    /// detect their duplicates.
     pub(crate) fn sessionless(&self) -> &SessionlessDedup {
         &self.sessionless
     }
 
-    /// Whether `head` is a sessionless write that got a log entry so recently that it counts as a
-    /// duplicate.
+    /// Whether `head` duplicates a recently ordered sessionless write.
     pub(crate) fn was_ordered(&mut self, now: Instant, head: &RequestHead) -> bool {
         head.session.is_none() && self.sessionless.knows(now, head.client, &head.identity)
     }
 
-    /// Whether a request that arrived at the time `at` is too old for a leader to order it.
+    /// Whether a request that arrived `at` is too old to be ordered.
     #[inline]
     pub(crate) fn is_old(&self, now: Instant, at: Instant) -> bool {
         now.since(at) >= self.config.timing.order_age_max
     }
 
-    /// Whether the newest entry of the request `head` in `log` is [old](Self::is_old), and the
-    /// request does not wait for another one. False if it has no session, or opens one.
+    /// Whether `head` is a session operation whose latest entry is [old](Self::is_old), with no
+    /// copy waiting to be ordered.
     pub(crate) fn is_old_operation(&self, now: Instant, head: &RequestHead, log: &Log) -> bool {
         let record = log.find(&head.identity).and_then(|index| log.get(index));
         let is_old = record.is_some_and(|record| self.is_old(now, record.at));
@@ -120,7 +105,7 @@ impl Bodies {
             && !self.unordered.contains(&head.identity)
     }
 
-    /// Determines whether an arriving request is a duplicate, and counts it if so.
+    /// Checks whether an arriving request is a duplicate, and counts it if so.
     pub(crate) fn recognise(&mut self, head: &RequestHead, cx: &mut Context<'_>) -> Known {
         let now = cx.now;
         if let Some(waiting) = self.unordered.get(&head.identity) {
@@ -129,12 +114,12 @@ impl Bodies {
                 self.unordered.note_copy(head);
                 return Known::Copy;
             }
-            // The earlier copy can no longer be ordered, but the client still wants the operation.
-            // The new copy replaces it.
+            // The earlier copy is too old to order, but the client is still waiting, so replace it.
             self.unordered.take(&head.identity);
         }
-        // While a sessionless write is remembered, the same bytes are a copy of it. After that they
-        // are a new request, even if the log still has the old one.
+
+        // Once we've forgotten a sessionless write, the same bytes are a new request, even if the
+        // old one is still in the log.
         let known = if head.session.is_some() {
             cx.raft
                 .log()
@@ -151,18 +136,19 @@ impl Bodies {
         } else {
             Known::No
         };
-        cx.counters().requests_duplicate += u64::from(known != Known::No);
+
+        if known != Known::No {
+            cx.counters().requests_duplicate += 1;
+        }
         known
     }
 
-    /// Remembers the client address in `head`, a request to open a session, so that the reply
-    /// reaches the client even behind NAT (docs/internals/protocol/networks.md#clients-behind-nat).
-    pub(crate) fn note_opening(&mut self, head: RequestHead) {
-        self.return_paths.note_opening(head);
+    /// Remembers where a request to open a session came from; see [`return_paths`].
+    pub(crate) fn record_opening(&mut self, head: RequestHead) {
+        self.return_paths.record_opening(head);
     }
 
-    /// Adds a request to the set of received requests that have no log entry yet. Returns `None` if
-    /// the set is full.
+    /// Returns `None` if the unordered set is full.
     pub(crate) fn insert(
         &mut self,
         now: Instant,
@@ -183,27 +169,24 @@ impl Bodies {
         })
     }
 
-    /// Stores a request body that a log entry is waiting for. It goes into the buffer of requests
-    /// that are not in the log yet, even if that buffer is full.
+    /// Inserts a body that an entry is waiting for, even if the set is full.
     pub(crate) fn insert_needed(&mut self, now: Instant, head: RequestHead, body: Bytes) {
         self.unordered.insert_needed(now, head, body);
     }
 
-    /// Removes a request from the set of received requests that have no log entry yet.
     pub(crate) fn discard(&mut self, identity: &Digest) {
         self.unordered.take(identity);
     }
 
-    /// Removes all received requests that have no log entry yet.
     pub(crate) fn discard_all(&mut self, now: Instant, out: &mut Outbox) {
         out.counters_mut().unordered_requests_expired +=
             self.unordered.expire_older(now, Duration::ZERO) as u64;
     }
 
-    /// Removes the client requests that have waited too long for a log entry.
+    /// Drops requests that have waited too long for an entry.
     ///
-    /// A leader drops them earlier than its followers do. It may no longer append requests of that
-    /// age, and they would take up room that new requests need.
+    /// A leader drops them sooner than its followers, because it can no longer order them and they
+    /// would crowd out new requests.
     pub(crate) fn expire(&mut self, now: Instant, is_leader: bool, out: &mut Outbox) {
         let age_max = self.config.timing.order_age_max;
         let expired = if is_leader {
@@ -214,46 +197,39 @@ impl Bodies {
         out.counters_mut().unordered_requests_expired += expired as u64;
     }
 
-    /// Keeps the body of a request beyond its client's deadline, because an Append that this
-    /// follower has yet to add to its log refers to it.
+    /// Keeps a body past its client's deadline, because a pending Append refers to it.
     pub(crate) fn note_named(&mut self, identity: &Digest) {
         self.unordered.note_named(identity);
     }
 
-    /// Whether this node has the body of a request.
     pub(crate) fn has(&self, identity: &Digest, log: &Log) -> bool {
         self.unordered.contains(identity) || log.body_of(identity).is_some()
     }
 
-    /// Length of the body of a request, if this node has it. An entry that states a different
-    /// length refers to a different request.
+    /// Returns the length of a body we hold. An entry with any other length refers to a different
+    /// request.
     pub(crate) fn len_of(&self, identity: &Digest, log: &Log) -> Option<usize> {
-        let waiting = self
-            .unordered
-            .get(identity)
-            .map(|waiting| waiting.body.len());
-        waiting.or_else(|| log.body_of(identity).map(Bytes::len))
+        match self.unordered.get(identity) {
+            Some(waiting) => Some(waiting.body.len()),
+            None => log.body_of(identity).map(Bytes::len),
+        }
     }
 
-    /// Computes the identity of a request: the keyed hash by which log entries refer to it.
     pub(crate) fn identity_of(&self, head: &RequestHead, body: &[u8]) -> Digest {
         let key = &self.config.digest_key;
         let session = head.session.as_ref();
+        let digest = identity(key, head.client, head.number(), session, head.key, body);
         // A bundle and a single operation with the same bytes are different requests.
-        Digest(
-            identity(key, head.client, head.number(), session, head.key, body).0
-                ^ u128::from(head.operations() - 1),
-        )
+        Digest(digest.0 ^ u128::from(head.operations() - 1))
     }
 }
 
-/// Moving request bodies into and out of the log.
 impl Bodies {
-    /// Builds the next record of `log` by joining an entry, which holds only metadata, with the
-    /// body of its request. Removes that body from the set of requests that wait for a log entry.
+    /// Builds the next record of `log`, moving the entry's body out of the unordered set.
     ///
     /// # Panics
-    /// If the entry needs a body that this node does not have.
+    ///
+    /// If the entry needs a body that we don't have.
     pub(crate) fn join(
         &mut self,
         now: Instant,
@@ -269,6 +245,7 @@ impl Bodies {
                 at: now,
             };
         }
+
         let identity = entry.request.identity;
         if entry.request.session.is_none() {
             self.sessionless.ordered(now, &entry);
@@ -281,10 +258,12 @@ impl Bodies {
                 self.sessionless.expect_copy(now, identity);
             }
         }
+
         self.fetcher.done(&identity);
         let waiting = self.unordered.take(&identity);
-        // Behind a NAT this node's copy of a request for a session has another identity. The node
-        // has then fetched the leader's copy too, unless the body is empty.
+
+        // Behind NAT, our copy of a request to open a session has a different identity. In that
+        // case we've also fetched the leader's copy, unless the body is empty.
         let own = if entry.request.opens_session()
             && waiting.as_ref().is_none_or(|waiting| waiting.is_ordered)
         {
@@ -294,6 +273,7 @@ impl Bodies {
         } else {
             None
         };
+
         let client = |waiting: &Waiting| waiting.head.client;
         if entry.replier == self.config.me.node()
             && let Some(seen) = own.as_ref().map(client).or(waiting.as_ref().map(client))
@@ -302,12 +282,15 @@ impl Bodies {
             self.return_paths
                 .insert(log.last() + 1, &entry.request, seen);
         }
-        let kept = |waiting: Waiting| (waiting.body, waiting.arrival.began);
-        let waiting = waiting
-            .map(kept)
-            .or(own.map(kept).filter(|_| !entry.needs_body()));
-        // If a read is ordered again, or two leaders have ordered the same write, the log already
-        // has the body.
+
+        let body_and_time = |waiting: Waiting| (waiting.body, waiting.arrival.began);
+        let waiting = match waiting {
+            Some(waiting) => Some(body_and_time(waiting)),
+            None if entry.needs_body() => None,
+            None => own.map(body_and_time),
+        };
+        // The log already has the body if a read is ordered again, or two leaders ordered the same
+        // write.
         let body = waiting.or_else(|| log.body_of(&identity).map(|body| (body.clone(), now)));
         let (body, at) = match body {
             Some(found) if entry.needs_body() => found,
@@ -320,6 +303,7 @@ impl Bodies {
                 (Bytes::new(), now)
             }
         };
+
         LogRecord {
             term,
             entry,
@@ -328,25 +312,24 @@ impl Bodies {
         }
     }
 
-    /// Puts the request of `record` back among the requests without a log entry, because another
-    /// leader has overwritten its entry. The request can then get a new entry.
+    /// Returns the request of an overwritten entry to the unordered set, so that it can be ordered
+    /// again.
     pub(crate) fn put_back(&mut self, record: LogRecord) {
-        if record.entry.is_request() {
-            self.sessionless.withdraw(&record.entry.request.identity);
-            if !mutated!(ReplacedBodyLost) {
-                self.unordered
-                    .put_back(record.at, record.entry.request, record.body);
-            }
+        if !record.entry.is_request() {
+            return;
+        }
+
+        self.sessionless.withdraw(&record.entry.request.identity);
+        if !mutated!(ReplacedBodyLost) {
+            self.unordered
+                .put_back(record.at, record.entry.request, record.body);
         }
     }
 
-    /// Resets the tracking of request bodies after this node has installed a snapshot from another
-    /// node. Stops all fetches, and drops the requests that wait for a log entry. `sessionless` is
-    /// the snapshot's deduplication state for requests without a session.
+    /// Starts over from a received snapshot, whose deduplication state is `sessionless`.
     ///
-    /// `replaced` are the uncommitted records that this process had appended to the log that the
-    /// snapshot replaces. Their requests wait for a log entry again, unless `sessionless` shows
-    /// that the snapshot includes them.
+    /// `replaced` are the uncommitted records that this process had appended to the old log. Their
+    /// requests return to the unordered set, unless the snapshot is known to include them.
     pub(crate) fn restore(
         &mut self,
         now: Instant,
@@ -355,11 +338,11 @@ impl Bodies {
         out: &mut Outbox,
     ) {
         self.fetcher.clear();
-        // The snapshot does not say which of these requests it contains. As the next leader this
-        // node would order them again, and until then they would take the room of new ones.
-        out.counters_mut().unordered_requests_expired +=
-            self.unordered.expire_older(now, Duration::ZERO) as u64;
+        // We can't tell which of these requests the snapshot includes. They would crowd out new
+        // ones, and we'd order them again if we became leader.
+        self.discard_all(now, out);
         self.sessionless = sessionless;
+
         for record in replaced {
             if record.entry.is_request()
                 && !guard!(
@@ -373,9 +356,8 @@ impl Bodies {
         }
     }
 
-    /// Returns the source address from which this node received the request of the committed entry
-    /// at `index`. `None` unless it differs from the address in the entry, as it can behind NAT
-    /// (docs/internals/protocol/networks.md#clients-behind-nat).
+    /// Returns where we received this committed request from, if NAT makes that differ from the
+    /// address in its entry.
     pub(crate) fn take_return_path(
         &mut self,
         index: LogIndex,
@@ -385,9 +367,9 @@ impl Bodies {
     }
 }
 
-/// Recovery of bodies that multicast has lost.
+/// Recovery of lost bodies.
 impl Bodies {
-    /// Notes that this node lacks a request body, so that it is fetched from another node.
+    /// Schedules a fetch of a missing body.
     pub(crate) fn note_missing(&mut self, now: Instant, missing: Missing, out: &mut Outbox) {
         if !self.is_fetching(&missing.identity()) {
             out.counters_mut().bodies_missing += 1;
@@ -397,14 +379,11 @@ impl Bodies {
         }
     }
 
-    /// Whether this node lacks the request body with this digest, and is still trying to fetch it
-    /// from other nodes.
     pub(crate) fn is_fetching(&self, identity: &Digest) -> bool {
         self.fetcher.wants(identity)
     }
 
-    /// Handles a fragment of a request body that this node has fetched from the member `from`.
-    /// Returns the whole body if the node was missing it and now has all fragments.
+    /// Handles a fetched piece, and returns the body if that completes it.
     pub(crate) fn take_piece(
         &mut self,
         now: Instant,
@@ -414,17 +393,19 @@ impl Bodies {
     ) -> Option<Bytes> {
         let head = piece.head;
         let is_whole = piece.is_whole();
-        // A short body is checked first, so that a damaged reply does not end the questions for it.
+        // Verify a single-piece body up front, so that a corrupt reply doesn't cancel the fetch.
         let is_damaged = is_whole
             && guard!(
                 "short-body-not-genuine",
                 !self.is_genuine(&head, &piece.bytes)
             );
-        match if is_damaged {
+        let fetched = if is_damaged {
             Fetched::Unwanted
         } else {
             self.fetcher.received(now, from, piece)
-        } {
+        };
+
+        match fetched {
             Fetched::Part => {}
             Fetched::Whole(body)
                 if is_whole || !guard!("long-body-not-genuine", !self.is_genuine(&head, &body)) =>
@@ -437,31 +418,27 @@ impl Bodies {
         None
     }
 
-    /// Stops asking other nodes for the request body with the digest `identity`. Returns whether
-    /// that body was being fetched.
+    /// Returns whether the body was being fetched.
     pub(crate) fn stop_fetching(&mut self, identity: &Digest) -> bool {
         self.fetcher.done(identity)
     }
 
-    /// Stops fetching all bodies, because the term or this node's role has changed. The next
-    /// leader's entries show which bodies are still needed. Bodies that the old leader named may no
-    /// longer exist anywhere.
+    /// Cancels all fetches after a change of term or role, since the old leader's bodies may no
+    /// longer exist anywhere. The next leader's entries show which are still needed.
     pub(crate) fn forget_missing(&mut self) {
         self.fetcher.clear();
     }
 
-    /// Number of missing bodies.
     pub(crate) fn missing(&self) -> usize {
         self.fetcher.len()
     }
 
-    /// Time at which [`Self::fetch`] has to ask for the next missing body.
+    /// Returns when to call [`Self::fetch`] next.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         self.fetcher.next_due()
     }
 
-    /// Asks the members `sources` for the request bodies that this node lacks, if it is time to
-    /// request them or to retry.
+    /// Sends the fetches and retries that are due to `sources`.
     pub(crate) fn fetch(&mut self, sources: &[MemberId], cx: &mut Context<'_>) {
         for (peer, fetch) in self.fetcher.ask(cx.now, sources) {
             cx.counters().fetches_sent += 1;
@@ -469,16 +446,18 @@ impl Bodies {
         }
     }
 
-    /// Answers a Fetch with the requested body pieces that this node has, and with the identities
-    /// of the bodies that it lacks. Each reply message fits one datagram if possible.
+    /// Replies with the requested pieces that we hold and the identities of those we don't, in
+    /// datagram-sized messages where possible.
     pub(crate) fn handle_fetch(&mut self, to: MemberId, fetch: &Fetch, cx: &mut Context<'_>) {
         let raft = cx.raft;
         let budget = cx.out.packet_max().saturating_sub(128);
-        let mut reply = message::Bodies {
+        let empty_reply = || message::Bodies {
             found: Vec::new(),
             missing: Vec::new(),
         };
+        let mut reply = empty_reply();
         let mut len = 0;
+
         for item in &fetch.items {
             let Some(piece) = self.find(item, raft.log()) else {
                 if raft.log().is_only_in_journal(item.index)
@@ -494,27 +473,26 @@ impl Bodies {
                 }
                 continue;
             };
-            cx.counters().bodies_sent += u64::from(piece.number == 0);
+
+            if piece.number == 0 {
+                cx.counters().bodies_sent += 1;
+            }
             if raft.leader() == Some(to)
                 && Piece::range(piece.head.body_len as usize, piece.number.saturating_add(1))
                     .is_empty()
             {
                 self.unordered.note_sent(&item.identity, raft.term());
             }
+
             if len > 0 && len + piece.encoded_len() > budget {
-                let full = std::mem::replace(
-                    &mut reply,
-                    message::Bodies {
-                        found: Vec::new(),
-                        missing: Vec::new(),
-                    },
-                );
+                let full = std::mem::replace(&mut reply, empty_reply());
                 cx.send(to.node(), &Message::Bodies(full));
                 len = 0;
             }
             len += piece.encoded_len();
             reply.found.push(piece);
         }
+
         if len > 0 {
             cx.send(to.node(), &Message::Bodies(reply));
         }
@@ -535,15 +513,14 @@ impl Bodies {
         self.deferred.values().map(Vec::len).sum()
     }
 
-    /// Answers other nodes' requests for request bodies that first had to be read from the on-disk
-    /// journal. Those whose read has not completed keep waiting.
+    /// Retries the fetches that were waiting on a WAL read.
     pub(crate) fn answer_deferred(&mut self, cx: &mut Context<'_>) {
         for (to, items) in std::mem::take(&mut self.deferred) {
             self.handle_fetch(to, &Fetch { items }, cx);
         }
     }
 
-    /// Records that the member `from` lacks these bodies, so that this node asks another member.
+    /// Records that `from` doesn't have these bodies, so that we ask another member.
     pub(crate) fn note_unavailable(
         &mut self,
         now: Instant,
@@ -552,20 +529,19 @@ impl Bodies {
         out: &mut Outbox,
     ) {
         for identity in identities {
-            out.counters_mut().bodies_of_forward_ids_given_up +=
-                u64::from(self.fetcher.not_there(now, from, identity));
+            if self.fetcher.not_there(now, from, identity) {
+                out.counters_mut().bodies_of_forward_ids_given_up += 1;
+            }
         }
     }
 
-    /// Whether a request body received from another member matches the digest and the length in
-    /// `head`, the request's metadata.
+    /// Whether a fetched `body` matches the identity and length in `head`.
     pub(crate) fn is_genuine(&self, head: &RequestHead, body: &[u8]) -> bool {
         head.body_len as usize == body.len() && self.identity_of(head, body) == head.identity
             || mutated!(FetchedBodyUnchecked)
     }
 
-    /// Looks for the piece of a request body that another member asks for: first in the log, then
-    /// among the requests without a log entry.
+    /// Looks up a requested piece in the log, then in the unordered set.
     fn find(&self, item: &FetchItem, log: &Log) -> Option<Piece> {
         let in_log = |index| {
             log.read(index)
@@ -574,12 +550,11 @@ impl Bodies {
         if let Some(record) = in_log(item.index).or_else(|| in_log(log.find(&item.identity)?)) {
             return Some(Piece::of(record.entry.request, &record.body, item.piece));
         }
+
         let waiting = self.unordered.get(&item.identity)?;
         Some(Piece::of(waiting.head, &waiting.body, item.piece))
     }
 
-    /// Returns the length and the limit of each queue: missing bodies, pieces in flight, pieces
-    /// that wait for the journal, and remembered sessionless requests.
     pub(crate) fn queues(&self) -> [Queue; 4] {
         let limits = &self.config.limits;
         [
@@ -606,9 +581,6 @@ impl Bodies {
         ]
     }
 
-    /// Checks two invariants. The recorded number and total size of the requests that wait for a
-    /// log entry must match the stored requests. Every fetch in flight must be for a request body
-    /// that this node still lacks.
     pub(crate) fn check(&self) -> Result<(), String> {
         let waiting = || self.unordered.in_arrival_order();
         let found = (
@@ -662,12 +634,14 @@ mod tests {
             entry: Entry::settings(body.len(), START),
             body: Some(body),
         }]);
+
         assert_eq!(
             parts
                 .bodies
                 .recognise(&request(1).0, context!(parts, START)),
             Known::No
         );
+
         parts.log_request(1, 2);
         assert_eq!(
             parts
@@ -684,6 +658,7 @@ mod tests {
             session: None,
             ..request(seq).0
         });
+
         let replaced = heads.map(|head| LogRecord {
             term: 1,
             entry: Entry {
@@ -743,6 +718,7 @@ mod tests {
             identity: request(seq).0.identity,
             piece: 0,
         });
+
         parts.bodies.handle_fetch(
             member(3),
             &Fetch {
@@ -750,6 +726,7 @@ mod tests {
             },
             context!(parts, START),
         );
+
         let found = [1, 2]
             .map(request)
             .map(|(head, body)| Piece::of(head, &body, 0))
@@ -772,6 +749,7 @@ mod tests {
             };
             head.identity = parts.bodies.identity_of(&head, &body);
             body[message::PIECE_LEN] = last;
+
             parts
                 .bodies
                 .note_missing(START, Missing::of_entry(&head, 1), &mut parts.out);

@@ -1,12 +1,11 @@
-//! Decides which requests are marked, so that their clients slow down
-//! (docs/internals/protocol/flow-control.md).
+//! Decides which requests get congestion marks. See docs/internals/protocol/flow-control.md.
 //!
-//! A request waits in three places: in its socket, in the leader's queue, and behind the work that
-//! the applier has. The last wait lies in the future when the request is marked, so the wait of the
-//! oldest unanswered request stands in for it.
+//! A request waits in its socket, in the leader's queue, and behind the applier's work. That last
+//! wait is still ahead when it's marked, so the wait of the oldest unanswered request stands in for
+//! it.
 //!
-//! The backlog also measures the *pace* of the applier: its time for one request. Work that the
-//! applier has can no longer be dropped, so the node limits that work by its duration.
+//! The backlog also measures the applier's *pace*, its time per request. Dispatched work can't be
+//! dropped, so the node bounds it by duration.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -19,79 +18,66 @@ use crate::config::NodeConfig;
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
 
-/// Number of waiting requests that are needed just to keep the execution of the log busy. Two more
-/// are added for each worker thread. A smaller backlog does not count as congestion, however long
-/// each request takes.
+/// Queue depth needed just to keep the applier busy, plus two per worker. Anything less isn't
+/// congestion, however slow the requests.
 const BUSY: u64 = 8;
-/// Number of additional queued requests that do not count as congestion while the service's key
-/// lookups are waiting for the disk. The node then looks up the keys of many requests at once, so
-/// the usual allowance of 8 would halve its throughput.
+/// Extra depth allowed while key lookups wait for the disk. The keys of many requests are then read
+/// ahead at once, so `BUSY` alone would halve throughput.
 const BUSY_WHILE_COLD: u64 = 256;
 
-/// Threshold for ageing the node's counts of operations that had to wait in a persistent queue.
-/// There is one count for each client credential. When their sum reaches this number, all counts
-/// are halved, so that old traffic weighs less.
+/// Total at which the per-key counts are halved, so that old traffic weighs less.
 const SHARES_OVER: u32 = 512;
 
-/// Number of requests that may always be handed over for execution at a time, however slow the
-/// service is. Each worker thread adds two to this minimum.
+/// Requests that may always be in flight, however slow the service, plus two per worker.
 const CAPACITY_MIN: u64 = 4;
 
-/// Number of requests over which the applier's execution time per request is averaged.
+/// Number of requests over which the pace is averaged.
 const PACE_OVER: u64 = 32;
 
-/// Limits how fast the estimated execution time per request can rise, in nanoseconds. After one
-/// batch, the new estimate is at most `4 * old estimate + PACE_STEP`. The limit keeps a single
-/// pause of the process from looking like a slow service.
+/// One round can raise the pace to at most `4 * pace + PACE_STEP` nanoseconds, so that a single
+/// pause doesn't look like a slow service.
 const PACE_STEP: u64 = 50_000;
 
-/// Tracks the requests that were handed over for execution and have not finished. Detects whether
-/// they form a persistent queue, in which case clients should slow down.
+/// Tracks dispatched requests and detects when they form a standing queue.
 #[derive(Debug)]
 pub(crate) struct Backlog {
-    /// Batches of requests that were handed over for execution and are not finished yet, oldest
-    /// first. A batch is listed only if this node must reply to one of its requests.
+    /// Unfinished rounds with a request that we must answer, oldest first.
     rounds: VecDeque<Round>,
-    /// Number of all requests that the applier was given to execute.
+    /// Total requests dispatched.
     requests: u64,
-    /// Total number of requests that had been handed over for execution before the current batch:
-    /// an earlier value of `requests`.
+    /// Value of `requests` at the start of the current round.
     before: u64,
-    /// Number of direct reads among `requests`.
+    /// Direct reads among `requests`.
     reads: u64,
-    /// Number of those that the applier has reported.
     reads_done: u64,
     busy: u64,
-    /// Whether recent reads of the service's tables have waited for the disk; see
-    /// [`ApplyReport::is_cold`](crate::applier::ApplyReport::is_cold).
+    /// See [`ApplyReport::is_cold`](crate::applier::ApplyReport::is_cold).
     is_cold: bool,
     capacity_min: u64,
-    /// When the applier last finished a batch of requests, and the total number of requests up to
-    /// the end of that batch.
-    executed: (Instant, u64),
-    /// Estimated time to execute one request, in nanoseconds. It is an underestimate when execution
-    /// is often idle.
+    /// When the last completed round finished.
+    executed_at: Instant,
+    /// Value of `requests` at the end of that round.
+    executed: u64,
+    /// Estimated nanoseconds per request. Too low if the applier is often idle.
     pace: u64,
     queue: StandingQueue,
-    /// Whether the applier has at some point finished all its work since this node last checked a
-    /// request for congestion.
+    /// Whether the applier has drained since the last call to `mark`.
     has_caught_up: bool,
-    /// Number of recent operations that have met a persistent queue on this node: for each client
-    /// credential (key number), and in total.
-    shares: (BTreeMap<u32, u32>, u32),
+    /// Recent operations that met a standing queue, by client key.
+    shares: BTreeMap<u32, u32>,
+    shares_total: u32,
 }
 
+/// One batch of dispatched work, covering the request numbers `before..until`.
 #[derive(Clone, Copy, Debug)]
 struct Round {
     at: Instant,
     end: End,
-    /// Total number of requests that were handed over for execution before this batch of requests.
     before: u64,
-    /// Total number of requests up to the end of this batch.
     until: u64,
 }
 
-/// The last piece of work in a batch.
+/// The last item of work in a round.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum End {
     Entry(LogIndex),
@@ -111,34 +97,35 @@ impl Backlog {
             busy,
             is_cold: false,
             capacity_min: CAPACITY_MIN + 2 * config.workers as u64,
-            executed: (Instant::ZERO, 0),
+            executed_at: Instant::ZERO,
+            executed: 0,
             pace: 0,
             queue: StandingQueue::default(),
             has_caught_up: false,
-            shares: Default::default(),
+            shares: BTreeMap::new(),
+            shares_total: 0,
         }
     }
 
-    /// Records whether recent reads of the service's key-value tables had to wait for the disk.
     pub(crate) fn set_cold(&mut self, is_cold: bool) {
         self.is_cold = is_cold;
     }
 
-    /// Counts requests that the applier was given, and has to execute.
     #[inline]
     pub(super) fn add(&mut self, requests: u64) {
         self.requests += requests;
     }
 
-    /// Records that the applier was given a batch of entries, followed by `reads` direct reads.
+    /// Ends a round of entries followed by `reads` direct reads.
     ///
-    /// `answered` is the last unapplied entry that this node must answer. A batch without a new
-    /// such entry and without reads is not measured, because its execution may be deferred.
+    /// `answered` is the last unapplied entry that we must answer. A round with no new such entry
+    /// and no reads isn't measured, because its execution may be deferred.
     #[inline]
     pub(super) fn end_round(&mut self, now: Instant, answered: Option<LogIndex>, reads: u64) {
         self.requests += reads;
         self.reads += reads;
         let before = std::mem::replace(&mut self.before, self.requests);
+
         let end = match answered {
             _ if reads > 0 => End::Read(self.reads),
             Some(index) if self.last_entry() < Some(index) => End::Entry(index),
@@ -153,80 +140,73 @@ impl Backlog {
     }
 
     fn last_entry(&self) -> Option<LogIndex> {
-        self.rounds.iter().rev().find_map(|round| {
-            if let End::Entry(index) = round.end {
-                Some(index)
-            } else {
-                None
-            }
+        self.rounds.iter().rev().find_map(|round| match round.end {
+            End::Entry(index) => Some(index),
+            End::Read(_) => None,
         })
     }
 
-    /// Records that the applier has executed the entries up to `index`.
     #[inline]
     pub(super) fn applied(&mut self, now: Instant, index: LogIndex) {
         self.remove_complete(now, End::Entry(index));
     }
 
-    /// Records that the applier has executed the direct reads up to the number `last`.
     pub(super) fn reads_executed(&mut self, now: Instant, last: u64) {
         self.reads_done = self.reads_done.max(last);
         self.remove_complete(now, End::Read(last));
     }
 
-    /// Number of direct reads that the applier has not reported yet.
     pub(super) fn reads_left(&self) -> u64 {
         self.reads.saturating_sub(self.reads_done)
     }
 
-    /// Removes the batches up to the last one that is complete once the applier has `reached` this
-    /// work, and updates the pace.
+    /// Removes the rounds that are complete now that the applier has `reached` this work, and
+    /// updates the pace.
     #[inline]
     fn remove_complete(&mut self, now: Instant, reached: End) {
         let mut complete = 0;
         for (position, round) in self.rounds.iter().enumerate() {
-            match (round.end, reached) {
-                (End::Entry(end), End::Entry(done)) | (End::Read(end), End::Read(done))
-                    if end > done =>
-                {
-                    break;
+            let is_complete = match (round.end, reached) {
+                (End::Entry(end), End::Entry(done)) | (End::Read(end), End::Read(done)) => {
+                    end <= done
                 }
-                (End::Entry(_), End::Entry(_)) | (End::Read(_), End::Read(_)) => {
-                    complete = position + 1
-                }
-                _ => {}
+                _ => continue,
+            };
+            if !is_complete {
+                break;
             }
+            complete = position + 1;
         }
         if complete == 0 {
             return;
         }
 
-        let began = self.executed.0.max(self.rounds[0].at);
-        let before = self.executed.1;
-        self.executed = (now, self.rounds[complete - 1].until);
+        let started = self.executed_at.max(self.rounds[0].at);
+        let before = self.executed;
+        self.executed_at = now;
+        self.executed = self.rounds[complete - 1].until;
         for _ in 0..complete {
             self.rounds.pop_front();
         }
         self.has_caught_up |= self.rounds.is_empty();
-        let count = self.executed.1 - before;
-        let took = now.as_nanos().saturating_sub(began.as_nanos());
-        let mean = (self.pace * PACE_OVER.saturating_sub(count) + took) / count.max(PACE_OVER);
+
+        let count = self.executed - before;
+        let elapsed = now.as_nanos().saturating_sub(started.as_nanos());
+        let mean = (self.pace * PACE_OVER.saturating_sub(count) + elapsed) / count.max(PACE_OVER);
         if count > 0 {
             self.pace = mean.min(4 * self.pace + PACE_STEP);
         }
     }
 
-    /// Estimated number of requests that the applier executes within `time`; at least
-    /// `capacity_min`.
+    /// Estimates how many requests the applier can execute within `time`.
     #[inline]
     pub(crate) fn capacity(&self, time: Duration) -> usize {
         let time = time.as_nanos() as u64;
         usize::try_from((time / self.pace.max(1)).max(self.capacity_min)).unwrap_or(usize::MAX)
     }
 
-    /// Time that must remain until a client's deadline if its request is queued after `requests`
-    /// others. It is twice their estimated duration, because execution times vary. Zero if there
-    /// are only a few requests.
+    /// Returns the time to allow for `requests` queued requests: twice the estimate, since
+    /// execution times vary.
     #[inline]
     pub(crate) fn time_needed(&self, requests: u64) -> Duration {
         if requests < self.capacity_min {
@@ -235,74 +215,73 @@ impl Backlog {
         Duration::from_nanos(self.pace.saturating_mul(2 * requests))
     }
 
-    /// Time for which the oldest unanswered request has waited for the applier. Zero if too few
-    /// requests are waiting to count as congestion.
+    /// Returns how long the oldest unanswered request has waited, or zero if the queue is too
+    /// shallow to be congestion.
     #[inline]
     pub(crate) fn wait(&self, now: Instant) -> Duration {
-        let busy = || self.busy + if self.is_cold { BUSY_WHILE_COLD } else { 0 };
-        let is_queue = |round: &&Round| self.requests - round.before >= busy();
-        self.rounds
-            .front()
-            .filter(is_queue)
-            .map_or(Duration::ZERO, |round| now.since(round.at))
+        let Some(oldest) = self.rounds.front() else {
+            return Duration::ZERO;
+        };
+        let busy = self.busy + if self.is_cold { BUSY_WHILE_COLD } else { 0 };
+        if self.requests - oldest.before < busy {
+            return Duration::ZERO;
+        }
+
+        now.since(oldest.at)
     }
 
-    /// Returns the congestion signal for the reply to `request`, which has waited in this node
-    /// since `queued`. Like an ECN mark, it makes the client slow down if the node's queue does not
-    /// drain.
+    /// Returns the congestion mark for `request`, which has waited here since `queued`.
     ///
-    /// `has_passed` says that the request may have overtaken others that have waited longer. A
-    /// short wait then does not show that the queue has drained.
+    /// If it may have overtaken older requests, a short wait doesn't prove that the queue has
+    /// drained.
     #[inline]
     pub(crate) fn mark(
         &mut self,
         now: Instant,
         request: &RequestHead,
         queued: Instant,
-        has_passed: bool,
+        may_have_overtaken: bool,
     ) -> Mark {
-        // As in CoDel, a queue that has been empty does not stand, even if no request has met it
-        // so.
+        // As in CoDel, a queue that has drained isn't standing, even if no request saw it empty.
         if std::mem::take(&mut self.has_caught_up)
             && now.since(queued) <= TARGET_DELAY
-            && !has_passed
+            && !may_have_overtaken
         {
             self.queue = StandingQueue::default();
         }
         let wait = now.since(queued) + self.wait(now);
-        if has_passed && wait <= TARGET_DELAY {
+        if may_have_overtaken && wait <= TARGET_DELAY {
             return Mark::NONE;
         }
-        Mark::of(
-            self.queue
-                .observe(now, wait)
-                .filter(|_| self.has_its_share(request.key, request.operations().into())),
-        )
-    }
 
-    /// Returns whether the requests of the client credential `key` should get congestion marks,
-    /// which tell a client to slow down. First adds `operations`, which met a standing queue, to
-    /// that credential's count. The result is true if this count is at least half the mean over all
-    /// credentials.
-    ///
-    /// Without this rule, one client could ignore its marks while the others slow down until they
-    /// send nothing.
-    fn has_its_share(&mut self, key: u32, operations: u32) -> bool {
-        let (counts, total) = &mut self.shares;
-        if *total >= SHARES_OVER {
-            counts.values_mut().for_each(|count| *count /= 2);
-            counts.retain(|_, count| *count > 0);
-            *total = counts.values().sum();
+        match self.queue.observe(now, wait) {
+            Some(delay) if self.count_against_share(request.key, request.operations().into()) => {
+                Mark::of(Some(delay))
+            }
+            _ => Mark::of(None),
         }
-        *total += operations;
-        let count = *counts
-            .entry(key)
-            .and_modify(|count| *count += operations)
-            .or_insert(operations);
-        2 * count * counts.len() as u32 >= *total
     }
 
-    /// Number of unfinished batches with a request that this node must answer.
+    /// Adds `operations` to the count for `key`, and returns whether that is at least half the
+    /// mean.
+    ///
+    /// Only such keys are marked. Otherwise one client could ignore its marks while the others back
+    /// off to nothing.
+    fn count_against_share(&mut self, key: u32, operations: u32) -> bool {
+        if self.shares_total >= SHARES_OVER {
+            self.shares.retain(|_, count| {
+                *count /= 2;
+                *count > 0
+            });
+            self.shares_total = self.shares.values().sum();
+        }
+
+        self.shares_total += operations;
+        let count = self.shares.entry(key).or_default();
+        *count += operations;
+        2 * *count * self.shares.len() as u32 >= self.shares_total
+    }
+
     pub(super) fn len(&self) -> usize {
         self.rounds.len()
     }
@@ -419,8 +398,13 @@ mod tests {
     #[test]
     fn a_request_that_has_passed_the_queue_is_not_marked_and_does_not_end_the_marks() {
         let mut backlog = Backlog::new(&Parts::new(|_| {}).config);
-        let mut is_marked = |now, wait, has_passed| {
-            backlog.mark(at(now), &RequestHead::NONE, at(now - wait), has_passed) != Mark::NONE
+        let mut is_marked = |now, wait, may_have_overtaken| {
+            backlog.mark(
+                at(now),
+                &RequestHead::NONE,
+                at(now - wait),
+                may_have_overtaken,
+            ) != Mark::NONE
         };
         assert!(!is_marked(10, 5, false) && is_marked(30, 5, false));
         assert!(!is_marked(31, 0, true) && is_marked(32, 5, true));

@@ -1,13 +1,11 @@
-//! Hands committed entries to the applier, and knows how far it has come
-//! (docs/internals/protocol/normal-case.md#apply-and-reply).
+//! Dispatches committed entries to the applier and tracks its progress.
 //!
-//! This part also decides when the applier gets nothing: after its service has panicked
-//! (docs/internals/protocol/divergence.md#panics), and while its state differs from that of the
-//! majority (docs/internals/protocol/divergence.md#replicas-that-differ). Both end with a snapshot,
-//! so several methods take `kept`, the snapshots in the snapshot store by index.
+//! Dispatch pauses after the service panics, and while the state differs from the majority's. Both
+//! are resolved by a snapshot, so several methods take `kept`, the stored snapshots in index order.
+//! After a restart, the state is unverified until the replay has reproduced the stored hashes.
 //!
-//! After a restart the state is unverified until the replay has given the stored hashes
-//! (docs/internals/protocol/divergence.md#replicas-that-differ).
+//! See docs/internals/protocol/normal-case.md#apply-and-reply and
+//! docs/internals/protocol/divergence.md#replicas-that-differ.
 
 mod backlog;
 mod bundles;
@@ -28,7 +26,7 @@ pub(crate) use self::backlog::Backlog;
 use self::bundles::Bundles;
 use self::divergence::Divergence;
 use self::lag::Lag;
-use self::reads_alone::ReadsAlone;
+use self::reads_alone::QueuedReads;
 use self::replay::{Comparison, Replay};
 use super::bodies::Bodies;
 use crate::applier::digests::StateDigest;
@@ -51,53 +49,71 @@ use crate::storage::hashes::{ConfirmedHashes, Outcome};
 /// How far this node has executed its log.
 pub(crate) struct Execution {
     config: Arc<NodeConfig>,
-    /// Highest index given to the applier, the component that executes committed entries.
+    /// Highest index handed to the applier.
     dispatched: LogIndex,
-    /// Highest index that the applier has executed.
     applied: LogIndex,
-    /// Index up to which this node executes entries without replying to their clients. These are
-    /// the entries that were loaded at this process's start and not overwritten since, and those
-    /// that it executes again after a panic.
+    /// Entries up to here are executed without replying, because they were loaded at startup or are
+    /// being re-executed after a panic.
     restored: LogIndex,
-    /// Highest index that the applier was ever given. Unlike `dispatched`, it does not go back when
-    /// the state is restored.
+    /// High-water mark of `dispatched`, which moves back when the state is restored.
     reached: LogIndex,
-    /// The log position at which the service has panicked on this node, if it has.
+    /// Where the service has panicked.
     halt: Option<Halt>,
-    /// The index of the log entry on which the service panicked, and the operator's choice of which
-    /// parts of that entry to skip. Both are recorded when the service's state is restored after
-    /// the panic.
-    revived: Option<(LogIndex, Skip)>,
-    /// By log index, the operations and callbacks of that entry that the applier (which executes
-    /// entries) was told to skip. Skipping gets a group past an entry on which the service panics.
+    /// The skip decision in effect when the state was last restored after a panic.
+    revived: Option<SkipDecision>,
+    /// What the applier was told to skip, by entry.
     skipped: BTreeMap<LogIndex, Skip>,
 
     bundles: Bundles,
     /// Index of the snapshot that the applier is installing.
     installing: Option<LogIndex>,
-    /// Lowest and highest log index of the snapshots that the applier was told to install. The
-    /// range starts anew when an installation is requested while no other is pending.
+    /// Index range of the snapshots requested since `installing` was last `None`.
     installs: RangeInclusive<LogIndex>,
-    /// The entries that this node must reply to, and that the applier has not reported as applied
-    /// yet. Each is (index, number of operations).
-    owed: VecDeque<(LogIndex, u8)>,
-    /// Index and body length of each unapplied entry that was read back from the log on disk, and
-    /// the sum of these lengths. These entries do not count towards the size limits of the
-    /// in-memory log.
-    from_journal: (VecDeque<(LogIndex, usize)>, usize),
+    /// Unapplied entries for which we are the replier.
+    owed: VecDeque<OwedReply>,
+    /// Unapplied entries read back from the WAL, which the in-memory log's limits don't cover.
+    from_wal: VecDeque<WalEntry>,
+    /// Total body length of `from_wal`.
+    from_wal_bytes: usize,
     backlog: Backlog,
-    reads_alone: ReadsAlone,
+    queued_reads: QueuedReads,
     lag: Lag,
     divergence: Divergence,
     replay: Replay,
-    /// The last index of the log at the time when the node was asked to stop.
+    /// The last log index when the node was asked to stop.
     stops_at: Option<LogIndex>,
 }
 
-/// Methods that track how far the applier has executed the committed entries.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct OwedReply {
+    index: LogIndex,
+    operations: u8,
+}
+
+#[derive(Clone, Copy)]
+struct WalEntry {
+    index: LogIndex,
+    body_len: usize,
+}
+
+/// The parts of an entry that the committed settings exclude from execution.
+#[derive(Clone, Copy, PartialEq)]
+struct SkipDecision {
+    index: LogIndex,
+    parts: Skip,
+}
+
+impl SkipDecision {
+    fn at(index: LogIndex, raft: &Consensus) -> Self {
+        Self {
+            index,
+            parts: raft.committed_settings().skip(index),
+        }
+    }
+}
+
 impl Execution {
-    /// Creates the tracker of how far the committed log has been executed, for a service that has
-    /// executed nothing yet. `log` is the log restored from disk, if any.
+    /// `log` is the log restored from disk, if any.
     pub(crate) fn new(config: &Arc<NodeConfig>, log: Option<&Log>) -> Self {
         Self {
             config: Arc::clone(config),
@@ -112,9 +128,10 @@ impl Execution {
             installing: None,
             installs: 0..=0,
             owed: VecDeque::new(),
-            from_journal: (VecDeque::new(), 0),
+            from_wal: VecDeque::new(),
+            from_wal_bytes: 0,
             backlog: Backlog::new(config),
-            reads_alone: ReadsAlone::default(),
+            queued_reads: QueuedReads::default(),
             lag: Lag::default(),
             divergence: Divergence::new(config),
             replay: Replay::new(config),
@@ -122,88 +139,73 @@ impl Execution {
         }
     }
 
-    /// Highest index that the applier was given.
     pub(crate) fn dispatched(&self) -> LogIndex {
         self.dispatched
     }
 
-    /// Highest index that the applier has executed.
     pub(crate) fn applied(&self) -> LogIndex {
         self.applied
     }
 
-    /// Number of operations in the entries up to `last` that the applier has not executed yet. An
-    /// entry with several operations (a bundle) counts as one until it is given to the applier.
+    /// Counts the unapplied operations up to `last`. A bundle counts as one until it's dispatched.
     pub(crate) fn operations_until(&self, last: LogIndex) -> u64 {
         last.saturating_sub(self.applied) + self.bundles.surplus()
     }
 
-    /// Iterates over the log entries whose clients this node has yet to answer, and yields the
-    /// number of operations in each.
+    /// Yields the number of operations in each entry that we have yet to answer.
     pub(crate) fn owed(&self) -> impl Iterator<Item = usize> {
-        self.owed
-            .iter()
-            .map(|(_, operations)| usize::from(*operations))
+        self.owed.iter().map(|owed| usize::from(owed.operations))
     }
 
-    /// Whether the applier has reached its limit of unexecuted operations (`window_entries_max`).
     pub(crate) fn is_window_full(&self) -> bool {
         self.operations_until(self.dispatched) >= self.config.limits.window_entries_max as u64
     }
 
-    /// Whether the applier would probably execute one more request before its client's `deadline`.
+    /// Whether one more request would probably be executed before `deadline`.
     pub(crate) fn is_in_time(&self, now: Instant, deadline: Instant) -> bool {
-        now + self
-            .backlog
-            .time_needed(self.operations_until(self.dispatched))
-            < deadline
+        let operations = self.operations_until(self.dispatched);
+        now + self.backlog.time_needed(operations) < deadline
     }
 
-    /// Whether a duplicate of the read request `head` is already waiting to be executed. Used only
-    /// in mode `unreplicated`.
+    /// Whether a copy of this read is already queued, in `unreplicated` mode.
     pub(crate) fn has_read(&self, head: &RequestHead) -> bool {
-        self.reads_alone.contains(head)
+        self.queued_reads.contains(head)
     }
 
-    /// Returns the tracker of committed requests that still wait for execution. This backlog
-    /// determines the congestion signal that replies carry to clients.
     pub(crate) fn backlog_mut(&mut self) -> &mut Backlog {
         &mut self.backlog
     }
 
-    /// Ends one batch of work for the applier, which had this number of direct `reads`.
+    /// Ends a batch of applier work that included `reads` direct reads.
     pub(crate) fn end_round(&mut self, now: Instant, reads: u64) {
-        self.backlog
-            .end_round(now, self.owed.back().map(|(index, _)| *index), reads);
+        let last_owed = self.owed.back().map(|owed| owed.index);
+        self.backlog.end_round(now, last_owed, reads);
     }
 
-    /// Notes that the applier has executed the direct reads up to the number `last`.
+    /// Records that the direct reads up to number `last` were executed.
     pub(crate) fn handle_reads_executed(&mut self, now: Instant, last: u64) {
         self.backlog.reads_executed(now, last);
     }
 
-    /// Index of the snapshot that the applier is installing.
     pub(crate) fn installing(&self) -> Option<LogIndex> {
         self.installing
     }
 
-    /// Returns the range of log indexes of the snapshots that this node may still have to open in
-    /// order to install them. `None` if it is installing no snapshot.
+    /// Returns the index range of the snapshots that the applier may still need to open.
     pub(crate) fn installs(&self) -> Option<RangeInclusive<LogIndex>> {
         self.installing.map(|_| self.installs.clone())
     }
 
-    /// Returns the index after which this node may still have to execute entries.
+    /// Returns the index after which entries may still have to be executed.
     pub(crate) fn needs_after(&self) -> LogIndex {
         self.applied.max(self.installing.unwrap_or(0))
     }
 
-    /// Index of the entry on which the service has panicked on this node, if any.
+    /// Returns the index of the entry on which the service has panicked.
     pub(crate) fn halted(&self) -> Option<LogIndex> {
         self.halt.map(|halt| halt.index)
     }
 
-    /// The log position at which the service has panicked on this node, if it has.
     pub(crate) const fn halt(&self) -> Option<Halt> {
         self.halt
     }
@@ -213,25 +215,23 @@ impl Execution {
         self.halt.is_none() && self.divergence.diverged_at().is_none()
     }
 
-    /// The comparison of this replica's state with those of the other members.
     pub(crate) fn divergence(&self) -> &Divergence {
         &self.divergence
     }
 
-    /// Whether some entries that were in the log when this process started are not applied yet.
+    /// Whether entries loaded at startup are still unapplied.
     pub(crate) fn is_replaying(&self) -> bool {
         self.applied() < self.restored
     }
 
-    /// Returns whether the replay of the log after a restart has been checked against all state
-    /// hashes that the node stored before the restart. Until then, nothing that depends on the
-    /// state may leave the node.
+    /// Whether the replay has been checked against all stored hashes. Until then, nothing that
+    /// depends on the state may leave the node.
     pub(crate) fn is_verified(&self) -> bool {
         self.replay.next().is_none()
     }
 
-    /// Checks whether a local read may see the state after the dispatched entries
-    /// (docs/internals/protocol/services.md#local-reads).
+    /// Checks that a local read may see the dispatched state. See
+    /// docs/internals/protocol/services.md#local-reads.
     pub(crate) fn check_readable(&self, log: &Log, cluster: ClusterId) -> Result<(), Unavailable> {
         if self.config.mode == Mode::Unreplicated {
             return Ok(());
@@ -246,13 +246,11 @@ impl Execution {
             return Err(Unavailable::Restoring);
         }
 
-        // Earlier reads may have seen any entry that was stored before the start, or dispatched
-        // before a reset. A node that has lost its log learns from the leader how far they may have
-        // come.
+        // Earlier reads may have seen any entry stored before startup or dispatched before a reset.
+        // A node that lost its log relies on the leader's commit index instead.
         let is_current =
             self.dispatched >= self.restored.max(self.reached) && self.up_to_date_at().is_some();
-        // Before its first settings, the state has no active version or is that of a replaced
-        // cluster.
+        // Until its first settings, the state has no active version or is the replaced cluster's.
         let is_of_cluster =
             cluster.is_complete() && log.settings_at(self.dispatched).cluster == cluster;
         if is_current && is_of_cluster {
@@ -262,73 +260,70 @@ impl Execution {
         }
     }
 
-    /// Whether this node, while replaying its log after a restart, has yet to re-execute the entry
-    /// at `index`. True only for entries that a quorum had already executed before the restart.
+    /// Whether a quorum executed `index` before the restart, and our replay has yet to reach it.
     pub(crate) fn was_executed_before(&self, index: LogIndex) -> bool {
         self.replay.covers(index)
     }
 
-    /// Whether this node agrees to upgrade the cluster to its program's service version. It refuses
-    /// while its state is unverified or diverged, or its service has panicked. The operator can
-    /// then still go back to the previous program.
+    /// An unverified, diverged or halted node vetoes upgrades, so that the operator can still roll
+    /// back to the previous build.
     pub(crate) fn agrees_to_upgrade(&self) -> bool {
         self.is_sound() && self.is_verified()
     }
 
-    /// Notes that the applier has executed the entries up to `index`. Returns how many of their
-    /// operations this node has answered.
+    /// Records that entries up to `index` were executed, and returns how many operations we
+    /// answered.
     pub(crate) fn handle_applied(&mut self, now: Instant, index: LogIndex) -> usize {
         assert!(
             index <= self.dispatched,
             "the applier executes only entries that it was given"
         );
+
         self.applied = index;
-        // A repair may queue the snapshot of an index behind the entry of that index.
+        // A repair may queue a snapshot after the entry with the same index.
         self.installing.take_if(|installing| *installing < index);
         self.backlog.applied(now, index);
-        self.reads_alone.applied(index);
+        self.queued_reads.applied(index);
         self.bundles.applied(index);
-        while let Some((_, len)) = self
-            .from_journal
-            .0
-            .front()
-            .copied()
-            .filter(|(at, _)| *at <= index)
+
+        while let Some(&entry) = self.from_wal.front()
+            && entry.index <= index
         {
-            self.from_journal.0.pop_front();
-            self.from_journal.1 -= len;
+            self.from_wal.pop_front();
+            self.from_wal_bytes -= entry.body_len;
         }
+
         let mut answered = 0;
-        while let Some(&(_, operations)) = self.owed.front().filter(|(owed, _)| *owed <= index) {
+        while let Some(&owed) = self.owed.front()
+            && owed.index <= index
+        {
             self.owed.pop_front();
-            answered += usize::from(operations);
+            answered += usize::from(owed.operations);
         }
         answered
     }
 
-    /// Notes that the applier has installed the snapshot of `index`.
     pub(crate) fn handle_installed(&mut self, index: LogIndex) {
         self.installing.take_if(|installing| *installing <= index);
     }
 
-    /// Records whether execution has halted because the service panicked. `Some` says where it
-    /// panicked; `None` means that its state has since been restored. Returns whether the recorded
-    /// value has changed.
+    /// Records a panic, or with `None` the recovery from one. Returns whether that is a change.
     pub(crate) fn handle_halted(&mut self, halt: Option<Halt>, out: &mut Outbox) -> bool {
-        let is_new = !out.is_stopped() && halt != self.halt;
-        if is_new {
-            self.halt = halt;
-            out.counters_mut().halts += u64::from(halt.is_some());
+        if out.is_stopped() || halt == self.halt {
+            return false;
         }
-        is_new
+
+        self.halt = halt;
+        if halt.is_some() {
+            out.counters_mut().halts += 1;
+        }
+        true
     }
 
-    /// Records the leader's commit index. This node is up to date once it has executed the log up
-    /// to that index.
+    /// Records the leader's commit index, which we must reach to be up to date.
     ///
-    /// The index is ignored until an entry of the current term is committed, because before that it
-    /// may be too low. After a restart of all nodes, for example, it starts far below the last
-    /// stored entry.
+    /// It's ignored until an entry of the current term commits, because before that it may be far
+    /// too low, for example after all nodes restart.
     pub(crate) fn note_commit_of_leader(
         &mut self,
         now: Instant,
@@ -336,22 +331,24 @@ impl Execution {
         raft: &Consensus,
     ) {
         if raft.commit_is_current() {
-            self.lag.note(now, commit.max(raft.commit()), self.applied);
+            self.lag
+                .record(now, commit.max(raft.commit()), self.applied);
         }
     }
 
-    /// Returns the latest time T such that this node has executed every entry that was committed at
-    /// T. Returns `None` if there is no such time, or if the node has not yet verified its state
-    /// after a restart.
+    /// Returns the latest time whose committed entries have all been executed, if the state is
+    /// verified.
     pub(crate) fn up_to_date_at(&self) -> Option<Instant> {
-        self.lag
-            .reached(self.applied)
-            .filter(|_| self.is_verified())
+        let reached = self.lag.reached(self.applied)?;
+        if self.is_verified() {
+            Some(reached)
+        } else {
+            None
+        }
     }
 
-    /// Records that a new leader has overwritten the log from index `first` onward. A node sends no
-    /// client replies for entries that it loaded from disk at startup. This call ends that range
-    /// before `first`, so that replies to the new entries are not suppressed.
+    /// Records that the log was overwritten from `first` on, so that replies to the new entries
+    /// aren't suppressed.
     pub(crate) fn replace_from(&mut self, first: LogIndex) {
         assert!(
             first > self.dispatched,
@@ -360,11 +357,9 @@ impl Execution {
         self.restored = self.restored.min(first - 1);
     }
 
-    /// Returns the length and the limit of two queues: the unapplied entries given to the applier,
-    /// and the replies that this node has yet to send.
     pub(crate) fn queues(&self) -> [Queue; 2] {
         let window = self.config.limits.window_entries_max;
-        // A snapshot that waits for the applier is no entry, however many it covers.
+        // Entries covered by a pending snapshot don't count.
         let entries = self.dispatched - self.needs_after();
         [
             Queue::new("entries with the applier", entries as usize, window),
@@ -372,9 +367,6 @@ impl Execution {
         ]
     }
 
-    /// Checks that only committed log entries were handed over for execution. Also checks that this
-    /// node owes replies to clients only for entries that it has not executed yet. The error
-    /// describes the violated invariant.
     pub(crate) fn check(&self, raft: &Consensus) -> Result<(), String> {
         let Self {
             applied,
@@ -394,13 +386,15 @@ impl Execution {
             self.installing <= Some(dispatched),
             "the applier has a later snapshot than entry {dispatched}"
         );
+
         let is_ordered = self.owed.iter().is_sorted()
-            && self.owed.front().is_none_or(|(owed, _)| *owed > applied);
+            && self.owed.front().is_none_or(|owed| owed.index > applied);
         invariant!(
             is_ordered,
             "replies are owed for {:?}, and entry {applied} is applied",
             self.owed
         );
+
         let rounds = self.backlog.len() as u64;
         invariant!(
             rounds <= self.reached.max(dispatched) - applied + self.backlog.reads_left(),
@@ -410,12 +404,12 @@ impl Execution {
     }
 }
 
-/// Methods that hand work, such as committed entries, to the applier, which executes it on the
-/// service.
+/// Dispatching work to the applier.
 impl Execution {
-    /// Hands the committed and persisted entries, in order, to the applier, which executes them. At
-    /// most `window_entries_max` of them may be unapplied, so that a slow service does not
-    /// accumulate work without bound. It stops after the entry `limit`.
+    /// Dispatches committed and persisted entries up to `limit`.
+    ///
+    /// At most `window_entries_max` operations may be unapplied, which bounds the queue in front of
+    /// a slow service.
     pub(crate) fn dispatch(
         &mut self,
         limit: LogIndex,
@@ -427,58 +421,48 @@ impl Execution {
         if self.divergence.diverged_at().is_some() || !self.may_execute(kept, cx) {
             return;
         }
-        let ahead_max = self.config.limits.window_entries_max as u64;
-        let compared = self.replay.next().unwrap_or(LogIndex::MAX);
-        guard!(
-            "replay-past-stored-hash",
-            compared < raft.applicable().min(self.applied + ahead_max).min(limit)
-        );
-        let applicable = raft
-            .applicable()
-            .min(self.applied + ahead_max)
-            .min(compared)
-            .min(limit);
-        while self.dispatched < applicable && !self.is_window_full() {
+
+        let window_end = self.applied + self.config.limits.window_entries_max as u64;
+        let dispatchable = raft.applicable().min(window_end).min(limit);
+        let next_hash_at = self.replay.next().unwrap_or(LogIndex::MAX);
+        guard!("replay-past-stored-hash", next_hash_at < dispatchable);
+        let last = dispatchable.min(next_hash_at);
+
+        while self.dispatched < last && !self.is_window_full() {
             let index = self.dispatched + 1;
             let log = raft.log();
             let Some(record) = log.read(index) else {
-                return assert!(
+                assert!(
                     log.is_only_in_journal(index),
                     "the log keeps entries until they are applied"
                 );
+                return;
             };
-            if index < log.first() && self.from_journal.1 >= self.config.limits.window_bytes_max {
+            if index < log.first() && self.from_wal_bytes >= self.config.limits.window_bytes_max {
                 return;
             }
-            // A recovery has kept this entry, but the lost majority may have replaced it, and
-            // granted the same lock to another client. So no node answers it, also none that joins
-            // later.
+
+            // If a recovery kept this entry, the lost majority may have replaced it and, say,
+            // granted the same lock to another client. No node may answer it, not even one that
+            // joins later.
             let is_inherited = !log.settings_at(index).cluster.agrees_with(cx.out.cluster());
             let is_mine = record.entry.replier == self.config.me.node();
-            // An entry names its replier by node id, but only voters are chosen. If this
-            // incarnation was none yet, its predecessor has answered, and the client may have
-            // reused the request id.
+            // Repliers are voters, identified by node id. If this incarnation wasn't a voter yet,
+            // its predecessor answered, and the client may have reused the request id since.
             let is_of_predecessor = is_mine && !log.membership_at(index).is_voter(self.config.me);
             let replayed = index <= self.restored
                 || is_inherited && !mutated!(RecoveredTailAnswered)
                 || guard!("reply-to-predecessors-entry", is_of_predecessor)
                     && !mutated!(EarlierIncarnationAnswered);
+
             if record.entry.kind == EntryKind::Settings
                 && !(self.can_change_at(index, log, cx.out)
                     && self.agrees_with_skips(index, log, cx.out))
             {
                 return;
             }
-            if !log.settings().skipped.is_empty() {
-                let parts = raft.committed_settings().skip(index);
-                if !parts.covers(log.settings().skip(index)) {
-                    guard!("skip-not-committed");
-                    return; // The latest decision about this entry is not committed yet.
-                }
-                if raft.committed_settings().skips(index) {
-                    self.skipped.insert(index, parts);
-                    cx.out.apply(Work::Skip(index, parts));
-                }
+            if !log.settings().skipped.is_empty() && !self.dispatch_skip(index, raft, cx.out) {
+                return;
             }
             verify!(
                 index <= raft.commit().min(raft.persisted()),
@@ -488,10 +472,12 @@ impl Execution {
                 self.replay.next().is_none_or(|next| index <= next),
                 "a replay waits at each stored hash"
             );
+
             let body = record.body.clone();
             if index < log.first() {
-                self.from_journal.0.push_back((index, body.len()));
-                self.from_journal.1 += body.len();
+                let body_len = body.len();
+                self.from_wal.push_back(WalEntry { index, body_len });
+                self.from_wal_bytes += body_len;
             }
             let committed = Committed {
                 index,
@@ -504,29 +490,57 @@ impl Execution {
             self.dispatched = index;
             let is_new = index > self.reached;
             self.reached = self.reached.max(index);
-            let operations = committed.entry.request.operations();
+
             guard!(
                 "reply-to-recovered-entry",
                 is_mine && is_inherited && index > self.restored
             );
             if is_mine && !replayed && is_new {
-                self.owed.push_back((index, operations));
-                if let Some(seen) = bodies.take_return_path(index, &committed.entry.request) {
-                    cx.out.apply(Work::ReplyAt(index, seen));
-                }
-                cx.counters().replies_assigned += u64::from(operations);
+                self.owe_reply(index, &committed.entry.request, bodies, cx);
             }
+
             let begins_period = self.divergence.begins_period(committed.entry.time);
-            self.hand_over(committed, cx.out);
-            // The other members have long forgotten their hashes of replayed entries.
-            if begins_period && !replayed || index == compared {
+            self.submit(committed, cx.out);
+            // The other members have long since dropped their hashes of replayed entries.
+            if begins_period && !replayed || index == next_hash_at {
                 self.divergence.request_digest(index, cx.out);
             }
         }
     }
 
-    /// Hands `entry` and its `body` to the applier, which executes them on the service. This is for
-    /// the mode `unreplicated`, in which entries are executed without being stored in a log.
+    /// Tells the applier what to skip at `index`, if anything. Returns `false` while the latest
+    /// decision about that entry is uncommitted.
+    fn dispatch_skip(&mut self, index: LogIndex, raft: &Consensus, out: &mut Outbox) -> bool {
+        let parts = raft.committed_settings().skip(index);
+        if !parts.covers(raft.log().settings().skip(index)) {
+            guard!("skip-not-committed");
+            return false;
+        }
+
+        if raft.committed_settings().skips(index) {
+            self.skipped.insert(index, parts);
+            out.apply(Work::Skip(index, parts));
+        }
+        true
+    }
+
+    #[inline]
+    fn owe_reply(
+        &mut self,
+        index: LogIndex,
+        request: &RequestHead,
+        bodies: &mut Bodies,
+        cx: &mut Context<'_>,
+    ) {
+        let operations = request.operations();
+        self.owed.push_back(OwedReply { index, operations });
+        if let Some(address) = bodies.take_return_path(index, request) {
+            cx.out.apply(Work::ReplyAt(index, address));
+        }
+        cx.counters().replies_assigned += u64::from(operations);
+    }
+
+    /// Dispatches an entry in `unreplicated` mode, which has no log.
     #[inline(always)]
     pub(crate) fn dispatch_alone(
         &mut self,
@@ -541,48 +555,45 @@ impl Execution {
             entry.mark = self
                 .backlog
                 .mark(now, &entry.request, arrival.queued, false);
-            out.counters_mut().requests_marked += u64::from(entry.mark != Mark::NONE);
-            self.reads_alone.add(self.dispatched, &entry);
+            if entry.mark != Mark::NONE {
+                out.counters_mut().requests_marked += 1;
+            }
+            self.queued_reads.add(self.dispatched, &entry);
         }
-        let index = self.dispatched;
-        let received = arrival.began;
 
-        self.hand_over(
-            Committed {
-                index,
-                entry,
-                body,
-                received,
-                replayed: false,
-                part: Part::WHOLE,
-            },
-            out,
-        );
+        let index = self.dispatched;
+        let committed = Committed {
+            index,
+            entry,
+            body,
+            received: arrival.began,
+            replayed: false,
+            part: Part::WHOLE,
+        };
+        self.submit(committed, out);
         if entry.is_request() {
             self.backlog.end_round(now, Some(index), 0);
         }
     }
 
-    /// Passes a committed entry to the applier, which executes it, and counts its operations as
-    /// pending work.
     #[inline(always)]
-    fn hand_over(&mut self, committed: Committed, out: &mut Outbox) {
-        // An entry that is executed again after a panic is never reported as applied again.
+    fn submit(&mut self, committed: Committed, out: &mut Outbox) {
+        // An entry that's re-executed after a panic isn't reported as applied again.
         if committed.count() > 1 && committed.index > self.applied {
             self.bundles.add(committed.index, committed.count());
         }
-        // Hundreds of requests for sessions would make a slow service look fast.
+        // Count only service work, or a burst of session requests would make a slow service look
+        // fast.
         self.backlog
             .add(committed.count_for(self.config.me.node()).into());
         out.apply(Work::Apply(committed));
     }
 
-    /// Returns whether log entries may be executed now. After the service has panicked on an entry,
-    /// returns `false` until the cluster has decided to skip that entry.
+    /// Whether entries may be dispatched, which after a panic requires a committed decision to
+    /// skip.
     ///
-    /// Once that is decided, this call schedules a reset of the service and returns `true`.
-    /// Execution then restarts from one of the `kept` snapshots or from the start of the log. If
-    /// neither is possible, it stops the node and returns `false`.
+    /// Given that decision, this resets the service to a `kept` snapshot or the start of the log,
+    /// or stops the node if neither is possible.
     fn may_execute(
         &mut self,
         kept: impl Iterator<Item = SnapshotInfo>,
@@ -590,19 +601,22 @@ impl Execution {
     ) -> bool {
         let raft = cx.raft;
         let log = raft.log();
-        // If the log begins after the entry, a snapshot from behind it has replaced the state.
-        let is_open =
-            |at: &LogIndex| *at >= log.oldest() && self.revived != Some(skip_decision(*at, raft));
-        let Some(at) = self.halted().filter(is_open) else {
+        // If the log starts after the entry, a later snapshot has replaced the state.
+        let is_unresolved = |at: &LogIndex| {
+            *at >= log.oldest() && self.revived != Some(SkipDecision::at(*at, raft))
+        };
+        let Some(at) = self.halted().filter(is_unresolved) else {
             return true;
         };
-        // A panic in spite of the decision comes from another operation of the bundle.
-        let (_, decided) = skip_decision(at, raft);
-        if !raft.committed_settings().skips(at) || self.skipped.get(&at) == Some(&decided) {
+
+        // If we've panicked despite the decision, it was on another operation in the bundle.
+        let decision = SkipDecision::at(at, raft);
+        if !raft.committed_settings().skips(at) || self.skipped.get(&at) == Some(&decision.parts) {
             return false;
         }
-        // The applier reports no progress below the entries that it had reached, so no window could
-        // limit a replay from the journal.
+
+        // The applier reports no progress below its high-water mark, so the window couldn't bound a
+        // replay from the WAL.
         let snapshot = self
             .trusted(kept)
             .filter(|info| info.index < at && info.index + 1 >= log.first())
@@ -612,8 +626,13 @@ impl Execution {
             cx.out.stop(StopReason::CannotSkip { index: at });
             return false;
         }
-        tracing::info!(node = %self.config.me.node(), skipped = at, "the service starts again and skips an entry");
-        self.revived = Some(skip_decision(at, raft));
+
+        tracing::info!(
+            node = %self.config.me.node(),
+            skipped = at,
+            "restarting the service to skip an entry"
+        );
+        self.revived = Some(decision);
         self.restored = self.restored.max(self.applied);
         self.dispatched = snapshot.map_or(0, |info| info.index);
         self.bundles = Bundles::default();
@@ -624,10 +643,8 @@ impl Execution {
         true
     }
 
-    /// Whether the settings entry at `index` can be applied, given the log entries that it newly
-    /// tells all replicas to skip. Returns false if this node has not skipped one of them. If the
-    /// node has already executed that entry, it also stops, because its state differs from the
-    /// other replicas'.
+    /// Whether we've skipped everything that the settings at `index` newly skip. If we've executed
+    /// any of it instead, our state differs from the others' and the node stops.
     fn agrees_with_skips(&self, index: LogIndex, log: &Log, out: &mut Outbox) -> bool {
         let before = log.settings_at(index - 1);
         let was_skipped = |at: &LogIndex| {
@@ -635,16 +652,17 @@ impl Execution {
                 .skip(*at)
                 .and(self.skipped.get(at).copied().unwrap_or_default())
         };
-        let begins = log
+        let not_skipped = log
             .settings_at(index)
             .skipped
             .iter()
             .find(|(at, parts)| !was_skipped(at).covers(**parts));
-        let Some((&executed, _)) = begins else {
+        let Some((&executed, _)) = not_skipped else {
             return true;
         };
+
         if executed > self.applied {
-            // The applier has the entry, and has not reported yet whether the service panics on it.
+            // The applier hasn't reported yet whether the service panics on this entry.
             guard!("skip-of-entry-in-flight");
             return false;
         }
@@ -653,26 +671,20 @@ impl Execution {
         false
     }
 
-    /// Whether this program is compatible with the service version `in_force`. If not, the node
-    /// stops.
-    pub(crate) fn can_execute(&self, in_force: &Descriptor, out: &mut Outbox) -> bool {
-        stop_unless(self.config.service.check(in_force), out)
+    /// Whether this build is compatible with the `active` version. Stops the node if not.
+    pub(crate) fn can_execute(&self, active: &Descriptor, out: &mut Outbox) -> bool {
+        stop_unless(self.config.service.check(active), out)
     }
 
-    /// Whether this program can execute the settings entry at `index`, which may change the
-    /// cluster's service version. It must support both that version and the upgrade to it. If it
-    /// does not, this method tells the node through `out` to stop.
+    /// Whether this build supports the version set at `index`, and the upgrade to it. Stops the
+    /// node if not.
     fn can_change_at(&self, index: LogIndex, log: &Log, out: &mut Outbox) -> bool {
         let from = log.settings_at(index - 1).service_version();
-        stop_unless(
-            self.config
-                .service
-                .check_change(from, &log.settings_at(index).service),
-            out,
-        )
+        let to = &log.settings_at(index).service;
+        stop_unless(self.config.service.check_change(from, to), out)
     }
 
-    /// Tells the applier to replace its state with the snapshot `info`, and to continue from there.
+    /// Tells the applier to install a snapshot and continue from there.
     pub(crate) fn install(&mut self, info: SnapshotInfo, log: &Log, out: &mut Outbox) {
         verify!(
             info.index >= self.divergence.trusted_from(),
@@ -686,7 +698,8 @@ impl Execution {
             log.term_at(info.index).is_none_or(|term| term == info.term),
             "the log continues the snapshot"
         );
-        self.divergence.note_state_replaced(info.index, out);
+
+        self.divergence.handle_state_replaced(info.index, out);
         self.replay.pass(info.index, out);
         self.dispatched = info.index;
         let (oldest, newest) = self
@@ -695,20 +708,18 @@ impl Execution {
         self.installs = oldest.min(info.index)..=newest.max(info.index);
         self.installing = Some(info.index);
         self.bundles = Bundles::default();
+
         out.apply(Work::Install(info));
         let epoch = log.membership_at(info.index).epoch;
         out.apply(Work::Epoch(epoch));
     }
 
-    /// Returns whether this executable is compatible with every service version that the restored
-    /// `log` names, even in uncommitted entries. If it is not, this call stops the node.
+    /// Like [`Self::can_execute`], for every version in the restored `log`, committed or not.
     pub(crate) fn can_execute_all(&self, log: &Log, out: &mut Outbox) -> bool {
         stop_unless(self.config.service.check_log(&log.services()), out)
     }
 
-    /// Records that a received snapshot at `index` replaces the log. Returns the highest index of
-    /// the entries that were loaded from disk at startup and had not been overwritten before this
-    /// call.
+    /// Records that a snapshot at `index` replaces the log, and returns the previous `restored`.
     pub(crate) fn replace_log(&mut self, index: LogIndex) -> LogIndex {
         let restored = self.restored;
         self.restored = restored.min(index);
@@ -716,10 +727,9 @@ impl Execution {
     }
 }
 
-/// Comparison of this replica's state hashes with those of the other `members`, and repair of a
-/// state that has diverged.
+/// Divergence detection and repair.
 impl Execution {
-    /// Returns those of the `kept` snapshots that cannot contain a diverged state.
+    /// Filters out the snapshots that may contain a diverged state.
     pub(crate) fn trusted<I: Iterator<Item = SnapshotInfo>>(
         &self,
         kept: I,
@@ -728,8 +738,7 @@ impl Execution {
         kept.filter(move |info| !guard!("snapshot-from-before-repair", info.index < trusted_from))
     }
 
-    /// Registers the state hashes that were `stored` before a restart, so that replaying `log` can
-    /// be checked against them.
+    /// Registers the hashes `stored` before a restart, which the replay must reproduce.
     pub(crate) fn expect_hashes(
         &mut self,
         mut stored: ConfirmedHashes,
@@ -740,13 +749,10 @@ impl Execution {
         self.replay.expect(stored, out);
     }
 
-    /// Checks that replaying the log after a restart reproduces the earlier state, by comparing
-    /// `digest` with the state hash stored before the restart. Does nothing once the state is
-    /// verified.
+    /// Compares `digest` with the hash stored before the restart, if there is one.
     ///
-    /// Returns `Some` only if the hashes differ and an operator has accepted the difference. The
-    /// value is the log index that a new snapshot must cover to replace the stored hashes. Without
-    /// that snapshot, the next start would find the same difference.
+    /// If they differ and an operator has accepted that, returns the index that a new snapshot must
+    /// cover so that the next start doesn't find the same difference.
     pub(crate) fn check_replay(
         &mut self,
         now: Instant,
@@ -754,97 +760,96 @@ impl Execution {
         newest_snapshot: LogIndex,
         out: &mut Outbox,
     ) -> Option<LogIndex> {
-        match self
-            .replay
-            .compare(digest.comparable(self.config.program()), out)
-        {
+        let hash = digest.comparable(self.config.program());
+        match self.replay.compare(hash, out) {
             Comparison::None => {}
-            Comparison::Equal => self.divergence.note_replayed(digest.index),
+            Comparison::Equal => self.divergence.handle_replay_match(digest.index),
             Comparison::Held => {
                 self.divergence
-                    .note_held(digest.index, self.untouched(newest_snapshot), out)
+                    .resume_hold(digest.index, self.repair_min(newest_snapshot), out)
             }
             Comparison::Accepted(last) => {
-                // The nodes replay from different snapshots, so all their states may differ now.
+                // Nodes replay from different snapshots, so all their states may differ now.
                 self.divergence.defer();
                 return Some(last);
             }
-            // A fresh state would only hide that this program executes requests differently.
+            // A repair would only hide that this build executes requests differently.
             Comparison::Changed(changed) if changed.is_by_upgrade() => {
                 out.stop(StopReason::ChangedReplies(changed))
             }
             Comparison::Changed(changed) => {
-                self.divergence
-                    .note_changed(now, changed, self.untouched(newest_snapshot), out);
+                self.divergence.handle_replay_mismatch(
+                    now,
+                    changed,
+                    self.repair_min(newest_snapshot),
+                    out,
+                );
             }
         }
         None
     }
 
-    /// Asks for a hash of the state at the end of the log, because the node is about to stop.
-    /// Returns whether the node may stop now: a quorum has confirmed that hash, or this replica
-    /// cannot compute it.
+    /// Requests a final state hash before shutdown. Returns `true` once a quorum has confirmed it,
+    /// or if we can't compute it.
     pub(crate) fn confirm_before_stop(&mut self, cx: &mut Context<'_>) -> bool {
         let last = *self.stops_at.get_or_insert(cx.raft.log().last());
         let is_sound = self.is_verified() && self.is_sound();
         if !is_sound || self.dispatched == 0 || self.divergence.confirmed() >= last {
             return true;
         }
+
         self.divergence
             .request_digest_from(last, self.dispatched, cx.out);
         false
     }
 
-    /// Records a state hash of this replica, and sends it to the other members. Returns whether the
-    /// hash is usable, in which case the caller should run [`Self::judge_state`].
+    /// Records and broadcasts our own state hash. If this returns `true`, call
+    /// [`Self::judge_state`].
     pub(crate) fn share_digest(
         &mut self,
         digest: StateDigest,
         members: &[MemberId],
         cx: &mut Context<'_>,
     ) -> bool {
-        let counts = self.is_verified()
-            && self
-                .divergence
-                .add_own(digest.comparable(self.config.program()));
-        if counts {
-            self.divergence
-                .send_hash(cx.now, self.dispatched, members, cx.raft.term(), cx.out);
+        if !self.is_verified() {
+            return false;
         }
-        counts
+        let hash = digest.comparable(self.config.program());
+        if !self.divergence.add_own(hash) {
+            return false;
+        }
+
+        self.divergence
+            .send_hash(cx.now, self.dispatched, members, cx.raft.term(), cx.out);
+        true
     }
 
-    /// Records another member's hash of the replicated state. Returns `false` if that member has no
-    /// hash yet (its index is 0). After `true`, the caller should compare the hashes with
+    /// Records a peer's state hash, if it has one yet. If this returns `true`, call
     /// [`Self::judge_state`].
     pub(crate) fn note_state_hash(&mut self, from: MemberId, state: StateHash) -> bool {
         self.divergence.add_other(from, state)
     }
 
-    /// Compares the state hashes of all members, and stops using this replica's state if it has
-    /// diverged. Only a snapshot later than `newest_snapshot`, the index of the newest one that
-    /// this node has begun, may then replace the state.
+    /// Compares all members' hashes, and stops using our state if it has diverged. Returns a hash
+    /// to persist, if any.
     ///
-    /// Returns the state hash that the caller must persist, if there is one, together with the
-    /// outcome of its comparison.
+    /// `newest_snapshot` is the index of the latest snapshot that we've started.
     pub(crate) fn judge_state(
         &mut self,
         newest_snapshot: LogIndex,
         cx: &mut Context<'_>,
     ) -> Option<(StateHash, Outcome)> {
-        self.divergence.judge(self.untouched(newest_snapshot), cx)
+        self.divergence.judge(self.repair_min(newest_snapshot), cx)
     }
 
-    /// Returns the lowest log index that a snapshot must have to replace this node's current state.
-    /// The result is above `newest_snapshot`, the index of this node's newest snapshot, because a
-    /// restart always loads the newest one.
-    fn untouched(&self, newest_snapshot: LogIndex) -> LogIndex {
+    /// Returns the lowest index of a snapshot that may replace our state. It must be past
+    /// `newest_snapshot`, because a restart always loads the newest one.
+    fn repair_min(&self, newest_snapshot: LogIndex) -> LogIndex {
         self.dispatched.max(self.applied).max(newest_snapshot + 1)
     }
 
-    /// Sends the newest hash of this replica's state to the other `members` again, if that is due.
-    /// The node calls this at every tick. If the replay after a restart gave other hashes and no
-    /// member can supply a state, it stops the node instead.
+    /// Retransmits our latest hash when due. If the replay didn't reproduce the stored hashes and
+    /// no member can supply a state, stops the node instead.
     pub(crate) fn retransmit_state_hash(&mut self, members: &[MemberId], cx: &mut Context<'_>) {
         if self.is_verified() {
             self.divergence.retransmit_hash(
@@ -859,17 +864,14 @@ impl Execution {
         }
     }
 
-    /// Whether this replica's state must not be replaced by a snapshot. This holds if the state
-    /// differs from that of other replicas, but may be the correct one. It also holds while the
-    /// node replays its log after a restart, to check that a new executable computes the same
-    /// results as the old.
+    /// Whether no snapshot may replace our state, either because it's disputed and may be the
+    /// correct one, or because the replay is checking a new build against the old one's results.
     pub(crate) fn keeps_state(&self) -> bool {
-        self.divergence.is_repair_held() || self.is_sound() && self.replay.expects_other_program()
+        self.divergence.is_repair_held() || self.is_sound() && self.replay.involves_other_build()
     }
 
-    /// Accepts the leader's replicated state as correct, on an operator's command. This settles the
-    /// case in which the replicas' state hashes differ and none has a quorum. If this node has
-    /// diverged and its repair was on hold, a snapshot may now replace its state.
+    /// Accepts the leader's state on an operator's command, which resolves a dispute without a
+    /// quorum and releases a held repair.
     pub(crate) fn defer_to_leader(&mut self) {
         self.divergence.release_repair();
         if self.divergence.disputed_at().is_some() {
@@ -877,9 +879,11 @@ impl Execution {
         }
     }
 
-    /// Replaces a diverged state with a trusted snapshot from `kept`. If there is none and a repair
-    /// may begin now, returns the minimum index of a snapshot to fetch from another member. The log
-    /// stays, because its entries were acknowledged.
+    /// Replaces a diverged state with a trusted snapshot, keeping the log because its entries were
+    /// acknowledged.
+    ///
+    /// If there is no such snapshot and a repair may start, returns the minimum index of one to
+    /// fetch.
     pub(crate) fn repair_state(
         &mut self,
         kept: impl Iterator<Item = SnapshotInfo>,
@@ -890,46 +894,50 @@ impl Execution {
             guard!("repair-of-held-state");
             return None;
         }
+
         let trusted_from = self.divergence.trusted_from();
         let Some(info) = kept.filter(|info| info.index >= trusted_from).last() else {
-            return self.divergence.may_repair(cx.now).then_some(trusted_from);
+            if self.divergence.may_repair(cx.now) {
+                return Some(trusted_from);
+            }
+            return None;
         };
-        // The version may have changed among the entries that this node has not executed.
+
+        // The version may have changed in the entries that we haven't executed.
         if !guard!("repair-ahead-of-log", info.index > raft.applicable())
             && self.can_execute(&raft.log().settings_at(info.index).service, cx.out)
         {
             self.divergence.begin_repair(cx.now);
             // The snapshot also revives a service that has panicked.
-            self.revived = self.halted().map(|at| skip_decision(at, raft));
+            self.revived = self.halted().map(|at| SkipDecision::at(at, raft));
             self.install(info, raft.log(), cx.out);
         }
         None
     }
 
-    /// Puts this replica's state back into use although it has diverged from the other replicas,
-    /// because an operator lets this node continue alone. Returns whether the state had diverged.
+    /// Puts a diverged state back into use for a recovery. Returns whether it had diverged.
     pub(crate) fn accept_state(&mut self, out: &mut Outbox) -> bool {
-        // This node may never reach the commit indices of the leader that it has lost.
+        // We may never reach the lost leader's commit indexes.
         self.lag = Lag::default();
+
         let diverged_at = self.divergence.diverged_at();
         self.divergence.accept(out);
-        diverged_at
-            .inspect(|index| self.replay.accept(*index, out))
-            .is_some()
+        if let Some(index) = diverged_at {
+            self.replay.accept(index, out);
+        }
+        diverged_at.is_some()
     }
 }
 
-/// Returns the log index `at`, together with the parts of that entry that an operator has excluded
-/// from execution, according to the committed cluster settings. [`Execution::revived`] stores this
-/// pair.
-fn skip_decision(at: LogIndex, raft: &Consensus) -> (LogIndex, Skip) {
-    (at, raft.committed_settings().skip(at))
-}
-
-/// Stops the node if `fits` is an incompatibility error. Returns whether the program is compatible.
-fn stop_unless(fits: Result<(), Incompatibility>, out: &mut Outbox) -> bool {
-    fits.map_err(|incompatibility| out.stop(StopReason::Incompatible(incompatibility)))
-        .is_ok()
+/// Returns whether `compatibility` is `Ok`, and stops the node if not.
+fn stop_unless(compatibility: Result<(), Incompatibility>, out: &mut Outbox) -> bool {
+    match compatibility {
+        Ok(()) => true,
+        Err(incompatibility) => {
+            out.stop(StopReason::Incompatible(incompatibility));
+            false
+        }
+    }
 }
 
 #[cfg(test)]
@@ -941,7 +949,7 @@ mod tests {
     use crate::node::context::context;
     use crate::node::fixture::*;
 
-    /// Index of each entry in this work, and whether it is executed without a reply.
+    /// Returns the index and `replayed` flag of each entry in `work`.
     fn entries(work: Vec<Work>) -> Vec<(LogIndex, bool)> {
         let entry = |work| {
             if let Work::Apply(entry) = work {
@@ -968,6 +976,7 @@ mod tests {
         let mut parts = Parts::following(|_| ());
         parts.extend(blanks(1));
         assert_eq!(entries(parts.commit()), [(1, false)]);
+
         let log = parts.replica.raft().log();
         parts.execution.install(
             SnapshotInfo {
@@ -979,6 +988,7 @@ mod tests {
             log,
             &mut parts.out,
         );
+
         parts.execution.handle_applied(START, 1);
         assert_eq!(parts.execution.installs(), Some(1..=1));
         parts.execution.handle_installed(1);
@@ -989,13 +999,14 @@ mod tests {
     fn the_applier_gets_at_most_a_window_of_bytes_from_the_journal() {
         let mut parts = Parts::following(|config| {
             config.durable = true;
-            (
-                config.limits.retention.entries_max,
-                config.limits.window_bytes_max,
-            ) = (0, 1);
+            config.limits.retention.entries_max = 0;
+            config.limits.window_bytes_max = 1;
         });
-        (1..=2).for_each(|number| parts.log_request(number, 2));
+        for number in 1..=2 {
+            parts.log_request(number, 2);
+        }
         parts.persist();
+
         let log = parts.replica.raft().log();
         let stored = |record: &crate::log::LogRecord| crate::storage::StoredRecord {
             term: record.term,
@@ -1006,11 +1017,13 @@ mod tests {
             .filter_map(|index| log.get(index))
             .map(stored)
             .collect();
+
         parts.replica.compact(2, None);
         assert_eq!(entries(parts.commit()), []);
+
         parts
             .replica
-            .journaled_log()
+            .log_mut()
             .put_in_read_cache(START, 1, records)
             .unwrap();
         assert_eq!(entries(parts.commit()), [(1, false)]);
@@ -1048,6 +1061,7 @@ mod tests {
             parts.extend(blanks(3));
             let log = parts.replica.raft().log();
             parts.execution = Execution::new(&parts.config, Some(log));
+
             let stored = StateHash {
                 index: 2,
                 replies: 7,
@@ -1056,11 +1070,13 @@ mod tests {
             parts
                 .execution
                 .expect_hashes([stored].into_iter().collect(), log, &mut parts.out);
+
             assert!(matches!(
                 parts.commit()[..],
                 [Work::Apply(_), Work::Apply(_), Work::Digest]
             ));
             assert!(parts.commit().is_empty() && !parts.execution.is_verified());
+
             let digest = StateDigest {
                 index: 2,
                 version: 1,
@@ -1083,6 +1099,7 @@ mod tests {
         let mut parts = Parts::following(|_| {});
         parts.log_request(1, 2);
         parts.commit();
+
         parts.execution.handle_halted(
             Some(Halt {
                 index: 1,
@@ -1093,6 +1110,7 @@ mod tests {
         );
         parts.log_request(2, 2);
         assert!(parts.commit().is_empty());
+
         parts.extend(vec![settings_entry(
             &settings().skipping(1, Skip::FIRST).unwrap(),
         )]);
@@ -1105,10 +1123,13 @@ mod tests {
     #[test]
     fn a_node_without_a_state_from_before_a_skipped_entry_stops() {
         let mut parts = Parts::following(|config| config.limits.retention.entries_max = 0);
-        (1..=2).for_each(|seq| parts.log_request(seq, 2));
+        for seq in 1..=2 {
+            parts.log_request(seq, 2);
+        }
         parts.commit();
         parts.execution.handle_applied(START, 1);
         parts.replica.compact(1, None);
+
         parts.execution.handle_halted(
             Some(Halt {
                 index: 2,
@@ -1117,6 +1138,7 @@ mod tests {
             }),
             &mut parts.out,
         );
+
         parts.extend(vec![settings_entry(
             &settings().skipping(2, Skip::FIRST).unwrap(),
         )]);
@@ -1151,8 +1173,7 @@ mod tests {
         }
     }
 
-    /// A follower of build 0 whose hash of entry 1 differs from that of a quorum which runs
-    /// `build`.
+    /// A follower on build 0 whose hash of entry 1 differs from that of a quorum on `build`.
     fn diverged_from(build: u64) -> Parts {
         let mut parts = Parts::following(|_| {});
         parts.extend(blanks(1));

@@ -1,10 +1,9 @@
-//! A restarted node compares the replay of its log with the hashes that a quorum confirmed before
-//! (docs/internals/protocol/divergence.md#replicas-that-differ). That finds a changed program also
-//! if all nodes get it at once.
+//! Checks the replay after a restart against the hashes that a quorum confirmed earlier.
 //!
-//! The applier gets the entries up to the next stored hash, and no further ones until its own hash
-//! has come. All these entries are from before the restart, so the applier answers none of them.
-//! Until the last hash is compared the state is *unverified*, and nothing of it leaves the node.
+//! This detects a build that behaves differently even if all nodes switch to it at once. Dispatch
+//! pauses at each stored hash until the applier has produced its own. Until the last one is
+//! compared, the state is *unverified* and none of it leaves the node. See
+//! docs/internals/protocol/divergence.md#replicas-that-differ.
 
 use std::sync::Arc;
 
@@ -14,45 +13,33 @@ use crate::message::StateHash;
 use crate::node::output::{ChangedReplies, Outbox};
 use crate::storage::hashes::{ConfirmedHashes, Outcome};
 
-/// Verifies the replay of the log after a restart. Holds the stored state hashes that the applier
-/// has not reached yet.
 #[derive(Debug)]
 pub(super) struct Replay {
     config: Arc<NodeConfig>,
+    /// Stored hashes that the replay has yet to reach.
     expected: ConfirmedHashes,
-    /// The last log index at which the replay after a restart is known to have the right state. It
-    /// is the index of a matching stored state hash, or of a snapshot.
+    /// Index of the last matching hash or installed snapshot.
     equal_at: LogIndex,
-    /// Whether an operator has accepted that replaying the log after a restart gives a state hash
-    /// other than the stored one. All later hashes then differ too.
+    /// Whether an operator has accepted a mismatch, after which all later hashes differ too.
     is_accepted: bool,
 }
 
-/// Result of comparing a state hash from the replay of the log with the hash that was stored for
-/// that index before the restart.
+/// The result of comparing a replayed hash with the stored one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Comparison {
-    /// The comparison has no consequence. No hash is stored for this log index, or an operator has
-    /// accepted an earlier mismatch. Or the replay differs from a stored hash that a quorum had
-    /// rejected anyway.
+    /// No hash is stored here, an earlier mismatch was accepted, or a quorum had rejected the
+    /// stored hash anyway.
     None,
-    /// The state hash after replaying the log equals the one that was stored before the restart.
     Equal,
-    /// Replaying the log has reproduced this node's state hash from before its restart, but a
-    /// quorum had disagreed with that hash. The node had kept its state anyway, because the quorum
-    /// ran a different program.
+    /// The replay reproduced a diverged state whose repair was held.
     Held,
-    /// Replaying the log has produced a different state hash than before the restart, and an
-    /// operator has accepted the difference. The stored hashes up to this log index are obsolete.
+    /// An operator has accepted the mismatch, so the stored hashes up to this index are obsolete.
     Accepted(LogIndex),
-    /// The state hash after replaying the log differs from the one that a quorum confirmed before
-    /// the restart. The replayed state stays unverified.
+    /// The replay differs from a confirmed hash, so the state stays unverified.
     Changed(ChangedReplies),
 }
 
 impl Replay {
-    /// Creates the check of the log replay after a restart, with no stored state hashes to compare
-    /// against yet.
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
             config: Arc::clone(config),
@@ -62,53 +49,42 @@ impl Replay {
         }
     }
 
-    /// Starts to verify the replay of the log after a restart against `stored`, the state hashes
-    /// that a quorum confirmed earlier.
     pub(super) fn expect(&mut self, stored: ConfirmedHashes, out: &mut Outbox) {
         self.expected = stored;
         self.withhold(out);
     }
 
-    /// Log index of the next stored hash that the replay must reproduce; `None` if none is left, so
-    /// the state is verified.
+    /// Returns the index of the next hash to reproduce, or `None` once the state is verified.
     pub(super) fn next(&self) -> Option<LogIndex> {
         self.expected.iter().next().map(|(hash, _)| hash.index)
     }
 
-    /// Whether any stored state hash that the log replay has yet to check involves a different
-    /// build of this program. Either that build computed the hash, or a quorum running that build
-    /// disagreed with the hash.
-    pub(super) fn expects_other_program(&self) -> bool {
+    /// Whether a remaining hash was computed by a different build, or rejected by a quorum running
+    /// one.
+    pub(super) fn involves_other_build(&self) -> bool {
         self.expected.iter().any(|(hash, outcome)| {
             hash.program != self.config.program() || outcome == Outcome::Held
         })
     }
 
-    /// Whether a quorum is known to have executed the entry at `index`, which this restarted node
-    /// has yet to replay. The proof is a state hash for that or a later entry, stored before the
-    /// restart. Returns false if an operator has allowed the replay to give different results from
-    /// that entry on.
+    /// Whether a remaining hash proves that a quorum executed `index`, and no operator has waived
+    /// it.
     pub(super) fn covers(&self, index: LogIndex) -> bool {
-        let is_given_up = self.is_accepted || self.config.accept_changed_replies == Some(index);
-        !is_given_up
-            && self
-                .expected
-                .iter()
-                .next_back()
-                .is_some_and(|(last, _)| last.index >= index)
+        let is_waived = self.is_accepted || self.config.accept_changed_replies == Some(index);
+        !is_waived && self.last().is_some_and(|last| last >= index)
     }
 
-    /// Compares the state hash `own`, computed while replaying the log, with the hash that was
-    /// stored for the same log index before the restart.
+    fn last(&self) -> Option<LogIndex> {
+        self.expected.iter().next_back().map(|(hash, _)| hash.index)
+    }
+
     pub(super) fn compare(&mut self, own: StateHash, out: &mut Outbox) -> Comparison {
-        let Some((stored, outcome)) = self
-            .expected
-            .iter()
-            .next()
-            .filter(|(stored, _)| stored.index == own.index)
-        else {
+        let Some((stored, outcome)) = self.expected.iter().next() else {
             return Comparison::None;
         };
+        if stored.index != own.index {
+            return Comparison::None;
+        }
         let comparison = if self.is_accepted {
             Comparison::None
         } else if outcome == Outcome::Held {
@@ -122,43 +98,34 @@ impl Replay {
         } else {
             let equal_at = self.equal_at;
             let index = own.index;
-            // An option that stays in a unit file must not hide the next difference.
-            let is_meant = |at| (equal_at + 1..=index).contains(&at);
-            if !self.config.accept_changed_replies.is_some_and(is_meant) {
+            // An option left behind in a unit file must not hide the next mismatch.
+            let is_in_range = |at| (equal_at + 1..=index).contains(&at);
+            if !self.config.accept_changed_replies.is_some_and(is_in_range) {
                 guard!("replay-changes-replies");
-                return Comparison::Changed(ChangedReplies::new(
-                    equal_at,
-                    index,
-                    stored.program,
-                    own.program,
-                ));
+                let changed = ChangedReplies::new(equal_at, index, stored.program, own.program);
+                return Comparison::Changed(changed);
             }
+
             tracing::warn!(
                 node = %self.config.me.node(), index, equal_at,
                 "the replay of the log gives other results than before; continuing with them, as \
                  commanded"
             );
             self.is_accepted = true;
-            Comparison::Accepted(
-                self.expected
-                    .iter()
-                    .next_back()
-                    .map_or(index, |(last, _)| last.index),
-            )
+            Comparison::Accepted(self.last().unwrap_or(index))
         };
+
         self.pass(own.index, out);
         comparison
     }
 
-    /// Accepts that replaying the log after a restart gives other state hashes than those stored
-    /// before it, at `index` and at all later indices.
+    /// Accepts mismatches from `index` on.
     pub(super) fn accept(&mut self, index: LogIndex, out: &mut Outbox) {
         self.is_accepted = true;
         self.pass(index, out);
     }
 
-    /// Notes that the state replayed after a restart is correct up to the log index `index`. Either
-    /// it has matched the stored hashes, or a snapshot has replaced it.
+    /// Marks the state as correct up to `index`, by a matching hash or a snapshot.
     pub(super) fn pass(&mut self, index: LogIndex, out: &mut Outbox) {
         self.equal_at = index;
         self.expected.remove_up_to(index);
@@ -185,7 +152,7 @@ mod tests {
         }
     }
 
-    /// The replay of a node that has stored the hash 1 for the entries 10, 20 and 30.
+    /// A replay that expects hash 1 at entries 10, 20 and 30.
     fn replay(accept_changed_replies: Option<LogIndex>) -> (Replay, Parts) {
         let mut parts = Parts::new(|config| config.accept_changed_replies = accept_changed_replies);
         let mut replay = Replay::new(&parts.config);

@@ -1,7 +1,8 @@
-//! The node's side towards clients (docs/internals/protocol/normal-case.md#unordered-set,
-//! docs/internals/protocol/loss.md#retransmission): it puts requests together, checks them, and
-//! gives the replies that need no execution. It also reports to gateways and routers
-//! (docs/internals/protocol/flow-control.md).
+//! The node's client endpoint.
+//!
+//! Reassembles and validates requests, sends the replies that need no execution, and reports to
+//! gateways and routers. See docs/internals/protocol/loss.md#retransmission and
+//! docs/internals/protocol/flow-control.md.
 
 mod forwarders;
 mod quota;
@@ -36,45 +37,47 @@ use crate::panics::catch;
 use crate::requests::unordered::Arrival;
 use crate::service::{Class, DESCRIPTOR_LEN_MAX};
 
-/// A node's endpoint for clients: it reassembles and checks their requests, and sends the replies
-/// that need no execution.
 pub(crate) struct Intake {
     config: Arc<NodeConfig>,
     server: Server,
-    /// Tells reads from writes; see [`crate::service::Machine::classifier`].
+    /// See [`crate::service::Machine::classifier`].
     classify: fn(u32, &[u8]) -> Class,
-    /// Version of the replicated service, according to the latest cluster settings in the log.
+    /// The service version in the log's latest settings.
     version: u32,
-    /// Maximum length of a request in bytes, by the latest settings in the log.
+    /// The maximum request size in the log's latest settings, in bytes.
     request_max: usize,
-    /// Id of the cluster whose requests the node accepts. Until the node knows its cluster's full
-    /// id, the latest settings in the log provide it, even before they are committed.
+    /// The cluster whose requests we accept. Until our full id is known, it comes from the latest
+    /// settings, committed or not.
     serves: ClusterId,
     forwarders: Forwarders,
     quota: QuotaGate,
-    /// State for measuring the queueing delay in the socket for requests that clients send to all
-    /// nodes. The field `own` does the same for the socket for requests to this node alone.
+    /// The socket for requests sent to the whole group.
     shared: SocketQueue,
+    /// The socket for requests sent to this node alone.
     own: SocketQueue,
 }
 
-/// Distinguishes real queueing in a socket from a delay that arose because the reading thread
-/// waited for a processor (docs/internals/protocol/flow-control.md).
+/// Separates real queueing in a socket from time that the reading thread spent waiting for a CPU.
 #[derive(Clone, Copy, Debug)]
 struct SocketQueue {
-    /// Time at which the latest datagram was read.
+    /// When the last datagram was read.
     read: Instant,
-    /// Time since which the latest datagram counts as queued in the socket. It excludes delay that
-    /// arose only because the reading thread waited for a processor.
+    /// When the last datagram counts as having been queued.
     queued: Instant,
 }
 
 impl SocketQueue {
-    /// Records that the node reads a datagram from its socket at `now`. Returns the time from which
-    /// the datagram's queueing delay is measured.
+    fn new(now: Instant) -> Self {
+        Self {
+            read: now,
+            queued: now,
+        }
+    }
+
+    /// Records a read, and returns the time from which to measure the datagram's queueing delay.
     ///
-    /// If the datagram `arrived` after the previous one was read, the node had emptied its socket.
-    /// The delays of this datagram and of the following ones then count from `now` at the earliest.
+    /// If it `arrived` after the previous read, we had drained the socket, so delays count from
+    /// `now` at the earliest.
     fn read(&mut self, now: Instant, arrived: Instant) -> Instant {
         self.queued = if arrived > self.read {
             now
@@ -86,9 +89,8 @@ impl SocketQueue {
     }
 }
 
-/// A client's request: one operation, or a bundle of several.
-///
-/// It is expensive to copy, so handlers borrow it, and the one that keeps the body takes it out.
+/// One operation or a bundle. It's expensive to copy, so handlers borrow it and take the body if
+/// they need to keep it.
 #[derive(Debug)]
 pub(crate) struct ClientRequest {
     pub(crate) arrival: Arrival,
@@ -97,8 +99,7 @@ pub(crate) struct ClientRequest {
 }
 
 impl ClientRequest {
-    /// Creates a request that did not come directly from its client (for example a fetched one),
-    /// and counts as arrived `now`.
+    /// Creates a request that didn't come directly from its client, such as a fetched one.
     pub(crate) fn at(now: Instant, head: RequestHead, body: Bytes) -> Self {
         Self {
             arrival: Arrival::at(now),
@@ -107,39 +108,35 @@ impl ClientRequest {
         }
     }
 
-    /// Moves the body out, and leaves an empty one.
     pub(crate) fn take_body(&mut self) -> Bytes {
         std::mem::take(&mut self.body)
     }
 }
 
-/// The result of [`Intake::take`].
 #[derive(Debug)]
 pub(crate) struct Admission {
-    /// Whether the node did not know the request yet.
+    /// Whether this is the first copy we've seen.
     pub(crate) is_new: bool,
-    /// The request, if it was added to the unordered set. A duplicate is added if it is a read that
-    /// must be executed again.
+    /// Set if the request was added to the unordered set, which includes duplicate reads that must
+    /// be executed again.
     pub(crate) queued: Option<Queued>,
 }
 
-/// A client's message that this node has received and validated.
+/// A validated client message.
 #[derive(Debug)]
 pub(crate) enum Incoming {
-    /// A request that needs a log entry, and whether it was sent to the group or to this node
-    /// alone.
+    /// A request that needs a log entry.
     Request(Via, ClientRequest),
-    /// A read that this node answers from its local state, without creating a log entry for the
-    /// read (docs/internals/protocol/normal-case.md#direct-reads).
+    /// See docs/internals/protocol/normal-case.md#direct-reads.
     DirectRead(ClientRequest),
-    /// A keep-alive or the end of a session (docs/internals/protocol/services.md#timers).
+    /// A keep-alive or the end of a session.
     SessionUpdate {
         via: Via,
         head: RequestHead,
         body: Bytes,
     },
-    /// The first packet of a multi-packet request from a client without a session. The client waits
-    /// for an acknowledgement before it sends the other packets.
+    /// The first packet of a multi-packet sessionless request. The client waits for an
+    /// acknowledgement before sending the rest.
     Handshake {
         from: Address,
         rid: u16,
@@ -147,11 +144,16 @@ pub(crate) enum Incoming {
     },
 }
 
-/// Handling of the datagrams that clients send to this node.
+/// Bit masks over the operations of a request, starting at the lowest bit.
+#[derive(Clone, Copy, Default)]
+struct Classes {
+    reads: u32,
+    /// The operations on which the service's classifier panicked.
+    panicked: u32,
+}
+
 impl Intake {
-    /// Creates the node's endpoint for client requests. `classify` tells reads from writes.
-    /// Requests that carry a cluster id are accepted only after [`Self::follow_settings`] has been
-    /// called.
+    /// Requests that carry a cluster id are rejected until [`Self::follow_settings`] is called.
     pub(crate) fn new(
         now: Instant,
         config: &Arc<NodeConfig>,
@@ -166,28 +168,21 @@ impl Intake {
             serves: ClusterId::UNKNOWN,
             forwarders: Forwarders::new(now, config),
             quota: QuotaGate::default(),
-            shared: SocketQueue {
-                read: now,
-                queued: now,
-            },
-            own: SocketQueue {
-                read: now,
-                queued: now,
-            },
+            shared: SocketQueue::new(now),
+            own: SocketQueue::new(now),
         }
     }
 
-    /// The R2P2 server, which puts requests together from their packets.
     pub(crate) fn server(&self) -> &Server {
         &self.server
     }
 
-    /// Updates the cluster id that this node accepts in requests, and takes the service version and
-    /// the maximum request length from the latest `settings`. All nodes need the same maximum, or
-    /// some would refuse requests that the log orders.
+    /// Adopts the cluster id and the latest `settings`. All nodes need the same size limit, or some
+    /// would reject requests that are in the log.
     pub(crate) fn follow_settings(&mut self, cluster: ClusterId, settings: &Settings) {
         self.version = settings.service_version();
         self.quota.set_setting(settings.quota);
+
         let serves = if cluster.is_complete() {
             cluster
         } else {
@@ -195,22 +190,21 @@ impl Intake {
         };
         if serves != self.serves {
             self.serves = serves;
-            self.server
-                .set_cluster(if serves.is_complete() { serves.0 } else { 0 });
+            let id = if serves.is_complete() { serves.0 } else { 0 };
+            self.server.set_cluster(id);
         }
+
         if settings.request_max != self.request_max && settings.is_complete() {
             self.request_max = settings.request_max;
             self.server.set_request_max(settings.request_max);
         }
     }
 
-    /// Handles a datagram from a client, and returns the message that it completes. `arrived` is
-    /// the time at which the datagram reached the socket.
+    /// Handles a datagram that reached the socket at `arrived`, and returns the message it
+    /// completes.
     ///
-    /// Requests that fail a check are counted and skipped. Two kinds of requests are passed on
-    /// instead of returned. Requests of operators go to the driver, the code that does the node's
-    /// I/O. Requests for more packets of a long reply go to the applier, which executes entries and
-    /// sends replies.
+    /// Invalid requests are counted and dropped. Admin requests go straight to the driver, and
+    /// pulls for the rest of a large reply to the applier.
     pub(crate) fn handle_packet(
         &mut self,
         arrived: Instant,
@@ -225,13 +219,14 @@ impl Intake {
             self.forwarders.received_shared(from);
             self.shared.read(now, arrived)
         } else {
-            // A copy for this node alone passes the queue in the shared socket. Its short wait must
-            // not suggest that this queue has drained.
-            self.own.read(now, arrived).min(if self.shared.read == now {
+            // A unicast copy bypasses the shared socket's queue, so its short wait must not suggest
+            // that the queue has drained.
+            let shared_queued = if self.shared.read == now {
                 self.shared.queued
             } else {
                 now
-            })
+            };
+            self.own.read(now, arrived).min(shared_queued)
         };
 
         let mut datagram = Datagram::parse(packet);
@@ -239,7 +234,7 @@ impl Intake {
             .server
             .handle_datagram(arrived, via, from, &mut datagram)?
         {
-            ServerEvent::Request(request) => self.screen(request, arrived, queued, bodies, cx),
+            ServerEvent::Request(request) => self.validate(request, arrived, queued, bodies, cx),
             ServerEvent::Handshake {
                 from,
                 rid,
@@ -260,7 +255,7 @@ impl Intake {
         }
     }
 
-    /// Whether `packet` belongs to a multi-packet request that asks for a log entry.
+    /// Whether `packet` is part of a multi-packet request that needs a log entry.
     pub(crate) fn is_part_for_log(packet: &[u8]) -> bool {
         Packet::new_checked(packet).is_ok_and(|packet| {
             let is_whole = packet.is_first() && packet.is_last();
@@ -268,18 +263,17 @@ impl Intake {
         })
     }
 
-    /// Forgets incomplete requests that are too old.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         self.server.handle_timeout(now);
     }
 
-    /// Validates a client's request, and determines its kind, such as a read or a session update.
-    /// Returns `None` if the request is refused, or needs no further handling by the caller.
+    /// Validates a request and determines its kind. Returns `None` if it was rejected or fully
+    /// handled.
     ///
-    /// `arrived` is the time at which its last packet reached the socket. The queueing delay, which
-    /// helps decide whether the request gets a congestion mark, is measured from `queued`.
+    /// `arrived` is when its last packet reached the socket. Its queueing delay counts from
+    /// `queued`.
     #[inline]
-    fn screen(
+    fn validate(
         &mut self,
         request: IncomingRequest<'_>,
         arrived: Instant,
@@ -290,7 +284,6 @@ impl Intake {
         let IncomingRequest {
             from,
             via,
-            began,
             rid,
             extensions,
             ..
@@ -299,12 +292,13 @@ impl Intake {
             cx.out.push(Output::Admin(AdminRequest::new(request)));
             return None;
         }
+
         let session = extensions.session;
         let key = extensions.key.map_or(0, |key| key.number);
         if cx.raft.settings().revokes(key) {
             guard!("request-with-revoked-key");
             cx.counters().requests_refused_revoked += 1;
-            // A gateway knows no revocations, and has given the request a credit.
+            // Gateways don't know about revocations, so the request holds a credit.
             self.forwarders.finished(&RequestHead {
                 client: from,
                 rid,
@@ -316,36 +310,27 @@ impl Intake {
             cx.counters().requests_forbidden += 1;
             return None;
         }
+
         let mut head = RequestHead::new(from, rid, extensions);
         if let (Some(_), Some(index)) = (session, extensions.entry_index) {
-            Pull::parse(&request.body).into_iter().for_each(|pull| {
+            if let Some(pull) = Pull::parse(&request.body) {
                 cx.out.apply(Work::Pull {
                     request: head,
                     index,
                     pull,
-                })
-            });
+                });
+            }
             return None;
         }
+
         head.body_len = request.body.len() as u32;
         if extensions.bundle.is_some() && !is_valid_bundle(&head, &request) {
             cx.counters().requests_refused_invalid_bundle += 1;
             self.forwarders.finished(&head);
             return None;
         }
-        let timing = extensions.timing;
-        let pressure = timing
-            .map(|timing| Pressure::from(timing.mark))
-            .unwrap_or_default();
-        cx.counters().requests_over_full_link += u64::from(pressure.in_network);
-        cx.counters().requests_held_by_client += u64::from(pressure.in_client);
-        let deadline = timing.map_or(Instant::FAR_FUTURE, |timing| arrived + timing.left());
-        let arrival = Arrival {
-            began,
-            queued,
-            deadline,
-            is_link_full: pressure.in_network,
-        };
+
+        let arrival = arrival_of(&request, arrived, queued, cx);
         if !head.updates_session() && self.is_direct_read(&head, &request) {
             if request.policy == Policy::LoadBalanced && !cx.raft.is_leader() {
                 return None;
@@ -356,7 +341,8 @@ impl Intake {
                 body: request.body,
             }));
         }
-        // Without a log, only reads need an identity, and they get it once they are classified.
+
+        // Without a log only reads need an identity, which they get once classified.
         if self.config.mode != Mode::Unreplicated {
             head.identity = bodies.identity_of(&head, &request.body);
         }
@@ -367,18 +353,17 @@ impl Intake {
                 body: request.body,
             });
         }
-        // No group assigns such numbers, and sums with them could overflow. A nonce, which opens a
-        // session, may be any number.
-        if session.is_some_and(|s| {
-            s.client != 0 && s.client.max(s.seq).max(s.first_unacked) >= NUMBER_MAX
-        }) {
+
+        if session.is_some_and(is_out_of_range) {
             cx.counters().requests_refused_invalid_session += 1;
             return None;
         }
+
         if self.config.mode == Mode::Raft && !cx.raft.is_leader() {
             cx.counters().requests_ignored_not_leader += 1;
             return None;
         }
+
         Some(Incoming::Request(
             via,
             ClientRequest {
@@ -389,24 +374,21 @@ impl Intake {
         ))
     }
 
-    /// Whether a request is a read that needs no log entry. The client must have a session and
-    /// allow that, and the service must classify the request as a read.
+    /// Whether a request is a read from a session that may bypass the log.
     ///
-    /// With the policy `Fixed`, the client has chosen this node. With `LoadBalanced`, it has sent
-    /// the read to all nodes, and leaves the choice to them. In memory the log is then the shorter
-    /// path, but a durable cluster would sync every disk, so its leader answers directly.
+    /// With `Fixed`, the client has chosen this node. With `LoadBalanced`, it leaves the choice to
+    /// the group. The log is then the faster path in memory, but a durable cluster would sync every
+    /// disk, so its leader answers directly.
     fn is_direct_read(&self, head: &RequestHead, request: &IncomingRequest<'_>) -> bool {
         let is_allowed = match request.policy {
             Policy::Fixed => true,
             Policy::LoadBalanced => self.config.durable,
             Policy::Replicated | Policy::ReplicatedNoSideEffects => false,
         };
+        let session = request.extensions.session;
         is_allowed
             && self.config.mode != Mode::Unreplicated
-            && request
-                .extensions
-                .session
-                .is_some_and(|session| session.client != 0)
+            && session.is_some_and(|session| session.client != 0)
             && request.extensions.forwarded.is_none()
             && (!guard!(
                 "write-sent-as-direct-read",
@@ -414,39 +396,49 @@ impl Intake {
             ) || mutated!(PolicyBelieved))
     }
 
-    /// Whether the service classifies the request as a read. A request with several operations is a
-    /// read only if all of them are reads.
+    /// Whether the service classifies all of the request's operations as reads.
     pub(crate) fn is_read(&self, head: &RequestHead, body: &[u8]) -> bool {
-        self.classify(head, body).0.count_ones() == u32::from(head.operations())
+        self.classify(head, body).reads.count_ones() == u32::from(head.operations())
     }
 
-    /// Classifies the operations of a request. Returns two bit masks, lowest bit first: the
-    /// operations that are reads, and those on which the service's classifier panics.
     #[inline]
-    fn classify(&self, head: &RequestHead, body: &[u8]) -> (u32, u32) {
-        let bits = |body, position: u32| match catch(|| (self.classify)(self.version, body)) {
-            Ok(class) => (u32::from(class == Class::Read) << position, 0),
-            Err(_) => (0, 1 << position),
+    fn classify(&self, head: &RequestHead, body: &[u8]) -> Classes {
+        let classify_one = |body, position: u32| match catch(|| (self.classify)(self.version, body))
+        {
+            Ok(class) => Classes {
+                reads: u32::from(class == Class::Read) << position,
+                panicked: 0,
+            },
+            Err(_) => Classes {
+                reads: 0,
+                panicked: 1 << position,
+            },
         };
+
         match head.bundling {
-            // The node that has taken the bundle from its client has checked it.
+            // The node that received the bundle from its client has validated it.
             Bundling::Bundle { count, .. } => {
-                let items = Items::new(body, count).zip(0..u32::BITS);
-                let each = items.map(|(item, position)| bits(&body[item.body], position));
-                each.fold((0, 0), |all, one| (all.0 | one.0, all.1 | one.1))
+                let mut all = Classes::default();
+                for (item, position) in Items::new(body, count).zip(0..u32::BITS) {
+                    let one = classify_one(&body[item.body], position);
+                    all.reads |= one.reads;
+                    all.panicked |= one.panicked;
+                }
+                all
             }
-            _ if head.opens_session() => (0, 0),
-            _ => bits(body, 0),
+            _ if head.opens_session() => Classes::default(),
+            _ => classify_one(body, 0),
         }
     }
 
-    /// Returns a bit mask of the operations that the service does not allow above the quota.
+    /// Returns a bit mask of the operations that the service rejects while over quota.
     #[cold]
     fn denied_over_quota(&self, head: &RequestHead, body: &[u8]) -> u32 {
-        // A client that may not write should learn that reason instead.
+        // A client without write permission should get that error instead.
         if head.opens_session() || head.only_reads {
             return 0;
         }
+
         let denied = |body| {
             u32::from(catch(|| (self.config.allow_over_quota)(self.version, body)) != Ok(true))
         };
@@ -467,9 +459,7 @@ impl Intake {
         &mut self.quota
     }
 
-    /// Creates the log entry for a client request. `replier` is the node that is to answer the
-    /// client, and `time` is the entry's timestamp. `body` is examined to classify the request, for
-    /// example as read-only, but is not stored in the entry.
+    /// Classifies a request and builds its log entry.
     #[inline(always)]
     pub(crate) fn entry_for(
         &self,
@@ -483,7 +473,8 @@ impl Intake {
         } else {
             EntryKind::Request
         };
-        let (reads, panicked) = self.classify(head, body);
+
+        let Classes { reads, panicked } = self.classify(head, body);
         let over_quota = if self.quota.is_exceeded() {
             self.denied_over_quota(head, body) & !(reads | panicked)
         } else {
@@ -505,6 +496,7 @@ impl Intake {
             }
             Bundling::Alone | Bundling::Member => request.is_refused = refused != 0,
         }
+
         let read_only = reads.count_ones() == u32::from(head.operations());
         Entry {
             kind,
@@ -519,23 +511,21 @@ impl Intake {
     #[cold]
     fn handle_too_long(&mut self, request: &TooLongRequest<'_>, cx: &mut Context<'_>) {
         cx.counters().requests_refused_too_long += 1;
-        // Of all nodes that have received the request only the leader answers. But it may be deaf
-        // to clients, so the receiver of a copy for a single node answers too.
+
+        // Normally only the leader answers. It may be deaf to clients though, so we also answer
+        // unicast copies.
         let is_for_me = request.via == Via::Unicast && request.extensions.session.is_some();
-        // The operations of a bundle may each fit. Their client sends them alone after some
+        let answers = cx.raft.is_leader() || self.config.mode == Mode::Unreplicated || is_for_me;
+        // A bundle's operations may fit individually, and the client unbundles them after a few
         // timeouts.
-        if request.extensions.bundle.is_none()
-            && (cx.raft.is_leader() || self.config.mode == Mode::Unreplicated || is_for_me)
-        {
-            self.refuse_too_long(
-                &RequestHead::new(request.from, request.rid, request.extensions),
-                cx,
-            );
+        if request.extensions.bundle.is_none() && answers {
+            let head = RequestHead::new(request.from, request.rid, request.extensions);
+            self.refuse_too_long(&head, cx);
         }
     }
 
-    /// Sends the packets that the R2P2 server has queued. Returns a request that was ignored
-    /// because its cluster id is wrong or missing.
+    /// Sends queued packets. Returns a request that was ignored for a wrong or missing cluster id,
+    /// if any.
     pub(crate) fn flush(&mut self, out: &mut Outbox) -> Option<Misdirected> {
         while let Some((to, packet)) = self.server.poll_transmit() {
             out.send_to_client(to, packet);
@@ -543,46 +533,41 @@ impl Intake {
         self.server.take_misdirected()
     }
 
-    /// Sets whether this node acknowledges handshakes: the first packets of long sessionless
-    /// requests, whose clients wait before sending the rest.
+    /// Sets whether this node acknowledges [handshakes](Incoming::Handshake).
     pub(crate) fn set_acknowledging(&mut self, acknowledges: bool) {
         self.server.set_acknowledging(acknowledges);
     }
 
-    /// Acknowledges the first packet of a multi-packet request (a
-    /// [handshake](Incoming::Handshake)), so that the client at `to` sends the rest. `rid` is the
-    /// request's id.
+    /// Acknowledges a [handshake](Incoming::Handshake).
     pub(crate) fn acknowledge(&mut self, to: Address, rid: u16, extensions: &Extensions) {
         self.server.acknowledge(to, rid, extensions);
     }
 
-    /// Decodes the request of an operator.
-    ///
-    /// # Errors
-    /// The refusal to send, if the request is malformed or its key lacks the right.
+    /// Decodes an admin request, or returns the refusal to send if it's malformed or not permitted.
     pub(crate) fn decode_admin(
         request: &AdminRequest,
         cx: &mut Context<'_>,
     ) -> Result<AdminMessage, AdminReply> {
-        if request
-            .key
-            .is_some_and(|key| cx.raft.settings().revokes(key.number))
-        {
+        let settings = cx.raft.settings();
+        if request.key.is_some_and(|key| settings.revokes(key.number)) {
             cx.counters().requests_refused_revoked += 1;
             return Err(AdminReply::refused(
                 RefusalReason::Forbidden,
                 "this key is revoked; ask an operator for a new one",
             ));
         }
-        request.decode().inspect_err(|reply| match reply {
-            AdminReply::Refused(refusal) if refusal.reason == RefusalReason::Forbidden => {
+
+        let decoded = request.decode();
+        match &decoded {
+            Ok(_) => {}
+            Err(AdminReply::Refused(refusal)) if refusal.reason == RefusalReason::Forbidden => {
                 cx.counters().admin_requests_forbidden += 1;
             }
-            _ => cx.counters().admin_requests_invalid += 1,
-        })
+            Err(_) => cx.counters().admin_requests_invalid += 1,
+        }
+        decoded
     }
 
-    /// Returns the number and the bytes of partly received requests, each with its limit.
     pub(crate) fn queues(&self) -> [Queue; 2] {
         let requests = self.server.reassembler();
         [
@@ -599,14 +584,13 @@ impl Intake {
         ]
     }
 
-    /// Checks that this node accepts requests for the cluster id `cluster`, and that its maximum
-    /// request length equals `settings.request_max`. Also checks the invariants of its R2P2 server.
     pub(crate) fn check(&self, cluster: ClusterId, settings: &Settings) -> Result<(), String> {
         invariant!(
             !cluster.is_complete() || self.serves == cluster,
             "a node of {cluster} serves {}",
             self.serves
         );
+
         let ours = self.server.reassembler().limits().message_max;
         let agreed = settings.request_max;
         invariant!(
@@ -617,15 +601,12 @@ impl Intake {
     }
 }
 
-/// Methods that accept client requests which need a log entry, handle duplicates of them, and
-/// refuse requests.
+/// Admission, retransmissions and rejections.
 impl Intake {
-    /// Adds a request to the set of requests that wait for a log entry, unless it is a duplicate.
+    /// Adds a request to the unordered set, unless it's a duplicate.
     ///
-    /// If the original request is already in the log, only the leader reacts to the duplicate
-    /// (docs/internals/protocol/loss.md#retransmission). It does so only if the entry's index is at
-    /// most `applied`, because until then the original reply is still to come. A duplicate gets no
-    /// reply if its client has already given up (docs/internals/protocol/flow-control.md).
+    /// Only the leader answers a duplicate of a logged request, and only if the client's deadline
+    /// hasn't passed and the entry is `applied`. Until then, the original reply is still to come.
     #[inline]
     pub(crate) fn take(
         &mut self,
@@ -654,7 +635,7 @@ impl Intake {
         }
 
         if head.opens_session() {
-            bodies.note_opening(*head);
+            bodies.record_opening(*head);
         }
         count_received(head, cx.out);
         Admission {
@@ -663,8 +644,7 @@ impl Intake {
         }
     }
 
-    /// Adds a request to the unordered set (the requests without a log entry). If the set is full,
-    /// returns `None`, and a leader also sends the client a refusal.
+    /// Adds a request to the unordered set. If that's full, a leader rejects the request.
     pub(crate) fn insert(
         &mut self,
         request: &mut ClientRequest,
@@ -682,39 +662,44 @@ impl Intake {
         queued
     }
 
-    /// Looks up a request that a client has unicast to this follower, and returns its log index if
-    /// the follower has already applied it. Returns `None` on a leader, and for a request without a
-    /// session.
+    /// Returns the index of a unicast session request that this follower has already applied.
     ///
-    /// A client retransmits by unicast only after two timeouts. By then the leader may be
-    /// unreachable for clients and would never answer, so the follower answers the retransmission
-    /// itself.
+    /// Clients fall back to unicast after two timeouts, when they may be unable to reach the
+    /// leader, so the follower answers the retransmission itself.
     pub(crate) fn applied_as_follower(
         head: &RequestHead,
         raft: &Consensus,
         applied: LogIndex,
     ) -> Option<LogIndex> {
-        let may_answer = head.session.is_some() && !raft.is_leader();
-        may_answer
-            .then(|| raft.log().find(&head.identity))?
-            .filter(|index| !guard!("follower-answers-unapplied-copy", *index > applied))
+        if head.session.is_none() || raft.is_leader() {
+            return None;
+        }
+
+        let index = raft.log().find(&head.identity)?;
+        if guard!("follower-answers-unapplied-copy", index > applied) {
+            return None;
+        }
+        Some(index)
     }
 
-    /// Handles a retransmitted request whose log entry this node has already applied. Returns
-    /// `true` if the request is a read: it then gets no reply here, and must be executed again.
+    /// Answers a retransmission of an applied entry. Returns `true` for a read, which must be
+    /// executed again instead.
     pub(crate) fn answer_again(
         &mut self,
-        ClientRequest { head, body, .. }: &ClientRequest,
+        request: &ClientRequest,
         index: LogIndex,
         cx: &mut Context<'_>,
     ) -> bool {
+        let ClientRequest { head, body, .. } = request;
         let Some(record) = cx.raft.log().get(index) else {
             return false;
         };
+
         let entry = record.entry;
         match (entry.kind, head.session) {
             (EntryKind::SessionOpen, Some(nonce)) => {
                 cx.counters().requests_answered_from_cache += 1;
+
                 let session = Session {
                     client: index,
                     seq: nonce.seq,
@@ -752,12 +737,11 @@ impl Intake {
         }
     }
 
-    /// Refuses a client's request with a DROP message, which means "not accepted now".
+    /// Rejects a request with a DROP, which means "not accepted now".
     ///
-    /// In a replicated group, no DROP is sent to a client without a session, so that client times
-    /// out instead. If it had sent the request only once, it would conclude from a DROP that the
-    /// request is never executed. That could be wrong: a follower may have the request, and the
-    /// next leader may still append it to the log.
+    /// A sessionless client of a replicated group is left to time out instead. It would take a DROP
+    /// to mean that the request will never execute, but a follower may hold a copy that the next
+    /// leader orders.
     pub(crate) fn refuse(&mut self, head: &RequestHead, out: &mut Outbox) {
         self.forwarders.finished(head);
         if head.session.is_some() || self.config.mode == Mode::Unreplicated {
@@ -765,33 +749,29 @@ impl Intake {
         }
     }
 
-    /// Refuses a request that is too long. A client with a session is told the limit. A client
-    /// without a session gets a DROP packet, which means that the request was not executed. That is
-    /// safe to say, because every node refuses the request.
+    /// Rejects an oversized request, telling a session client the limit. A DROP is safe for a
+    /// sessionless one, because every node rejects the request.
     fn refuse_too_long(&mut self, head: &RequestHead, cx: &mut Context<'_>) {
         self.forwarders.finished(head);
         if head.session.is_none() {
-            return cx
-                .out
+            cx.out
                 .send_to_client(head.client, write_drop_for(head.rid, &head.name()));
+            return;
         }
+
         let extensions = Extensions {
             session: head.session,
             status: Some(ReplyStatus::TooLarge),
             ..Extensions::default()
         };
-        respond(
-            head,
-            extensions,
-            &(self.request_max as u64).to_be_bytes(),
-            cx,
-        );
+        let limit = (self.request_max as u64).to_be_bytes();
+        respond(head, extensions, &limit, cx);
     }
 }
 
-/// Methods that deal with the gateways and routers that forward client requests to this node.
+/// Gateways and routers.
 impl Intake {
-    /// Sets the addresses of the gateways and routers, for this node and its applier.
+    /// Sets the gateway and router addresses, for this node and its applier.
     pub(crate) fn set_forwarders(&mut self, addresses: Vec<Address>, out: &mut Outbox) {
         if self.forwarders.set_addresses(&addresses) {
             self.server.set_forwarders(&addresses);
@@ -799,28 +779,25 @@ impl Intake {
         }
     }
 
-    /// Returns the gateways and routers that forward clients' requests to this node, with the state
-    /// of the node's reports to them.
     pub(crate) fn forwarders(&self) -> &Forwarders {
         &self.forwarders
     }
 
-    /// Returns the state of this node's reports to gateways and routers, so that the caller can
-    /// send or schedule them. The reports name the group's members and the finished requests.
     pub(crate) fn forwarders_mut(&mut self) -> &mut Forwarders {
         &mut self.forwarders
     }
 }
 
-/// Whether a request that claims to be a bundle of operations is a valid one
-/// (docs/internals/protocol/bundles.md). Bundles must not come through a gateway or router, whose
-/// flow control counts each request as one operation.
+/// Validates a bundle. See docs/internals/protocol/bundles.md.
+///
+/// Bundles must not be forwarded, because gateways and routers count each request as one operation.
 fn is_valid_bundle(head: &RequestHead, request: &IncomingRequest<'_>) -> bool {
     let is_operation =
         |session: Session| session.client != 0 && (1..NUMBER_MAX / 2).contains(&session.seq);
-    // A window of seqs keeps this distance lower.
+    // A client's seq window keeps it below this distance.
     let is_near =
         |session: Session| session.seq.wrapping_sub(session.first_unacked) <= BUNDLE_DISTANCE_MAX;
+
     head.session
         .is_some_and(|session| is_operation(session) && is_near(session))
         && request.extensions.forwarded.is_none()
@@ -828,11 +805,46 @@ fn is_valid_bundle(head: &RequestHead, request: &IncomingRequest<'_>) -> bool {
         && head.items(&request.body).is_some()
 }
 
-/// Counts a request that the node has accepted.
+/// No group assigns numbers this large, and arithmetic on them could overflow. The nonce that opens
+/// a session may be anything.
+#[inline]
+fn is_out_of_range(session: Session) -> bool {
+    session.client != 0 && session.client.max(session.seq).max(session.first_unacked) >= NUMBER_MAX
+}
+
+/// Reads a request's deadline and counts the congestion that its client reports.
+#[inline]
+fn arrival_of(
+    request: &IncomingRequest<'_>,
+    arrived: Instant,
+    queued: Instant,
+    cx: &mut Context<'_>,
+) -> Arrival {
+    let timing = request.extensions.timing;
+    let pressure = timing
+        .map(|timing| Pressure::from(timing.mark))
+        .unwrap_or_default();
+    if pressure.in_network {
+        cx.counters().requests_over_full_link += 1;
+    }
+    if pressure.in_client {
+        cx.counters().requests_held_by_client += 1;
+    }
+
+    Arrival {
+        began: request.began,
+        queued,
+        deadline: timing.map_or(Instant::FAR_FUTURE, |timing| arrived + timing.left()),
+        is_link_full: pressure.in_network,
+    }
+}
+
 pub(crate) fn count_received(head: &RequestHead, out: &mut Outbox) {
     let counters = out.counters_mut();
     counters.requests_received += u64::from(head.operations());
-    counters.bundles_received += u64::from(head.operations() > 1);
+    if head.operations() > 1 {
+        counters.bundles_received += 1;
+    }
 }
 
 fn server_config(config: &NodeConfig) -> ServerConfig {
@@ -845,8 +857,7 @@ fn server_config(config: &NodeConfig) -> ServerConfig {
     server
 }
 
-/// Sends a reply to a client that has a session or is opening one. Adds the epoch (version number)
-/// of the committed membership to the reply's header `extensions`.
+/// Replies to a session client, adding the committed membership's epoch.
 fn respond(head: &RequestHead, extensions: Extensions, body: &[u8], cx: &mut Context<'_>) {
     let epoch = Some(cx.raft.committed_membership().epoch);
     let extensions = Extensions {
@@ -865,7 +876,7 @@ mod tests {
     use crate::node::context::context;
     use crate::node::fixture::*;
 
-    /// Lets a client send a request in session 7. With `rights` it has a key.
+    /// Sends a request in session 7, with a key if `rights` is set.
     fn send(
         parts: &mut Parts,
         policy: Policy,
@@ -950,19 +961,15 @@ mod tests {
     #[test]
     fn a_bundle_bypasses_the_log_only_if_it_is_valid_and_has_no_write() {
         let mut parts = Parts::following(|_| {});
-        let rid = Header::parse(
-            &Packet::new_checked(
-                &packet(
-                    MessageType::Request,
-                    Policy::Fixed,
-                    Extensions::default(),
-                    b"",
-                )[..],
-            )
-            .unwrap(),
-        )
-        .unwrap()
-        .rid;
+        let empty = packet(
+            MessageType::Request,
+            Policy::Fixed,
+            Extensions::default(),
+            b"",
+        );
+        let rid = Header::parse(&Packet::new_checked(&empty[..]).unwrap())
+            .unwrap()
+            .rid;
         let mut send = |second: &[u8], count| {
             let mut items = BundleWriter::default();
             assert!(
@@ -994,6 +1001,7 @@ mod tests {
                 context!(parts, START),
             )
         };
+
         assert!(matches!(
             send(b"read", 2),
             Some(Incoming::DirectRead { .. })
@@ -1049,6 +1057,7 @@ mod tests {
             };
             is_valid_bundle(&RequestHead::new(CLIENT, 0, &extensions), &request)
         };
+
         assert_eq!(
             [
                 None,
@@ -1106,14 +1115,11 @@ mod tests {
                 context!(parts, START),
             );
             assert_eq!((admission.is_new, admission.queued), (false, None));
-            assert_eq!(
-                parts
-                    .work()
-                    .iter()
-                    .filter(|work| matches!(work, Work::RetransmitReply { .. }))
-                    .count(),
-                replies
-            );
+            let work = parts.work();
+            let retransmitted = work
+                .iter()
+                .filter(|work| matches!(work, Work::RetransmitReply { .. }));
+            assert_eq!(retransmitted.count(), replies);
         }
     }
 

@@ -1,9 +1,9 @@
-//! [`QuotaGate`]: compares the size of this node's tables with the quota (docs/internals/protocol/upgrades.md#quota).
+//! Compares the size of the tables with the quota. See docs/internals/protocol/upgrades.md#quota.
 
 use crate::log::quota::Quota;
 use crate::storage::DiskSpace;
 
-/// The state with which a node enforces the quota when it leads.
+/// Enforces the quota while this node leads.
 #[derive(Debug, Default)]
 pub(crate) struct QuotaGate {
     /// The latest setting in the log, which applies to the next entry.
@@ -29,7 +29,7 @@ impl QuotaGate {
         self.used = bytes;
     }
 
-    /// Size of this node's file system in bytes, if it has one.
+    /// Size of the file system in bytes.
     pub(crate) fn disk_size(&self) -> Option<u64> {
         self.disk.map(|disk| disk.size)
     }
@@ -47,8 +47,7 @@ impl QuotaGate {
 
     #[inline]
     pub(super) fn is_exceeded(&self) -> bool {
-        // A large restored cluster must not refuse writes in the moment before it derives its
-        // default.
+        // A large restored cluster must not reject writes just before it derives its default.
         let awaits_default = || {
             self.setting == Quota::default()
                 && self.disk.is_some_and(|disk| self.used <= disk.quota())
