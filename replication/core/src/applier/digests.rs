@@ -1,9 +1,7 @@
-//! Compares the hashes that replicas have computed at equal log indices
-//! (docs/internals/protocol/divergence.md#replicas-that-differ).
+//! Detects divergence by comparing the replicas' state hashes at equal log indices.
 //!
-//! The inputs are the hashes of this node and those that other members report, in any order and
-//! with any losses. The output is a [`Verdict`] on the newest index for which there is one. Memory
-//! is bounded by [`KEPT_MAX`] hashes for each member.
+//! Reports may be lost or arrive in any order. See
+//! docs/internals/protocol/divergence.md#replicas-that-differ.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,44 +10,37 @@ use crate::id::{LogIndex, MemberId};
 use crate::membership::Membership;
 use crate::message::StateHash;
 
-/// Number of recent state hashes kept for each member. A replica that lags further behind is
-/// compared when it has caught up.
+/// Hashes kept per member. A replica that lags further is compared once it has caught up.
 const KEPT_MAX: usize = 16;
 
-/// Hashes of the replicated state after a log entry, as the applier computes them.
+/// Hashes of the replicated state at a log index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StateDigest {
-    /// Index of the last log entry that was applied to the hashed state.
+    /// Index of the last applied entry.
     pub index: LogIndex,
-    /// Version of the service that the cluster runs after the log entry at `index`; 0 if no entry
-    /// has set a version yet.
+    /// The active service version, or 0 if no entry has set one yet.
     pub version: u32,
-    /// Hash of the sessions, timers and settings, and of all output to clients since the first log
-    /// entry: replies to writes, and pushed messages. It also covers the initial state of a typed
-    /// service. Every executable that supports the service version `version` computes the same
-    /// hash.
+    /// Hash of the sessions, timers and settings, every write reply and event since the first
+    /// entry, and a typed service's initial state. All builds that support `version` agree on it.
     pub replies: u64,
     /// The service's [`state_hash`](crate::StateMachine::state_hash).
     pub state: Option<u64>,
-    /// Whether `state` is the library's [hash of the key-value tables](crate::table::Summary) in
-    /// which the active service version stores its data. If false, the service has computed `state`
-    /// itself.
+    /// Whether `state` is the library's [table hash](crate::table::Summary) rather than the
+    /// service's own.
     pub is_of_tables: bool,
 }
 
 impl StateDigest {
-    /// Returns these hashes in a form that replicas running another release can compare with their
-    /// own. `program` is the release that computed them.
+    /// Drops the state hash if other builds couldn't compare it.
     ///
-    /// The state hash is left out if `program` has a later service version than the cluster has
-    /// activated. Such a program may hash an equal state differently, and its new fields may differ
-    /// between replicas until activation. A hash of the service's key-value tables is kept anyway,
-    /// because all releases compute it alike. This exception applies only once the cluster has
-    /// activated a version; before that, each release has its own tables.
+    /// A build newer than the active version may hash equal states differently, and its new fields
+    /// may differ between replicas until activation. Table hashes are the same in all builds, so
+    /// they are kept, except before the first version is active, when each build has its own
+    /// tables.
     pub(crate) fn comparable(self, program: Program) -> StateHash {
-        let state = self
-            .state
-            .filter(|_| self.version == program.version || self.is_of_tables && self.version > 0);
+        let is_comparable =
+            self.version == program.version || self.is_of_tables && self.version > 0;
+        let state = if is_comparable { self.state } else { None };
         StateHash {
             index: self.index,
             replies: self.replies,
@@ -60,27 +51,23 @@ impl StateDigest {
     }
 }
 
-/// Result of comparing the hashes of one replica with those of the others.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
-    /// A quorum has the same hashes as this replica. The value holds those hashes. Its `state`
-    /// field is `None` if this replica has no hash of the service's state, or too few voters have
-    /// reported a comparable one.
+    /// A quorum agrees with this replica. `state` is `None` if only the reply hash was confirmed.
     Confirmed(StateHash),
-    /// A quorum agrees on a hash that differs from this replica's.
+    /// A quorum agrees on a different hash.
     Diverged,
-    /// Hashes differ, and none of them has a quorum so far.
+    /// The hashes differ, and none has a quorum yet.
     Disputed,
 }
 
-/// The recent hashes of each member's replicated state, oldest first. They are compared to detect a
-/// replica that has diverged.
+/// Each member's recent hashes, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct StateDigests(BTreeMap<MemberId, VecDeque<StateHash>>);
 
 impl StateDigests {
-    /// Records a state hash of `member`. It replaces the member's hashes at the same or a later
-    /// index, because a restarted member executes entries again.
+    /// Replaces any hashes at the same or a later index, because a restarted member replays
+    /// entries.
     pub(crate) fn add(&mut self, member: MemberId, hash: StateHash) {
         let kept = self.0.entry(member).or_default();
         kept.retain(|earlier| earlier.index < hash.index);
@@ -90,9 +77,8 @@ impl StateDigests {
         kept.push_back(hash);
     }
 
-    /// Removes the state hashes of all members for which `keeps` returns false.
-    pub(crate) fn retain(&mut self, keeps: impl Fn(MemberId) -> bool) {
-        self.0.retain(|member, _| keeps(*member));
+    pub(crate) fn retain(&mut self, keep: impl Fn(MemberId) -> bool) {
+        self.0.retain(|member, _| keep(*member));
     }
 
     pub(crate) fn newest(&self, member: MemberId) -> Option<StateHash> {
@@ -103,29 +89,21 @@ impl StateDigests {
         self.0.get(&member)?.iter().find(|hash| hash.index == index)
     }
 
-    /// Compares the state hashes of replica `me` with those of the other members, at log indexes of
-    /// at least `from`. Returns the newest index at which a quorum has equal hashes, and whether
-    /// `me` agrees with that quorum. If there is no such index, returns the oldest index at which
-    /// the hashes conflict, if any.
+    /// Returns the newest index, at or after `from`, at which a quorum agrees with or against `me`.
+    /// Failing that, returns the oldest disputed index.
     pub(crate) fn judge(
         &self,
         me: MemberId,
         from: LogIndex,
         members: &Membership,
     ) -> Option<(LogIndex, Verdict)> {
+        let newest_first = self.0.get(&me)?.iter().rev();
         let mut dispute = None;
-        for own in self
-            .0
-            .get(&me)?
-            .iter()
-            .rev()
-            .take_while(|own| own.index >= from)
-        {
+        for own in newest_first.take_while(|own| own.index >= from) {
             let vote = |part: &dyn Fn(&StateHash) -> _| self.vote(own, part, members);
-            let verdict = match (
-                vote(&|hash| Some(hash.replies)),
-                vote(&|hash| hash.state_like(own)),
-            ) {
+            let replies = vote(&|hash| Some(hash.replies));
+            let state = vote(&|hash| hash.state_like(own));
+            let verdict = match (replies, state) {
                 (Vote::Lost, _) | (_, Vote::Lost) => Verdict::Diverged,
                 (Vote::Won, Vote::Won) => Verdict::Confirmed(*own),
                 (Vote::Won, Vote::Open) => Verdict::Confirmed(StateHash {
@@ -138,6 +116,7 @@ impl StateDigests {
                 }
                 (Vote::Open, _) => continue,
             };
+
             let agrees = |member| {
                 self.at(member, own.index)
                     .is_some_and(|hash| hash.replies == own.replies)
@@ -148,12 +127,11 @@ impl StateDigests {
             );
             return Some((own.index, verdict));
         }
+
         dispute
     }
 
-    /// Returns whether a quorum agrees with this replica about its state at the log index of `own`.
-    /// `own` holds several hashes, and `part` selects the hash to compare. A voter in `members`
-    /// that has not reported that hash abstains.
+    /// Polls the voters on the hash that `part` selects. Those that haven't reported it abstain.
     fn vote(
         &self,
         own: &StateHash,
@@ -168,6 +146,7 @@ impl StateDigests {
         if has_quorum(mine) {
             return Vote::Won;
         }
+
         let mut others = members
             .voters()
             .filter_map(part_of)
@@ -182,12 +161,10 @@ impl StateDigests {
         }
     }
 
-    /// Checks whether a software upgrade can explain why some members' state hashes at `index`
-    /// differ from that of `me`. If so, returns one such member and the program (service version
-    /// and build) that it runs.
+    /// If an upgrade could explain a mismatch at `index`, returns a disagreeing member and its
+    /// build.
     ///
-    /// An upgrade explains the difference in two cases. Either a quorum has both a different hash
-    /// and a different program, or every member with a different hash runs a different program.
+    /// It could if a quorum disagrees and runs another build, or if everyone who disagrees does.
     pub(crate) fn other_program(
         &self,
         me: MemberId,
@@ -197,43 +174,46 @@ impl StateDigests {
         let own = self.at(me, index)?;
         let rival = |member| {
             self.at(member, index)
-                .filter(|of| of.contradicts(own))
-                .map(|of| of.program)
+                .filter(|hash| hash.contradicts(own))
+                .map(|hash| hash.program)
         };
         let is_other = |member| rival(member).is_some_and(|program| program != own.program);
-        let is_explained =
-            members.is_quorum(is_other) || self.0.keys().all(|of| rival(*of) != Some(own.program));
-        let other = *self
-            .0
-            .keys()
-            .find(|member| is_explained && is_other(**member))?;
+
+        let is_explained = members.is_quorum(is_other)
+            || self
+                .0
+                .keys()
+                .all(|member| rival(*member) != Some(own.program));
+        if !is_explained {
+            return None;
+        }
+
+        let other = *self.0.keys().find(|member| is_other(**member))?;
         Some((other, rival(other)?))
     }
 
-    /// Compares the state hashes of two members at the newest log index for which both have a hash.
-    /// Returns that index if the hashes differ.
-    pub(crate) fn newest_difference(&self, one: MemberId, two: MemberId) -> Option<LogIndex> {
-        let (first, second) = self
-            .0
-            .get(&one)?
-            .iter()
-            .rev()
-            .find_map(|hash| Some((hash, self.at(two, hash.index)?)))?;
-        first.contradicts(second).then_some(first.index)
+    /// Returns the newest index that both members have reported, if their hashes differ there.
+    pub(crate) fn newest_difference(&self, a: MemberId, b: MemberId) -> Option<LogIndex> {
+        let mut newest_first = self.0.get(&a)?.iter().rev();
+        let (first, second) =
+            newest_first.find_map(|hash| Some((hash, self.at(b, hash.index)?)))?;
+        if first.contradicts(second) {
+            Some(first.index)
+        } else {
+            None
+        }
     }
 }
 
-/// Result of comparing one hash of this replica with the hashes of the voters.
 #[derive(Clone, Copy)]
 enum Vote {
-    /// A quorum has the same hash as this replica.
+    /// A quorum agrees with this replica.
     Won,
-    /// A quorum agrees on a hash that differs from this replica's.
+    /// A quorum agrees on a different hash.
     Lost,
-    /// No hash has a quorum, and at least one voter's hash differs from this replica's.
+    /// No hash has a quorum, and at least one voter disagrees.
     Split,
-    /// Undecided: this replica has no such hash, or too few voters have reported theirs and none of
-    /// those differs.
+    /// Nobody disagrees but too few have reported, or this replica has no such hash.
     Open,
 }
 

@@ -1,23 +1,18 @@
-//! Results of the applier's work, and their counters.
+//! Outcomes of the applier's work, and their counters.
 
-/// Result of one piece of work by the applier, which executes committed log entries and answers
-/// clients.
+/// The outcome of one work item.
 ///
-/// A log entry has the same result on every replica, unless it is a read, which only one replica
-/// executes. The result of a read may be [`Queried`](Self::Queried),
-/// [`ReadElsewhere`](Self::ReadElsewhere) or [`Skipped`](Self::Skipped), depending on the replica.
+/// An entry has the same effect on every replica, except that a read is
+/// [`ReadElsewhere`](Self::ReadElsewhere) on all but its replier.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// The first entry of a term, which has no effect.
+    /// The no-op that starts a term.
     TermStart,
-    /// An entry has set the membership, or the node has raised the membership epoch that responses
-    /// report. Neither concerns the service.
+    /// The membership or its epoch changed.
     Membership,
-    /// The cluster's settings were set by a log entry. This variant also reports other work that
-    /// changes how later entries are executed or answered, such as an order to skip an entry.
+    /// The settings changed, or something else that affects later entries, such as a skip.
     Settings,
-    /// A tick entry was applied. Such an entry has no request: it keeps sessions alive, records
-    /// clients' acknowledgements of the service's messages, or sets the time of day.
+    /// A tick entry was applied.
     Tick,
     /// A session was opened.
     SessionOpened,
@@ -25,44 +20,39 @@ pub enum Effect {
     Wrote,
     /// A read was executed.
     Queried,
-    /// A direct read depends on the time, and must run again after a new entry.
+    /// A time-dependent direct read must be retried after a new entry.
     ReadPostponed,
-    /// The entry is a read that another node executes.
+    /// The read is assigned to another node.
     ReadElsewhere,
-    /// The request was refused without being executed. Its client is incompatible with the active
-    /// version of the service or lacks the right to write, or the leader has marked it as refused.
+    /// The client is incompatible or may not write, or the leader marked the request as refused.
     Refused,
-    /// The write was already executed by an earlier entry.
+    /// An earlier entry already executed this write.
     Duplicate,
-    /// The request's session has expired or never existed. The request was not executed.
+    /// The request's session has expired or never existed.
     Expired,
-    /// The request is below its session's window of sequence numbers: the client already has the
-    /// reply or has given up. The request was not executed.
+    /// The request is below its session's window: the client has the reply or stopped waiting.
     BelowWindow,
-    /// The request's sequence number is above the window that its session accepts. The request was
-    /// not executed.
+    /// The request is above its session's window.
     AboveWindow,
-    /// The operation was not executed, because an operator has decided to skip it.
+    /// An operator chose to skip the operation.
     Skipped,
-    /// The work was ignored, because the service has panicked.
+    /// The work was ignored because the service has panicked.
     Halted,
-    /// A retransmitted request was answered from the session table, without being executed again.
+    /// A retransmission was answered from the reply cache.
     ReplyRetransmitted,
-    /// A retransmitted request gets no reply, because none is cached or the client no longer waits
-    /// for it. Also the result of a read that bypasses the log, if its session can neither admit
-    /// nor answer it.
+    /// A retransmission had no cached reply, or a direct read's session couldn't admit or answer
+    /// it.
     NoCachedReply,
-    /// The applier did retransmission work. It probed clients for missing acknowledgements, resent
-    /// messages that the service had pushed, or sent requested packets of a long reply.
+    /// Probes, retransmitted events or pulled reply packets were sent.
     Retransmitted,
-    /// The replicated state was hashed, for comparison with other replicas.
+    /// The replicated state was hashed.
     Hashed,
     /// A local read was executed.
     ReadLocally,
 }
 
 r2p2::counters! {
-    /// Counters of an applier since its start.
+    /// Applier counters since startup.
     pub struct ApplierCounters;
 
     /// Writes executed.
@@ -73,100 +63,80 @@ r2p2::counters! {
     reads_assigned_elsewhere,
     /// Local reads executed, including those for the service's metrics.
     local_reads_executed,
-    /// Times that the service's metrics were invalid, or the service panicked while it collected
-    /// them.
+    /// Times the service panicked while collecting its metrics, or produced invalid ones.
     service_metrics_failed,
     /// Requests handed to worker threads.
     requests_on_workers,
-    /// Long-running reads that made writes wait, because they could not run on their own copy of
-    /// the state. Either the service provided no copy, or too many copies were in use.
+    /// Long reads that blocked writes, because the service provided no view of its state or too
+    /// many views were in use.
     long_reads_without_view,
-    /// Times that log entries had to wait, because a long read had held its copy of the state (a
-    /// view) for too long.
+    /// Times log entries waited because a long read held its view of the state for too long.
     waits_for_old_views,
-    /// Times that execution had to wait because the parallel scheduler's reorder buffer was full:
-    /// too much work was queued behind a request that was still running.
+    /// Times execution stalled because the reorder buffer filled up behind a running request.
     waits_for_full_window,
     /// Sessions opened.
     sessions_opened,
-    /// Sessions opened by clients that were built for another service, or for an incompatible
-    /// version of this service.
+    /// Sessions opened by clients built for another service or an incompatible version.
     sessions_of_other_services,
     /// Sessions ended, for any reason.
     sessions_ended,
-    /// Timers of the service that have fired.
+    /// Service timers fired.
     timers_fired,
-    /// Messages of the service sent to clients for the first time.
+    /// Events sent to clients for the first time.
     messages_sent,
-    /// Messages from the service to a client that were sent again, or sent late, because the
-    /// client's selective acknowledgement (SACK) reported them as missing.
+    /// Events resent, or sent late, because a client's SACK reported them missing.
     messages_retransmitted,
-    /// Probes sent to clients that have not acknowledged all messages pushed by the service.
+    /// Probes sent to clients with unacknowledged events.
     message_probes_sent,
-    /// Messages from the service to clients that were dropped because all unacknowledged messages
-    /// together exceeded 64 MiB. The affected clients are told of the loss.
+    /// Events dropped because unacknowledged events exceeded their limit, normally 24 MiB. Clients
+    /// are notified of the loss.
     messages_dropped,
-    /// Messages from the service to clients that were dropped because they were longer than
-    /// `reply_max`. Their clients learn that they miss one.
+    /// Events dropped for exceeding `reply_max`. Clients are notified of the loss.
     messages_too_long,
-    /// Messages from the service that were discarded because their client has no session, or one
-    /// that is hidden from the service.
+    /// Events discarded because the client's session is closed or hidden from the service.
     messages_without_session,
-    /// Requests refused without execution. The cluster's active service version does not know them,
-    /// their client belongs to another service or may only read, the quota is exceeded, or
-    /// `classify` has panicked on them.
+    /// Requests refused because of an incompatible or read-only client, the quota, or a panic in
+    /// `classify`.
     requests_refused,
-    /// Writes refused because the key of their client permits only reads.
+    /// Writes refused because the client's key is read-only.
     writes_forbidden,
     /// Writes refused because the tables exceeded the quota.
     writes_over_quota,
-    /// Log entries that were not executed, because they duplicate a write that had already been
-    /// executed.
+    /// Log entries ignored as duplicates of an executed write.
     duplicate_writes,
-    /// Log entries that were not executed, because their client's session had expired.
+    /// Log entries ignored because their session had expired.
     entries_ignored_session_expired,
-    /// Log entries that were not executed, because their sequence number was below the range that
-    /// their session still accepts.
+    /// Log entries ignored because their sequence number was below the session's window.
     entries_ignored_below_window,
-    /// Log entries that were not executed, because the request's sequence number was beyond the
-    /// range that its client session currently accepts.
+    /// Log entries ignored because their sequence number was above the session's window.
     entries_ignored_above_window,
-    /// Log entries that were not executed, because an operator has told the cluster to skip them.
+    /// Log entries skipped at an operator's request.
     entries_ignored_excluded,
-    /// Work items, such as committed entries, that were not executed because the service had
-    /// panicked earlier.
+    /// Work items, such as committed entries, ignored after the service panicked.
     work_ignored_service_halted,
-    /// Requests that were answered from the table of client sessions instead of being executed.
-    /// These are retransmitted requests, and reads that bypassed the log after the client's session
-    /// had ended.
+    /// Retransmissions, and direct reads from closed sessions, answered from the session table.
     retransmissions_answered,
-    /// Requests that this node did not answer. This counts retransmissions for which no reply is
-    /// cached. It also counts reads that bypass the log, if their client is incompatible with the
-    /// service.
+    /// Retransmissions with no cached reply, and direct reads from incompatible clients, left
+    /// unanswered.
     retransmissions_unanswered,
     /// Queries that panicked.
     reads_panicked,
-    /// Replies longer than `reply_max`.
+    /// Replies that exceeded `reply_max`.
     replies_too_long,
-    /// Replies with the status REPLY GONE: the operation was executed earlier, but its reply is no
-    /// longer cached.
+    /// REPLY GONE replies: the operation was executed, but its reply is no longer cached.
     replies_gone,
-    /// Replies sent, each of one or more packets.
+    /// Replies sent, regardless of their packet count.
     replies_sent,
-    /// Long replies that were dropped from the buffer from which clients fetch their remaining
-    /// packets, because all together exceeded 64 MiB. Most of them have reached their clients long
+    /// Large replies evicted because the pull buffer exceeded 64 MiB. Most were delivered long
     /// before.
     replies_evicted,
-    /// Pulls answered, in which clients ask for packets of a long reply.
+    /// Pulls (requests for more packets of a large reply) answered.
     pulls_answered,
-    /// Pulls (a client's requests for more packets of a long reply) for a reply that this node no
-    /// longer has. The client retransmits its original request.
+    /// Pulls for a reply that this node no longer has. The client retransmits its request.
     pulls_unanswered,
-    /// DROP packets sent in place of a reply. A DROP tells a client that its request was not
-    /// accepted.
+    /// DROP packets sent to tell a client that its request wasn't accepted.
     drops_sent,
-    /// Replies with an error status that were not sent, because the client has no session and its
-    /// wire format cannot express a status.
+    /// Error replies withheld from sessionless clients, whose wire format has no status.
     replies_withheld,
 }
 

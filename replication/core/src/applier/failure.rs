@@ -1,4 +1,4 @@
-//! Errors of the applier.
+//! Service panics, as reported by the applier.
 
 use std::fmt;
 
@@ -11,23 +11,22 @@ use crate::log::settings::Skip;
 use crate::service::LOCAL_FAILURE;
 use crate::table::UNREADABLE;
 
-/// The service panicked while it applied an entry. It would do so on every replica, unless it has
-/// called `stop_node` or a disk read has failed.
+/// The service panicked while applying an entry.
+///
+/// Every replica would do the same, unless the cause is `stop_node` or a failed disk read.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub struct ApplyPanic {
-    /// Index of the log entry on which the service panicked.
+    /// Index of the entry.
     pub index: LogIndex,
-    /// Digest that identifies the request, or 0 if it has none, as in mode `unreplicated`.
+    /// The request's identity, or 0 if it has none, as in `unreplicated` mode.
     pub identity: Digest,
-    /// Address of the client that sent the request.
+    /// The client's address.
     pub client: Address,
-    /// The first bytes of the request; empty if a timer, a session callback or an upgrade has
-    /// failed.
+    /// The start of the request. Empty if a timer, session callback or upgrade failed.
     pub body_start: Box<[u8]>,
-    /// Message of the panic.
+    /// The panic message.
     pub message: Box<str>,
-    /// Whether the failure happened while the service migrated its state to a new version. An
-    /// operator cannot skip the log entry of such an upgrade.
+    /// Whether a migration to a new version failed. Such an entry can't be skipped.
     pub is_upgrade: bool,
 }
 
@@ -41,6 +40,7 @@ impl fmt::Display for ApplyPanic {
             message,
             is_upgrade,
         } = self;
+
         if self.is_local() {
             return f.write_str(message);
         }
@@ -48,11 +48,11 @@ impl fmt::Display for ApplyPanic {
             return write!(
                 f,
                 "the service failed on entry {index}: {message}. Every node would fail on this \
-                 entry, and it cannot be skipped. The cluster executes nothing more until an \
-                 operator restarts the nodes, one by one, with a corrected program of the same \
-                 version"
+                 entry, and it cannot be skipped. The cluster is halted until an operator \
+                 restarts the nodes, one by one, with a fixed build of the same version"
             );
         }
+
         let request = if identity.0 == 0 {
             "a request".to_owned()
         } else {
@@ -61,36 +61,31 @@ impl fmt::Display for ApplyPanic {
         write!(
             f,
             "the service panicked on entry {index}, {request} of client {client}: {message}. The \
-             request begins with \"{}\". Every node would panic on this entry. The cluster \
-             executes nothing more until an operator skips the request with `hovercraft cluster \
-             skip {index}`, or starts all nodes with a corrected service",
+             request begins with \"{}\". Every node would panic on this entry. The cluster is \
+             halted until an operator skips the request with `hovercraft cluster skip {index}`, \
+             or restarts all nodes with a fixed build",
             body_start.escape_ascii()
         )
     }
 }
 
-/// The position in the log at which the service has panicked, which has halted the applier.
+/// Where in the log the service panicked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Halt {
     /// Index of the entry.
     pub index: LogIndex,
-    /// Position of the operation in the entry. It is 0 unless the entry is a bundle of several
-    /// operations.
+    /// Position of the operation within its bundle, or 0.
     pub position: u8,
-    /// Whether the panic occurred in a timer that fired with this entry.
+    /// Whether the panic was in a timer that fired with this entry.
     pub is_in_timer: bool,
 }
 
 impl Halt {
-    /// Returns the parts of the log entry that a replica must skip to get past this panic of the
-    /// service (docs/internals/protocol/divergence.md#panics).
+    /// Returns the parts of the entry to skip to get past this panic.
     ///
-    /// Normally that is the operation that panicked. For the entry's first operation it includes
-    /// the timers and callbacks, which run together with that operation.
-    ///
-    /// `has_partitions` says that the service's state is split for parallel execution. If a timer
-    /// of such a service panicked, only timers and callbacks are skipped, because the operations
-    /// may already have been answered.
+    /// Timers and callbacks are skipped along with the first operation. If a partitioned service
+    /// panicked in a timer, only they are skipped, because the operations may already have been
+    /// answered.
     pub fn skip(self, has_partitions: bool) -> Skip {
         match self.position {
             0 if self.is_in_timer && has_partitions => Skip::CALLBACKS,
@@ -100,28 +95,26 @@ impl Halt {
     }
 }
 
-/// Maximum number of bytes of the request in an error message.
+/// Request bytes quoted in the error message.
 const BODY_START_MAX: usize = 64;
 
 impl ApplyPanic {
-    /// Whether the panic was caused by a failed disk read of a table, and not by the service. The
-    /// node then stops with the error of [`Store::check`](crate::table::Store::check).
+    /// Whether a table couldn't be read from disk. The node then stops with the error from
+    /// [`Store::check`](crate::table::Store::check).
     pub fn is_failed_read(&self) -> bool {
         self.message.starts_with(UNREADABLE)
     }
 
-    /// Whether the service has called [`stop_node`](crate::service::stop_node), so that the other
-    /// replicas are not affected.
+    /// Whether the service called [`stop_node`](crate::service::stop_node), which only affects this
+    /// replica.
     pub fn is_local(&self) -> bool {
         self.message.starts_with(LOCAL_FAILURE)
     }
 
-    pub(super) fn new(
-        Committed {
+    pub(super) fn new(operation: &Committed, Panic { cause, message }: Panic) -> Self {
+        let Committed {
             index, entry, body, ..
-        }: &Committed,
-        Panic { cause, message }: Panic,
-    ) -> Self {
+        } = operation;
         let (body, message) = match cause {
             Cause::Write => (&body[..body.len().min(BODY_START_MAX)], message),
             Cause::Timer => (&[][..], message + " (when it handled a timer)"),
@@ -132,12 +125,11 @@ impl ApplyPanic {
                 message + " (when it changed its state for the new version)",
             ),
         };
-        let identity = entry.request.identity;
-        let client = entry.request.client;
+
         Self {
             index: *index,
-            identity,
-            client,
+            identity: entry.request.identity,
+            client: entry.request.client,
             body_start: body.into(),
             message: message.into(),
             is_upgrade: cause == Cause::Upgrade,
@@ -145,14 +137,13 @@ impl ApplyPanic {
     }
 }
 
-/// A panic of the service in a call that may have changed its state.
+/// A panic in a call that may have modified the service's state.
 #[derive(Debug)]
 pub(super) struct Panic {
     pub(super) cause: Cause,
     pub(super) message: String,
 }
 
-/// The kind of call in which the service has panicked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Cause {
     Write,

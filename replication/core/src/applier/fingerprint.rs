@@ -1,4 +1,4 @@
-//! The fingerprint with which replicas compare their initial states
+//! Lets replicas compare their initial states
 //! (docs/internals/protocol/divergence.md#replicas-that-differ).
 
 use std::io::{self, Write};
@@ -8,22 +8,18 @@ use crate::panics::catch;
 use crate::service::Machine;
 use crate::service::table::scope;
 
-/// Returns the fingerprint of a typed service's state, in the layout of the version that it
-/// follows. Returns `None` if serializing the state fails or panics.
+/// Hashes a typed service's state in its active version's layout, or returns `None` if it can't be
+/// serialized. Table rows are hashed separately.
 ///
-/// The rows of tables are left out, because the tables have a hash of their own. Stored hashes and
-/// those of other releases include this value, so it must never change for a given state.
+/// Stored hashes and other releases depend on this value, so it must never change.
 pub(super) fn fingerprint(service: &dyn Machine) -> Option<u64> {
     let mut histogram = ByteHistogram([0; 256]);
     catch(|| scope::inspect(|| service.view().write(&mut histogram))).ok()??;
     Some(mix(&histogram.0))
 }
 
-/// Counts how often each byte value is written.
-///
-/// The order of the bytes must not matter, because every process serializes a `HashMap` or a
-/// `HashSet` in another order. Serde presents a `HashSet` like a `Vec`, so the order cannot be
-/// ignored for those types alone.
+/// Ignores byte order, because each process serializes a `HashMap` or `HashSet` differently and
+/// serde doesn't distinguish a `HashSet` from a `Vec`.
 struct ByteHistogram([u64; 256]);
 
 impl Write for ByteHistogram {

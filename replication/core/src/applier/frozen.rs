@@ -1,22 +1,20 @@
-//! The format of snapshots of the replicated state.
+//! The snapshot format.
 //!
-//! A snapshot consists of three parts. Numbers are in network byte order.
+//! A snapshot has three parts, with all integers in network byte order:
 //!
-//! 1. Head: format version u16, applied index u64, whether there is a state hash u8, the state hash
-//!    u64.
-//! 2. Sections: kind u16, length u64, and as many bytes. Kind 1 is [`Settings::emit`], and kind 2
-//!    is [`SessionTable::snapshot`]. Kind 3 has the agreed time of day, the timers and the
-//!    unacknowledged messages. Kind 4 has the hash of all replies to writes u64, and the service
-//!    version of the program u32 with its complement. Kind 5 exists only after a bundle or a
-//!    callback, and has the u64 values of `Numbering::to_numbers`. Kind 0 ends the sections,
-//!    without a length.
-//! 3. Service: blocks of length u32 and as many bytes. The last block is empty.
+//! 1. Head: format version (u16), applied index (u64), has-hash flag (u8), state hash (u64).
+//! 2. Sections, each a kind (u16), a length (u64) and a payload:
+//!    - 1: [`Settings::emit`]
+//!    - 2: [`SessionTable::snapshot`]
+//!    - 3: wall clock, timers and unacknowledged events
+//!    - 4: reply hash (u64), the build's service version (u32) and its complement
+//!    - 5: `Numbering::to_numbers`, present only after a bundle or callback
+//!    - 0: end of sections, with no length
+//! 3. Service state, in blocks prefixed with their length (u32). An empty block ends it, so the
+//!    service can read to EOF and truncation is still detected.
 //!
-//! If the service has tables, the format version 8 and their pairs ([`crate::table`]) precede all
-//! this. A checkpoint has the three parts alone.
-//!
-//! The empty block marks the end of the service's part. So a service may read until the end, and a
-//! truncated part is never taken for a complete one.
+//! If the service has [tables](crate::table), format version 8 and their rows come first, except in
+//! a checkpoint.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -41,7 +39,6 @@ use crate::storage::StorageError;
 use crate::table::stream::{self, Destination, Image};
 use crate::table::{ByteTable, Store};
 
-/// Version of the snapshot format.
 pub(crate) const VERSION: u16 = 7;
 
 const SECTION_END: u16 = 0;
@@ -51,34 +48,37 @@ const SECTION_PENDING: u16 = 3;
 const SECTION_HASHES: u16 = 4;
 const SECTION_NUMBERING: u16 = 5;
 
-/// A copy of the replicated state at one log index. Another thread can write it out as a snapshot
-/// while the node keeps running.
+/// The replicated state at one index, which another thread can write out while the node runs.
 ///
-/// The service's part of the copy comes from [`view`](crate::StateMachine::view), and may share
-/// memory with the live service.
+/// The service's part comes from [`view`](crate::StateMachine::view) and may share memory with the
+/// live service.
 pub struct Frozen {
     head: Head,
-    /// The service's state at the time of the copy. If the service panicked while providing it, the
-    /// error has the panic message.
+    /// `Err` holds the panic message if `view` panicked.
     service: Result<Box<dyn SnapshotView>, String>,
     tables: Vec<Image>,
-    /// Two counters at the time of this copy of the state. The first counts the bytes of changes to
-    /// the service's tables since this node started. The second counts how often the whole state
-    /// was replaced. See [`Frozen::origin`].
-    origin: (u64, u64),
+    origin: Origin,
 }
 
-/// The part of a snapshot that precedes the state of the service.
+/// The state of the table store when a [`Frozen`] was taken.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Origin {
+    /// See [`ApplyReport::table_growth`](super::ApplyReport::table_growth).
+    pub(super) growth: u64,
+    /// How often the whole state had been replaced, for example by a snapshot.
+    pub(super) generation: u64,
+}
+
+/// Everything in a snapshot before the service's state.
 pub(super) struct Head {
     pub(super) sections: Sections,
-    /// Hash of the whole state; `None` if the service has no state hash.
+    /// Hash of the whole state, if the service provides one.
     pub(super) hash: Option<u64>,
-    /// The service version built into the program that computed the state hash `hash`.
+    /// Service version of the build that computed `hash`.
     pub(super) program: u32,
 }
 
-/// The replicated state except for the service's own state, as it is written to a snapshot or read
-/// from one.
+/// The replicated state other than the service's own.
 pub(super) struct Sections {
     pub(super) applied: LogIndex,
     pub(super) numbering: Numbering,
@@ -88,13 +88,12 @@ pub(super) struct Sections {
     pub(super) clock: AgreedClock,
     pub(super) timers: Timers,
     pub(super) unacknowledged: Unacknowledged,
-    /// Running sum of the hashes of all replies to writes, and of the service's messages to
-    /// clients, since the first entry.
+    /// Running sum of the hashes of all write replies and events.
     pub(super) replies_hash: u64,
 }
 
 impl Frozen {
-    pub(super) fn new(head: Head, service: &dyn Machine, origin: (u64, u64)) -> Self {
+    pub(super) fn new(head: Head, service: &dyn Machine, origin: Origin) -> Self {
         let (service, tables) = scope::collect(|| catch(|| service.view()));
         Self {
             head,
@@ -104,32 +103,23 @@ impl Frozen {
         }
     }
 
-    /// Returns two counters as of this copy of the state. The first is the bytes of changes to the
-    /// service's tables since this node started (their [growth](super::ApplyReport::table_growth)).
-    /// The second is how often the whole state had been replaced, for example by a snapshot.
-    pub(crate) fn origin(&self) -> (u64, u64) {
-        self.origin
-    }
-
-    /// Whether this state belongs in a checkpoint of `store` instead of a snapshot file. It does
-    /// from the first write to a table on.
+    /// Whether to save this state as a checkpoint in `store` rather than as a snapshot file, which
+    /// is the case once any table has been written to.
     pub fn belongs_in(&self, store: &Store) -> bool {
-        let (growth, _) = self.origin;
-        growth > 0 || store.checkpoint().is_some()
+        self.origin.growth > 0 || store.checkpoint().is_some()
     }
 
-    /// Writes a checkpoint of this state to `store`, and then frees the memory of the saved table
-    /// changes. It blocks until the checkpoint is synced. Returns the event for the node core.
+    /// Writes a checkpoint to `store`, blocking until it is synced, and frees the saved table
+    /// changes.
     ///
     /// # Errors
-    /// The node must stop after any error. A full disk, or a service that cannot write its fields,
-    /// is reported in the returned event and not as an error.
+    /// Errors are fatal. A full disk or a serialization failure is reported in the event instead.
     pub fn save(
         self,
         store: &Store,
         wanted: &SnapshotWanted,
     ) -> Result<SnapshotStoreEvent, StorageError> {
-        let (growth, generation) = self.origin();
+        let Origin { growth, generation } = self.origin;
         match store.commit(wanted, generation, |to| self.write_without_tables(to)) {
             Ok(Some(info)) => Ok(SnapshotStoreEvent::Saved { info, growth }),
             Ok(None) => Ok(SnapshotStoreEvent::NotSaved(None)),
@@ -137,11 +127,10 @@ impl Frozen {
         }
     }
 
-    /// Writes a snapshot without the service's key-value tables, and returns those tables. It
-    /// writes the header, the framework's state (such as sessions and settings) and the service's
-    /// remaining state. A panic of the service becomes an error.
+    /// Writes everything but the tables, which it returns.
     fn write_without_tables(self, to: &mut dyn Write) -> io::Result<Vec<Image>> {
         self.head.write(to)?;
+
         let mut blocks = BlockWriter::new(to);
         let write = || {
             self.service
@@ -152,25 +141,27 @@ impl Frozen {
         } else {
             scope::collect(write)
         };
+
         written.unwrap_or_else(|panic| {
             Err(io::Error::other(format!("the service panicked: {panic}")))
         })?;
         if !late.is_empty() {
             return Err(io::Error::other(
-                "it encodes some tables after `view` has returned; encode all within `view`",
+                "tables were encoded after `view` returned; encode all of them inside `view`",
             ));
         }
+
         blocks.finish().map(|()| self.tables)
     }
 
-    /// Index of the last entry that the state contains.
+    /// Index of the last applied entry.
     pub fn applied(&self) -> LogIndex {
         self.head.sections.applied
     }
 }
 
 impl SnapshotView for Frozen {
-    /// Writes the whole snapshot. A panic of the service becomes an error.
+    /// Writes the whole snapshot, turning a service panic into an error.
     fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
         catch(|| stream::write(&self.tables, to)).map_err(io::Error::other)??;
         self.write_without_tables(to).map(drop)
@@ -192,21 +183,25 @@ impl Head {
             hash,
             program,
         } = self;
+
         to.write_all(&VERSION.to_be_bytes())?;
         to.write_all(&sections.applied.to_be_bytes())?;
         to.write_all(&[u8::from(hash.is_some())])?;
         to.write_all(&hash.unwrap_or(0).to_be_bytes())?;
+
         write_section(to, SECTION_SETTINGS, |to| {
             to.write_all(&sections.settings.emit())
         })?;
         write_section(to, SECTION_SESSIONS, |to| sections.sessions.write(to))?;
         write_section(to, SECTION_PENDING, |to| sections.write_pending(to))?;
+
         let hashes = [
             &sections.replies_hash.to_be_bytes()[..],
             &program.to_be_bytes(),
             &(!program).to_be_bytes(),
         ];
         write_section(to, SECTION_HASHES, |to| to.write_all(&hashes.concat()))?;
+
         let numbers = sections.numbering.to_numbers(&sections.tokens);
         let plain = Numbering::plain(sections.applied, sections.settings.timeline);
         if numbers != plain.to_numbers(&PartitionTokens::default()) {
@@ -217,30 +212,28 @@ impl Head {
         to.write_all(&SECTION_END.to_be_bytes())
     }
 
-    /// Reads the header of a snapshot, up to where the service's state begins. The caller has
-    /// already read the format `version`. It is safe to call with arbitrary bytes.
-    ///
-    /// Fails if the snapshot's last log index is below `applied_min`. Also fails if `check_fit`
-    /// refuses the snapshot's service version.
+    /// Reads the rest of the head, after `version`. Safe to call on arbitrary bytes.
     pub(super) fn read(
         (version, from): (u16, &mut dyn Read),
         applied_min: LogIndex,
-        check_fit: impl FnOnce(&Descriptor) -> Result<(), RestoreError>,
+        check_compatible: impl FnOnce(&Descriptor) -> Result<(), RestoreError>,
     ) -> Result<Self, RestoreError> {
-        use SnapshotError as Bad;
         if version != VERSION {
-            return Err(Bad::Version {
+            return Err(SnapshotError::Version {
                 found: version,
                 expected: VERSION,
             }
             .into());
         }
+
         let applied = u64::from_be_bytes(array(from)?);
         let [has_hash] = array(from)?;
         let hash = u64::from_be_bytes(array(from)?);
-        if has_hash > 1 {
-            return Err(Bad::Damaged("the flag for the state hash is neither 0 nor 1").into());
-        }
+        let hash = match has_hash {
+            0 => None,
+            1 => Some(hash),
+            _ => return Err(damaged("the state hash flag is neither 0 nor 1")),
+        };
         if applied < applied_min {
             guard!("snapshot-older-than-applied");
             return Err(RestoreError::Stale {
@@ -248,21 +241,24 @@ impl Head {
                 applied: applied_min,
             });
         }
-        let settings = Settings::parse(&read_section(from, SECTION_SETTINGS)?);
-        let settings = settings.ok_or(Bad::Damaged("the settings cannot be read"))?;
-        check_fit(&settings.service)?;
+
+        let settings = Settings::parse(&read_section(from, SECTION_SETTINGS)?)
+            .ok_or(damaged("the settings cannot be read"))?;
+        check_compatible(&settings.service)?;
         let sessions = stream_section(from, SECTION_SESSIONS, |from| {
             SessionTable::read(settings.sessions, from)
         })?;
         let (clock, timers, unacknowledged) = stream_section(from, SECTION_PENDING, read_pending)?;
+
         let mut hashes = io::Cursor::new(read_section(from, SECTION_HASHES)?);
         let replies_hash = u64::from_be_bytes(array(&mut hashes)?);
-        let [program, complement] =
-            [array(&mut hashes)?, array(&mut hashes)?].map(u32::from_be_bytes);
-        // Damage here must not turn the check of the state hash off.
+        let program = u32::from_be_bytes(array(&mut hashes)?);
+        let complement = u32::from_be_bytes(array(&mut hashes)?);
+        // Corruption here must not silently disable the state hash check.
         if program != !complement {
-            return Err(Bad::Damaged("the version of the program cannot be read").into());
+            return Err(damaged("the build's service version cannot be read"));
         }
+
         let mut numbering = Numbering::plain(applied, settings.timeline);
         let mut tokens = PartitionTokens::default();
         let mut kind = u16::from_be_bytes(array(from)?);
@@ -273,14 +269,13 @@ impl Head {
             let numbers: Vec<u64> = words.iter().copied().map(u64::from_be_bytes).collect();
             (numbering, tokens) = Numbering::from_numbers(&numbers, settings.timeline)
                 .filter(|(numbering, _)| rest.is_empty() && numbering.last() >= applied)
-                .ok_or(Bad::Damaged(
-                    "the number of the last operation cannot be read",
-                ))?;
+                .ok_or(damaged("the last operation number cannot be read"))?;
             kind = u16::from_be_bytes(array(from)?);
         }
         if kind != SECTION_END {
-            return Err(Bad::Damaged("it has a section that this program does not know").into());
+            return Err(damaged("it contains an unknown section"));
         }
+
         let sections = Sections {
             applied,
             numbering,
@@ -294,7 +289,7 @@ impl Head {
         };
         Ok(Self {
             sections,
-            hash: (has_hash == 1).then_some(hash),
+            hash,
             program,
         })
     }
@@ -303,23 +298,19 @@ impl Head {
 impl Sections {
     /// The state before the first log entry.
     pub(super) fn empty(settings: Settings) -> Self {
-        let sessions = SessionTable::new(settings.sessions);
-        let (clock, timers, unacknowledged) = Default::default();
-        let numbering = Numbering::plain(0, settings.timeline);
         Self {
             applied: 0,
-            numbering,
+            numbering: Numbering::plain(0, settings.timeline),
             tokens: PartitionTokens::default(),
+            sessions: SessionTable::new(settings.sessions),
             settings,
-            sessions,
-            clock,
-            timers,
-            unacknowledged,
+            clock: AgreedClock::default(),
+            timers: Timers::default(),
+            unacknowledged: Unacknowledged::default(),
             replies_hash: 0,
         }
     }
 
-    /// Encodes the agreed time of day, the timers and the unacknowledged messages.
     fn write_pending(&self, to: &mut dyn Write) -> io::Result<()> {
         let Self {
             clock,
@@ -340,20 +331,22 @@ impl Sections {
     }
 }
 
-/// Reads the service's key-value tables at the start of a snapshot, if it has any. Also returns the
-/// format version of the rest of the snapshot, which follows the tables.
+/// Reads the leading tables, if any, and the format version of the rest of the snapshot.
 pub(super) fn read_tables(
     from: &mut dyn Read,
     to: &Destination,
 ) -> Result<(Vec<ByteTable>, u16), RestoreError> {
     match u16::from_be_bytes(array(from)?) {
-        stream::VERSION => Ok((stream::read(from, to)?, u16::from_be_bytes(array(from)?))),
+        stream::VERSION => {
+            let tables = stream::read(from, to)?;
+            let version = u16::from_be_bytes(array(from)?);
+            Ok((tables, version))
+        }
         version => Ok((Vec::new(), version)),
     }
 }
 
-/// Replaces the state of `service` by `tables` and by the service's part of a snapshot. That part
-/// is read from `from`, which must have no bytes after it.
+/// Restores `service` from `tables` and the last part of a snapshot.
 pub(super) fn read_service(
     (tables, from): (Vec<ByteTable>, &mut dyn Read),
     service: &mut dyn Machine,
@@ -365,30 +358,35 @@ pub(super) fn read_service(
         return Err(read_error(&error));
     }
     restored.map_err(RestoreError::Service)?;
-    let mut after = [0];
-    if blocks
-        .read(&mut after)
-        .map_err(|error| read_error(&error))?
-        != 0
-    {
+
+    let mut probe = [0];
+    let unread = blocks
+        .read(&mut probe)
+        .map_err(|error| read_error(&error))?;
+    if unread != 0 {
         return Err(RestoreError::Service(
             "it did not read all bytes".to_owned(),
         ));
     }
-    if from.read(&mut after).map_err(|error| read_error(&error))? != 0 {
-        return Err(SnapshotError::Damaged("there are bytes after the end").into());
+
+    let trailing = from.read(&mut probe).map_err(|error| read_error(&error))?;
+    if trailing != 0 {
+        return Err(damaged("there are bytes after the end"));
     }
     Ok(())
 }
 
-/// Calls `write` twice: to measure the section, and to write it. Buffering it would take as much
-/// memory as the state that it contains.
+fn damaged(reason: &'static str) -> RestoreError {
+    SnapshotError::Damaged(reason).into()
+}
+
+/// Calls `write` twice, first to measure the section, because buffering would double its memory.
 fn write_section(
     to: &mut dyn Write,
     kind: u16,
     write: impl Fn(&mut dyn Write) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut len = Length(0);
+    let mut len = ByteCounter(0);
     write(&mut len)?;
 
     to.write_all(&kind.to_be_bytes())?;
@@ -396,10 +394,9 @@ fn write_section(
     write(to)
 }
 
-/// Counts the bytes that are written to it.
-struct Length(u64);
+struct ByteCounter(u64);
 
-impl Write for Length {
+impl Write for ByteCounter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0 += bytes.len() as u64;
         Ok(bytes.len())
@@ -432,13 +429,12 @@ fn read_pending(
     Ok((AgreedClock { zero, floor }, timers, unacknowledged))
 }
 
-/// Returns the contents of the next section, which must be of this `kind`.
 fn read_section(from: &mut dyn Read, kind: u16) -> Result<Vec<u8>, RestoreError> {
     let len = read_section_len(from, kind)?;
     read_exactly(from, len)
 }
 
-/// Decodes the next section, which must be of this `kind`, without buffering it.
+/// Like [`read_section`], but decodes the section without buffering it.
 fn stream_section<T>(
     from: &mut dyn Read,
     kind: u16,
@@ -455,7 +451,7 @@ fn stream_section<T>(
 
 fn read_section_len(from: &mut dyn Read, kind: u16) -> Result<u64, RestoreError> {
     if u16::from_be_bytes(array(from)?) != kind {
-        return Err(SnapshotError::Damaged("a section is missing").into());
+        return Err(damaged("a section is missing"));
     }
     Ok(u64::from_be_bytes(array(from)?))
 }

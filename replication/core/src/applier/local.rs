@@ -1,5 +1,4 @@
-//! Local reads, which the process that hosts a node makes without the network
-//! (docs/internals/protocol/services.md#local-reads).
+//! Reads by the process that embeds the node (docs/internals/protocol/services.md#local-reads).
 
 use bytes::Bytes;
 
@@ -9,11 +8,11 @@ use crate::panics::catch;
 use crate::position::Position;
 use crate::service::{InvalidMetric, Machine, Metrics, Reply};
 
-/// Identifies a local read among those of one node. The driver chooses it.
+/// Identifies a local read on one node. Chosen by the driver.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct LocalReadId(pub u64);
 
-/// The query that a local read passes to the service.
+/// What a local read asks the service for.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LocalQuery {
     /// The reply to this encoded request.
@@ -27,36 +26,36 @@ pub enum LocalQuery {
 pub enum LocalAnswer {
     /// The encoded reply to a request.
     Reply(Bytes),
-    /// The service's metrics, which are valid.
+    /// The service's validated metrics.
     Metrics(Box<Metrics>),
 }
 
-/// The result of a local read that the applier was given.
+/// A finished local read.
 #[derive(Clone, PartialEq, Debug)]
 pub struct LocalReply {
-    /// The read that has ended.
+    /// The read's id.
     pub id: LocalReadId,
     /// Its result.
     pub result: Result<LocalAnswer, LocalReadError>,
 }
 
-/// The reason why a local read has no answer.
+/// Why a local read failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LocalReadError {
-    /// The replica's state must not be read at present.
+    /// The replica can't be read right now.
     #[error("the local replica cannot be read, because {0}; retry later, or read through a client")]
     Unavailable(Unavailable),
-    /// The read waits for this position of another cluster.
+    /// The requested position belongs to another cluster.
     #[error(
         "the position {0} belongs to another cluster, such as one that a restore has replaced; \
          discard it"
     )]
     ForeignPosition(Position),
-    /// The replica has not reached this position before the read's deadline.
-    #[error("the local replica has not reached the position {0} in time")]
+    /// The replica didn't reach the requested position before the deadline.
+    #[error("the local replica did not reach position {0} in time")]
     PositionNotReached(Position),
-    /// The service has not executed the read before its deadline.
-    #[error("the service has not executed the local read in time")]
+    /// The read wasn't executed before its deadline.
+    #[error("the service did not execute the local read in time")]
     Timeout,
     /// Too many local reads are pending.
     #[error("too many local reads are pending; retry later")]
@@ -69,55 +68,54 @@ pub enum LocalReadError {
         /// The limit in bytes.
         limit: usize,
     },
-    /// `classify` has not returned `Class::Read`.
+    /// `classify` didn't return `Class::Read`.
     #[error("the service does not classify the request as a read; send it through a client")]
     NotARead,
-    /// The active version of the service would misread the requests of this build.
+    /// The active service version would misinterpret this build's requests.
     #[error(
         "this build is incompatible with the requests of the active version {0}; retry after the \
          upgrade"
     )]
     Incompatible(u32),
-    /// The service has refused the request with this reason.
+    /// The service refused the request.
     #[error("{0}")]
     Refused(String),
-    /// The service has replied with this error. The text tells panics and oversized replies apart,
-    /// as it does in a response to a client.
+    /// The service replied with an error, panicked, or produced an oversized reply. The text is the
+    /// same as a client would get.
     #[error("{0}")]
     Failed(String),
-    /// `Service::metrics` has panicked with this message.
+    /// `Service::metrics` panicked.
     #[error("the service panicked in `metrics`: {0}")]
     MetricsPanicked(String),
-    /// The service has produced metrics that cannot be exported.
+    /// The service produced a metric that can't be exported.
     #[error(transparent)]
     InvalidMetric(InvalidMetric),
 }
 
-/// The reason why a replica's state must not be read.
+/// Why a replica can't be read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Unavailable {
     /// The node has no replica. Only the driver reports this.
     #[error("the node has stopped, is restarting, or is not a cluster member yet")]
     NotRunning,
-    /// The state may be older than one that was read earlier, or is not verified yet.
+    /// The state may be older than one read earlier, or hasn't been verified yet.
     #[error("it has not caught up with the log since it was started or reset")]
     CatchingUp,
-    /// The node is replacing its state with a snapshot.
+    /// A snapshot is being loaded.
     #[error("it is loading a snapshot")]
     Restoring,
     /// The node's storage is damaged or has been rolled back.
     #[error("its stored data is damaged or outdated")]
     Repairing,
-    /// The state differs from that of the majority.
+    /// The state differs from the majority's.
     #[error("its state differs from that of the other replicas")]
     Diverged,
-    /// The service has panicked on the entry with this index.
+    /// The service panicked on this entry.
     #[error("the service has panicked on entry {0}")]
     Halted(LogIndex),
 }
 
 impl LocalReply {
-    /// Converts the `reply` that the service has written for the read `id`.
     pub(super) fn of_request(id: LocalReadId, reply: &Reply) -> Self {
         Self {
             id,
@@ -125,7 +123,6 @@ impl LocalReply {
         }
     }
 
-    /// Collects the metrics of `service` for the read `id`.
     pub(super) fn of_metrics(
         id: LocalReadId,
         service: &dyn Machine,
@@ -147,7 +144,6 @@ impl LocalReply {
     }
 }
 
-/// Returns the bytes of the service's `reply` to a read, or its error.
 #[inline]
 pub(super) fn result_of(reply: &Reply) -> Result<Bytes, LocalReadError> {
     let text = || String::from_utf8_lossy(reply.as_bytes()).into_owned();

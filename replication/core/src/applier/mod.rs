@@ -1,19 +1,19 @@
-//! Execution of the log: [`Applier`] passes committed entries to the session table and to the
-//! service, and answers clients (docs/internals/protocol/normal-case.md#apply-and-reply,
-//! docs/internals/protocol/loss.md#retransmission, docs/internals/protocol/divergence.md#panics).
+//! Applies committed entries to the session table and the service, and replies to clients.
 //!
-//! This file has the control flow. The state is in five parts:
+//! This file holds the control flow of [`Applier`]. Its state is split into five parts:
 //!
-//! | part | owns | in a snapshot |
+//! | Part | Owns | In snapshots |
 //! |---|---|---|
-//! | `Replicated` | service, sessions, settings, timers, messages, time of day | yes |
-//! | `ReplyWriter` | the packets to clients, gateways and routers | no |
-//! | `Health` | panics of the service, and the entry that an operator skips | no |
-//! | `Pipeline` | requests that the service has begun before their turn | no |
-//! | `Scheduler` | requests that wait for worker threads or run on them | no |
+//! | `Replicated` | service, sessions, settings, timers, events, wall clock | yes |
+//! | `ReplyWriter` | packets to clients, gateways and routers | no |
+//! | `Health` | service panics, and the entry an operator chose to skip | no |
+//! | `Pipeline` | requests the service has started early | no |
+//! | `Scheduler` | requests queued for or running on worker threads | no |
 //!
-//! The effect of an entry on `Replicated` depends only on the entry and on `Replicated` itself.
-//! Which node answers decides only which packets are sent.
+//! An entry's effect on `Replicated` depends only on the entry and on `Replicated` itself. The
+//! choice of replier only affects which packets are sent.
+//!
+//! See docs/internals/protocol/normal-case.md#apply-and-reply.
 
 mod config;
 pub(crate) mod digests;
@@ -67,14 +67,14 @@ pub use effect::{ApplierCounters, Effect};
 pub use failure::{ApplyPanic, Halt};
 use failure::{Cause, Panic};
 pub use frozen::Frozen;
-use frozen::Head;
+use frozen::{Head, Origin};
 use health::Health;
 pub use local::{LocalAnswer, LocalQuery, LocalReadError, LocalReadId, LocalReply, Unavailable};
 use pipeline::Pipeline;
 pub use r2p2::wire::MESSAGE_COST;
 pub use replicated::ApplyReport;
 use replicated::{Replicated, Turn};
-use reply_writer::{ReplyWriter, Response};
+use reply_writer::{Detour, ReplyWriter, Response};
 pub use scheduler::{
     Job, Plan, Route, Step, Ticket, VIEW_AGE_MAX, VIEWS_MAX, WINDOW_MAX, poll_time,
 };
@@ -82,27 +82,26 @@ use scheduler::{Lender, Next, Retired, Scheduler, Started};
 pub use unacknowledged::{MESSAGE_BYTES_MAX, message_bytes_max};
 pub use work::{Committed, Operations, Part, SLICE, Work};
 
-/// Callback with which the applier sends a packet to an address. The driver (the code that runs the
-/// applier) must [`stamp`](r2p2::wire::stamp) each packet when it leaves.
+/// Sends a packet. The driver must [`stamp`](r2p2::wire::stamp) each packet as it leaves.
 pub type Transmit<'a> = dyn FnMut(Address, Bytes) + 'a;
 
-/// Callback that gets each executed operation with its effect. It returns whether the applier may
-/// continue with the entry's next operation. It must not pass work to the applier.
-pub type GoesOn<'a> = dyn FnMut(&mut Applier, &Committed, Effect) -> bool + 'a;
+/// Called after each operation; returns whether to continue with the entry's next one.
+///
+/// Must not pass work to the applier.
+pub type ShouldContinue<'a> = dyn FnMut(&mut Applier, &Committed, Effect) -> bool + 'a;
 
-/// Executes committed log entries on a service and its table of client sessions, and answers the
-/// clients.
+/// Executes committed entries against a service and its session table, and replies to clients.
 ///
-/// It takes the node core's [`Work`] in order. It never waits, reads no clock and opens no socket:
-/// it passes packets to the `send` function of each call.
+/// The applier consumes the node's [`Work`] in order. It never blocks, reads a clock or opens a
+/// socket; outgoing packets go to the `send` argument of each call.
 ///
-/// A caller without worker threads needs only [`handle`](Self::handle), or [`apply`](Self::apply)
-/// to pause between the operations of one entry. A caller with worker threads repeats three steps:
+/// A single-threaded driver only needs [`handle`](Self::handle), or [`apply`](Self::apply) to pause
+/// within an entry. A driver with worker threads repeats three steps:
 ///
-/// - It asks [`route`](Self::route) what to do with its oldest work, and does that.
-/// - If it has no work, or the work must wait, it calls [`step`](Self::step). When that returns
-///   `None`, only new work or a job can cause progress.
-/// - It passes each job that a worker has run to [`complete`](Self::complete).
+/// - Ask [`route`](Self::route) what to do with the oldest work, and do it.
+/// - If there is no work or it must wait, call [`step`](Self::step). Once that returns `None`, only
+///   new work or a finished job can make progress.
+/// - Pass each finished job to [`complete`](Self::complete).
 #[derive(Debug)]
 pub struct Applier {
     me: NodeId,
@@ -111,49 +110,37 @@ pub struct Applier {
     health: Health,
     pipeline: Pipeline,
     scheduler: Scheduler,
-    /// The hash of the replicated state that the last [`Work::Digest`] computed. It is kept here
-    /// until the caller takes it.
     digest: Option<StateDigest>,
-    /// Results of local reads that the caller has not taken yet. The node core limits their number.
+    /// Bounded by the node, which limits the local reads in flight.
     local_replies: Vec<LocalReply>,
-    /// Progress with direct reads that the caller has not taken yet.
     executed_reads: Option<ExecutedReads>,
     counters: ApplierCounters,
-    /// Where the tables of a restored snapshot are stored: in memory, on disk, or nowhere.
+    /// Where the tables of a restored snapshot go.
     tables: Destination,
-    /// Whether recent reads of the tables had to wait for the disk; see [`ApplyReport::is_cold`].
     is_cold: bool,
-    /// Whether the last computation of the state hash found a [table row](Self::premature_pair)
-    /// that would make a rollback unsafe. The cluster still runs the old service version, but the
-    /// old executable could not decode that row. The flag keeps this error from being logged
-    /// repeatedly.
-    has_premature_pair: bool,
-    /// Bytes of changes to the service's tables since this node started; see
-    /// [`ApplyReport::table_growth`].
+    /// Whether the last digest found a [premature row](Self::premature_pair), so that the error is
+    /// logged only once.
+    has_premature_row: bool,
     table_growth: u64,
     meter: Meter,
-    /// Initial value of the counter of retransmission rounds, in which the leader resends messages
-    /// that the service has pushed to a client. With `None`, the value is derived from the time;
-    /// see [`ApplierConfig::rounds_after`].
+    /// See [`ApplierConfig::rounds_after`].
     rounds_after: Option<u64>,
 }
 
-/// The data that is common to all operations of one request, which may be a bundle of several.
+/// State shared by all operations of a request entry.
 struct Shared {
-    /// Whether this node sends the replies to the request's operations.
     is_replier: bool,
-    /// The session of the request. `None` if it has none, or the session is not open.
+    /// `None` if the request is sessionless or its session isn't open.
     session: Option<Handle>,
     context: QueryContext,
 }
 
 impl Applier {
-    /// Creates an applier before the first log entry. `service` is a
-    /// [`StateMachine`](crate::StateMachine) in its initial state.
+    /// Creates an applier for an empty log, from a [`StateMachine`](crate::StateMachine) in its
+    /// initial state.
     ///
     /// # Panics
-    /// If `reply_max` exceeds its limit, see [`ApplierConfig::settings`], or if a limit of the
-    /// sessions is invalid.
+    /// If `reply_max` is [too large](ApplierConfig::settings) or a session limit is invalid.
     pub fn new(service: impl Into<Box<dyn Machine>>, config: ApplierConfig) -> Self {
         let mut service = service.into();
         Self {
@@ -172,14 +159,14 @@ impl Applier {
             counters: ApplierCounters::default(),
             tables: Destination::Memory,
             is_cold: false,
-            has_premature_pair: false,
+            has_premature_row: false,
             table_growth: 0,
             meter: Meter::default(),
             rounds_after: config.rounds_after,
         }
     }
 
-    /// Returns this applier, set to keep the service's key-value tables on disk, in `store`.
+    /// Keeps the service's tables on disk, in `store`.
     #[must_use]
     pub fn with_store(self, store: Arc<Store>) -> Self {
         Self {
@@ -188,13 +175,13 @@ impl Applier {
         }
     }
 
-    /// Whether the state of the service contains a table now.
+    /// Whether the service's state currently contains a table.
     pub fn has_tables(&self) -> bool {
         catch(|| !scope::collect(|| self.service().view()).1.is_empty()).unwrap_or(false)
     }
 
-    /// Makes the applier discard the contents of tables when it restores a snapshot. A test of
-    /// whether a program can load a state then needs little memory.
+    /// Discards table rows on restore, so that checking whether a snapshot loads needs little
+    /// memory.
     #[must_use]
     pub fn without_pairs(self) -> Self {
         Self {
@@ -203,54 +190,51 @@ impl Applier {
         }
     }
 
-    /// The store of the tables, if the node is durable.
+    /// The table store, if the node is durable.
     #[inline]
     pub fn store(&self) -> Option<&Arc<Store>> {
-        if let Destination::Disk(store) = &self.tables {
-            Some(store)
-        } else {
-            None
+        match &self.tables {
+            Destination::Disk(store) => Some(store),
+            _ => None,
         }
     }
 
-    /// Executes one piece of work, and returns its effect. Calls `send(to, packet)` for every
-    /// packet to a client, in order. For a log entry with several operations, it returns the effect
-    /// of the last one.
+    /// Executes one work item and returns its effect, or for a bundle that of the last operation.
     ///
     /// # Errors
-    /// The service panicked while it applied an entry. The entry does not count as applied, and no
-    /// reply of the service was sent for that operation. The service's state is unspecified, so the
-    /// applier ignores all work until a [`Work::Reset`] or a snapshot
-    /// (docs/internals/protocol/divergence.md#panics).
+    /// If the service panics while applying an entry. The entry is not considered applied, and the
+    /// operation gets no reply. Since the service's state is then unspecified, the applier ignores
+    /// all work until it is reset or restored (docs/internals/protocol/divergence.md#panics).
     ///
     /// # Panics
-    /// - If an entry is not the next one of the log, or comes without its body.
+    /// - If an entry is out of order or is missing its body.
     /// - After a failed [`Applier::restore`].
-    /// - If the work needs a snapshot store. The caller handles such work with [`Applier::freeze`]
-    ///   and [`Applier::restore`].
+    /// - If the work needs a snapshot store. Use [`Applier::freeze`] or [`Applier::restore`] for
+    ///   it.
     pub fn handle(&mut self, work: Work, send: &mut Transmit<'_>) -> Result<Effect, ApplyPanic> {
         if let Work::Query(read) = &work {
             self.executed_reads.get_or_insert_default().last = read.number;
         }
-        if !self.health.is_sound() && !matches!(work, Work::Reset) {
-            assert!(
-                !self.health.is_broken(),
-                "an applier cannot go on after an error"
-            );
-            if let (Work::LocalRead { id, .. }, Some(index)) = (work, self.halted()) {
+
+        if !self.health.is_healthy() && !matches!(work, Work::Reset) {
+            self.assert_usable();
+            if let Work::LocalRead { id, .. } = work
+                && let Some(index) = self.halted()
+            {
                 let result = Err(LocalReadError::Unavailable(Unavailable::Halted(index)));
                 self.local_replies.push(LocalReply { id, result });
             }
             return Ok(self.count(Effect::Halted));
         }
+
         Ok(match work {
             Work::Apply(mut committed) => {
                 let mut last = Effect::Halted;
-                let mut note = |_: &mut Self, _: &Committed, effect| {
+                let mut record_effect = |_: &mut Self, _: &Committed, effect| {
                     last = effect;
                     true
                 };
-                while !self.apply(&mut committed, send, &mut note)? {}
+                while !self.apply(&mut committed, send, &mut record_effect)? {}
                 last
             }
             Work::Query(ref read) => {
@@ -260,7 +244,7 @@ impl Applier {
             Work::LocalRead { id, query } => self.read_locally(id, &query),
             Work::RetransmitReply { request } => {
                 self.reply_writer.set_timing(None);
-                self.answer_again(&request, send)
+                self.resend_reply(&request, send)
             }
             Work::Pull {
                 request,
@@ -277,24 +261,20 @@ impl Applier {
                 number,
                 sack,
             } => {
+                let deliver: &mut replicated::Deliver<'_> = &mut |message, to| {
+                    if message.number == 0 {
+                        self.counters.message_probes_sent += 1;
+                    } else {
+                        self.counters.messages_retransmitted += 1;
+                    }
+                    self.reply_writer.send_message(message, to, send);
+                };
                 self.replicated.retransmit(
                     now,
                     client,
                     (number, &sack),
                     self.rounds_after,
-                    &mut |message, to| {
-                        let ApplierCounters {
-                            message_probes_sent,
-                            messages_retransmitted,
-                            ..
-                        } = &mut self.counters;
-                        *if message.number == 0 {
-                            message_probes_sent
-                        } else {
-                            messages_retransmitted
-                        } += 1;
-                        self.reply_writer.send_message(message, to, send);
-                    },
+                    deliver,
                 );
                 Effect::Retransmitted
             }
@@ -306,17 +286,7 @@ impl Applier {
                 Effect::Retransmitted
             }
             Work::Digest => {
-                let (digest, premature) = self.replicated.digest();
-                if let Some(pair) = premature.as_ref().filter(|_| !self.has_premature_pair) {
-                    tracing::error!(
-                        "version {} of the service, which is in force, cannot decode {pair}. Do \
-                         not go back to its program, which would panic there; complete the \
-                         upgrade. A service must store new variants only when `Context::version` \
-                         is its own",
-                        digest.version
-                    );
-                }
-                (self.digest, self.has_premature_pair) = (Some(digest), premature.is_some());
+                self.compute_digest();
                 Effect::Hashed
             }
             Work::Reset => self.reset(),
@@ -346,62 +316,73 @@ impl Applier {
         })
     }
 
-    /// Executes the operations of the next committed log entry. If the entry has several
-    /// operations, execution pauses between them when `goes_on` returns `false`. It also pauses
-    /// once the service has completed all requests that it had [begun](Self::look_ahead) ahead of
-    /// their turn.
+    fn compute_digest(&mut self) {
+        let (digest, premature) = self.replicated.digest();
+        if let Some(row) = &premature
+            && !self.has_premature_row
+        {
+            tracing::error!(
+                "the active service version {} cannot decode {row}. Complete the upgrade instead \
+         of rolling back, because the old binary would panic on this row. A service must \
+         not store new variants until `Context::version` returns its own version",
+                digest.version
+            );
+        }
+
+        self.digest = Some(digest);
+        self.has_premature_row = premature.is_some();
+    }
+
+    #[inline]
+    fn assert_usable(&self) {
+        assert!(
+            !self.health.is_broken(),
+            "applier used after a failed restore"
+        );
+    }
+
+    /// Executes the next committed entry, returning whether it is complete.
     ///
-    /// Returns whether the entry is complete. If not, `committed` now describes the remaining
-    /// operations, which the caller must apply before any other work. If the applier has halted
-    /// after a panic of the service, the entry is ignored.
+    /// A bundle pauses between operations when `should_continue` returns `false`, or when the
+    /// [pipeline](Self::look_ahead) needs refilling. `committed` then describes the remaining
+    /// operations, which must be applied before any other work. A halted applier ignores the entry.
     ///
-    /// # Errors
-    /// As for [`handle`](Self::handle).
-    ///
-    /// # Panics
-    /// As for [`handle`](Self::handle).
+    /// Fails and panics like [`handle`](Self::handle).
     pub fn apply(
         &mut self,
         committed: &mut Committed,
         send: &mut Transmit<'_>,
-        goes_on: &mut GoesOn<'_>,
+        should_continue: &mut ShouldContinue<'_>,
     ) -> Result<bool, ApplyPanic> {
-        if !self.health.is_sound() {
-            assert!(
-                !self.health.is_broken(),
-                "an applier cannot go on after an error"
-            );
+        if !self.health.is_healthy() {
+            self.assert_usable();
             self.count(Effect::Halted);
             return Ok(true);
         }
-        let next = self.execute(
-            committed,
-            self.reply_writer.translation(committed.index),
-            None,
-            send,
-            goes_on,
-        )?;
+
+        let translated = self.reply_writer.translation(committed.index);
+        let next = self.execute(committed, translated, None, send, should_continue)?;
         committed.part.position = next.unwrap_or(committed.part.position);
         Ok(next.is_none())
     }
 
-    /// Sends the replies that were buffered to share a packet, and the feedback to gateways and
-    /// routers. The driver calls it after each batch of work, and before it reports the applied
-    /// index.
+    /// Sends buffered replies, and feedback for gateways and routers.
+    ///
+    /// Call this after each batch of work, before reporting the applied index.
     pub fn flush(&mut self, send: &mut Transmit<'_>) {
         self.reply_writer.flush_replies(send);
         self.reply_writer.flush_feedback(send);
     }
 
-    /// Lets the service [begin](crate::StateMachine::begin) the first requests in `upcoming` ahead
-    /// of their turn, so that their execution is pipelined. Does nothing while requests from an
-    /// earlier call are still in flight. The caller must then pass exactly the work in `upcoming`
-    /// to [`handle`](Self::handle), in order.
+    /// Lets the service [begin](crate::StateMachine::begin) the first `upcoming` requests early.
     ///
-    /// The call is optional, and costs one comparison for a service that begins no request early.
+    /// The caller must then pass exactly that work to [`handle`](Self::handle), in order. This is a
+    /// no-op while earlier requests are in flight.
+    ///
+    /// Calling it is optional, and costs one comparison if the service doesn't pipeline.
     #[inline]
     pub fn look_ahead<'a>(&mut self, upcoming: impl IntoIterator<Item = &'a Work>) {
-        if self.pipeline.wants_requests(self.replicated.number()) && self.health.is_sound() {
+        if self.pipeline.wants_requests(self.replicated.number()) && self.health.is_healthy() {
             self.pipeline.fill(
                 &mut upcoming.into_iter(),
                 &mut self.replicated,
@@ -410,21 +391,19 @@ impl Applier {
         }
     }
 
-    /// Whether the last [`prefetch`](Self::prefetch) found the tables [cold](ApplyReport::is_cold):
-    /// recent reads had to wait for the disk. The driver should then pass all waiting work to
-    /// `prefetch`.
+    /// Whether the last [`prefetch`](Self::prefetch) found the tables [cold](ApplyReport::is_cold).
+    /// If so, the driver should prefetch all queued work.
     pub fn is_cold(&self) -> bool {
         self.is_cold
     }
 
-    /// Returns how long replies may stay buffered after `work` has been executed, while the caller
-    /// executes further work. See [`Work::slice`].
+    /// How long replies may stay buffered after executing `work`; see [`Work::slice`].
     #[inline]
     pub fn slice(&self, work: &Work) -> Duration {
-        /// Time for which replies are buffered, to be sent together, while each operation has to
-        /// wait for the disk. If replies left one by one, clients would send their next requests
-        /// one by one. Each request would then need its own disk sync and datagrams.
+        /// Batches replies even though every operation waits for the disk. Otherwise clients would
+        /// send their next requests one by one, each costing its own sync and datagrams.
         const WHILE_COLD: Duration = Duration::from_millis(2);
+
         if self.is_cold {
             WHILE_COLD
         } else {
@@ -432,21 +411,22 @@ impl Applier {
         }
     }
 
-    /// Lets the service [prefetch the keys](crate::StateMachine::prefetch) of the `upcoming`
-    /// requests that this node executes, if recent table reads had to wait for the disk. The call
-    /// is optional.
+    /// Lets the service [prefetch](crate::StateMachine::prefetch) keys for `upcoming` requests if
+    /// the tables are cold. Calling it is optional.
     pub fn prefetch<'a>(&mut self, upcoming: impl IntoIterator<Item = &'a Work>) {
         self.is_cold = self.store().is_some_and(|store| store.is_cold());
-        if !self.is_cold || !self.health.is_sound() {
+        if !self.is_cold || !self.health.is_healthy() {
             return;
         }
+
         for work in upcoming {
             match work {
                 Work::Apply(committed) if committed.entry.kind == EntryKind::Request => {
-                    let is_executed = |of: &Committed| {
-                        !of.entry.read_only || of.entry.replier == self.me && !of.replayed
+                    let runs_here = |operation: &Committed| {
+                        !operation.entry.read_only
+                            || operation.entry.replier == self.me && !operation.replayed
                     };
-                    for operation in committed.split().filter(is_executed) {
+                    for operation in committed.split().filter(runs_here) {
                         _ = catch(|| self.service().prefetch(&operation.body));
                     }
                 }
@@ -462,20 +442,17 @@ impl Applier {
         }
     }
 
-    /// Executes the operations of the next log entry, and halts if the service panics. After each
-    /// operation, `goes_on` decides whether to continue. Returns the position of the entry's next
-    /// operation, or `None` if the entry is complete.
+    /// Executes the next entry. Returns the position to resume at, or `None` if it is complete.
     ///
-    /// `translated` is the address at which this node reaches the entry's client, if a NAT makes it
-    /// differ from the address in the entry. `started` is set if the entry has a single operation,
-    /// which the scheduler has already run ahead of its turn.
+    /// `translated` is the client's address as seen from this node, if NAT makes it differ from the
+    /// entry's. `started` is set if the scheduler has already run the entry's only operation.
     fn execute(
         &mut self,
         committed: &Committed,
         translated: Option<Address>,
         started: Option<Started>,
         send: &mut Transmit<'_>,
-        goes_on: &mut GoesOn<'_>,
+        should_continue: &mut ShouldContinue<'_>,
     ) -> Result<Option<u8>, ApplyPanic> {
         let Committed {
             index,
@@ -492,14 +469,17 @@ impl Applier {
                 "entry {index} comes without its body"
             );
         }
+
         let is_replier = entry.replier == self.me && !replayed;
         let growth = scope::growth();
         let _metered = self.meter.enter();
         if is_replier {
             self.reply_writer.set_timing(committed.timing());
         }
+        let stated = entry.request.client;
         self.reply_writer
-            .set_detour(translated.map(|seen| (entry.request.client, seen)));
+            .set_detour(translated.map(|seen| Detour { stated, seen }));
+
         let time = self.replicated.begin_entry(index, entry.time);
         let turn = Turn {
             index,
@@ -508,12 +488,12 @@ impl Applier {
         };
 
         let executed = if entry.kind == EntryKind::Request {
-            let called = if part.position == 0 {
-                self.replicated.call_back(turn, &mut self.counters)
+            let callbacks = if part.position == 0 {
+                self.replicated.run_callbacks(turn, &mut self.counters)
             } else {
                 Ok(())
             };
-            match called {
+            match callbacks {
                 Ok(()) => {
                     let context =
                         self.replicated
@@ -523,15 +503,15 @@ impl Applier {
                         session: self.replicated.enter(index, &entry.request),
                         context,
                     };
-                    self.execute_operations(shared, committed, started, send, goes_on)
+                    self.execute_operations(shared, committed, started, send, should_continue)
                 }
                 Err(panic) => Err(self.halt_at(committed, panic)),
             }
         } else {
             match self.execute_other(turn, is_replier, committed, send) {
                 Ok(effect) => {
-                    self.conclude(is_replier, committed, effect, send);
-                    goes_on(self, committed, effect);
+                    self.finish_operation(is_replier, committed, effect, send);
+                    should_continue(self, committed, effect);
                     Ok(None)
                 }
                 Err(panic) => Err(self.halt_at(committed, panic)),
@@ -543,8 +523,6 @@ impl Applier {
         executed
     }
 
-    /// Executes the operations of a request entry in order. Returns the position of the next
-    /// operation if it pauses, or `None` if none is left.
     #[inline(never)]
     fn execute_operations(
         &mut self,
@@ -552,7 +530,7 @@ impl Applier {
         committed: &Committed,
         mut started: Option<Started>,
         send: &mut Transmit<'_>,
-        goes_on: &mut GoesOn<'_>,
+        should_continue: &mut ShouldContinue<'_>,
     ) -> Result<Option<u8>, ApplyPanic> {
         let mut operations = committed.operations();
         loop {
@@ -572,8 +550,8 @@ impl Applier {
                     self.decline(admission, &shared, operation, send)
                 }
             };
-            self.conclude(shared.is_replier, operation, effect, send);
-            let pauses = !goes_on(self, operation, effect);
+            self.finish_operation(shared.is_replier, operation, effect, send);
+            let pauses = !should_continue(self, operation, effect);
             if operation.part.is_last || committed.entry.request.bundling == Bundling::Member {
                 return Ok(None);
             }
@@ -583,11 +561,10 @@ impl Applier {
         }
     }
 
-    /// Finishes executing `done`, which is a client operation or a log entry without a request, and
-    /// counts it as executed. Queues the messages that the service has produced for clients. They
-    /// are also sent if `is_replier` says that this node answers the entry.
+    /// Finishes an operation or a non-request entry. Every node queues the events it produced, but
+    /// only the replier sends them.
     #[inline(always)]
-    fn conclude(
+    fn finish_operation(
         &mut self,
         is_replier: bool,
         done: &Committed,
@@ -597,12 +574,11 @@ impl Applier {
         if self.replicated.has_new_messages() {
             let deliver: &mut replicated::Deliver<'_> =
                 &mut |message, to| self.reply_writer.send_message(message, to, send);
-            self.replicated.post(
-                done.index,
-                &mut self.counters,
-                is_replier.then_some(deliver),
-            );
+            let deliver = if is_replier { Some(deliver) } else { None };
+            self.replicated
+                .post(done.index, &mut self.counters, deliver);
         }
+
         if is_replier && done.entry.is_request() && !mutated!(FeedbackForgotten) {
             self.reply_writer.finished(&done.entry.request);
         }
@@ -610,8 +586,6 @@ impl Applier {
         self.count(effect);
     }
 
-    /// Halts the applier, because the service has panicked on `operation` or in a callback for its
-    /// entry. Returns the error for the caller.
     #[cold]
     fn halt_at(&mut self, operation: &Committed, panic: Panic) -> ApplyPanic {
         let is_in_timer = panic.cause == Cause::Timer;
@@ -623,9 +597,7 @@ impl Applier {
         ApplyPanic::new(operation, panic)
     }
 
-    /// Executes a log entry that is not a request for the service, after the callbacks that are
-    /// due. Such an entry may open a session, advance the replicated clock, or change the
-    /// membership or the settings.
+    /// Executes any entry other than a service request, after running the pending callbacks.
     #[inline(never)]
     fn execute_other(
         &mut self,
@@ -638,7 +610,7 @@ impl Applier {
             return self.change_settings(turn, body);
         }
 
-        self.replicated.call_back(turn, &mut self.counters)?;
+        self.replicated.run_callbacks(turn, &mut self.counters)?;
         Ok(match entry.kind {
             EntryKind::Request | EntryKind::Settings => {
                 unreachable!("requests and settings are handled earlier")
@@ -647,47 +619,45 @@ impl Applier {
             EntryKind::Tick => self.update_clock_and_sessions(turn, is_replier, body, send)?,
             EntryKind::TermStart => Effect::TermStart,
             EntryKind::Membership => {
-                self.reply_writer
-                    .raise_epoch(Membership::parse(body).map_or(0, |membership| membership.epoch));
+                let epoch = Membership::parse(body).map_or(0, |membership| membership.epoch);
+                self.reply_writer.raise_epoch(epoch);
                 Effect::Membership
             }
         })
     }
 
-    /// Executes a settings entry, including the callbacks that are due with it.
     #[cold]
     fn change_settings(&mut self, turn: Turn, body: &[u8]) -> Result<Effect, Panic> {
         let settings = Settings::parse(body).expect("the node core has parsed the settings");
         self.replicated.prepare_for_settings(turn.index, &settings);
-        self.replicated.call_back(turn, &mut self.counters)?;
+        self.replicated.run_callbacks(turn, &mut self.counters)?;
 
-        let former = Arc::clone(&self.settings().service);
+        let previous = Arc::clone(&self.settings().service);
         self.replicated.change_settings(turn.index, settings)?;
-        self.reply_writer.follow(self.replicated.settings());
-        self.replicated.judge_sessions(turn, &former)?;
+        self.reply_writer.apply_settings(self.replicated.settings());
+        self.replicated.recheck_sessions(turn, &previous)?;
         self.replicated.close_sessions(turn, &mut self.counters)?;
         Ok(Effect::Settings)
     }
 
-    /// Handles a request that is not passed to the service, because it is refused, a duplicate,
-    /// expired or outside its session's window. Sends the response, if one is due.
+    /// Handles a request that won't reach the service, and replies if appropriate.
     #[cold]
     fn decline(
         &mut self,
         admission: Admission,
         shared: &Shared,
-        of: &Committed,
+        operation: &Committed,
         send: &mut Transmit<'_>,
     ) -> Effect {
-        let index = of.index;
-        let request = &of.entry.request;
+        let index = operation.index;
+        let request = &operation.entry.request;
         let is_replier = shared.is_replier;
         match admission {
             Admission::Execute if request.is_refused && request.is_over_quota => {
-                self.refuse_over_quota(shared, of, send)
+                self.refuse_over_quota(shared, operation, send)
             }
             Admission::Execute if request.is_refused => {
-                self.refuse(shared, of, refusal::OF_PANIC, send)
+                self.refuse(shared, operation, refusal::OF_PANIC, send)
             }
             Admission::Execute => {
                 self.counters.writes_forbidden += 1;
@@ -696,14 +666,12 @@ impl Applier {
                     .map(|session| self.sessions().compatibility(session.client));
                 let reason =
                     refusal::of_reader(compatibility.unwrap_or_default(), &self.settings().service);
-                self.refuse(shared, of, &reason, send)
+                self.refuse(shared, operation, &reason, send)
             }
-            Admission::Refuse => self.refuse(
-                shared,
-                of,
-                &refusal::of_incompatibility(&self.settings().service),
-                send,
-            ),
+            Admission::Refuse => {
+                let reason = refusal::of_incompatibility(&self.settings().service);
+                self.refuse(shared, operation, &reason, send)
+            }
             Admission::Duplicate(remembered) => {
                 if is_replier {
                     let reply = Response::of_duplicate(&remembered, index, &mut self.counters);
@@ -731,22 +699,23 @@ impl Applier {
         }
     }
 
-    /// Refuses, with `reason`, a committed request that its session has already accepted for
-    /// execution. The session caches the refusal as the reply. So a retransmission is not executed
-    /// either, even if the reason no longer applies.
+    /// Refuses a request that its session has admitted. The refusal is cached as the reply, so a
+    /// retransmission is refused too, even if `reason` no longer applies.
     fn refuse(
         &mut self,
         shared: &Shared,
-        of: &Committed,
+        operation: &Committed,
         reason: &str,
         send: &mut Transmit<'_>,
     ) -> Effect {
         let Committed {
             index, ref entry, ..
-        } = *of;
+        } = *operation;
         let reply = self.reply_writer.new_reply();
         reply.refuse(reason);
-        self.replicated.record_reply(shared.session, of, reply);
+        self.replicated
+            .record_reply(shared.session, operation, reply);
+
         if shared.is_replier {
             self.reply_writer
                 .send_reply(&entry.request, index, &mut self.counters, send);
@@ -754,40 +723,40 @@ impl Applier {
         Effect::Refused
     }
 
-    /// Refuses a write because of the quota, unless its idempotency key shows that it was executed
-    /// before. "Not executed" would then be false, so the client gets the original reply.
+    /// Refuses a write that exceeds the quota, unless its idempotency key shows that it already
+    /// ran. Reporting "not executed" would be wrong then, so the original reply is repeated.
     fn refuse_over_quota(
         &mut self,
         shared: &Shared,
-        of: &Committed,
+        operation: &Committed,
         send: &mut Transmit<'_>,
     ) -> Effect {
         let reply = self.reply_writer.new_reply();
-        if !self
+        let is_repeat = self
             .replicated
-            .repeat_reply(&of.body, &shared.context, reply)
-        {
+            .repeat_reply(&operation.body, &shared.context, reply);
+        if !is_repeat {
             self.counters.writes_over_quota += 1;
-            return self.refuse(
-                shared,
-                of,
-                &refusal::of_quota(self.settings().quota.bytes()),
-                send,
-            );
+            let reason = refusal::of_quota(self.settings().quota.bytes());
+            return self.refuse(shared, operation, &reason, send);
         }
 
         reply_writer::finish_reply(reply, &mut self.counters);
-        self.replicated.record_reply(shared.session, of, reply);
+        self.replicated
+            .record_reply(shared.session, operation, reply);
         if shared.is_replier {
-            self.reply_writer
-                .send_reply(&of.entry.request, of.index, &mut self.counters, send);
+            self.reply_writer.send_reply(
+                &operation.entry.request,
+                operation.index,
+                &mut self.counters,
+                send,
+            );
         }
         Effect::Duplicate
     }
 
-    /// Executes a request that has passed the session checks. If a worker thread has already
-    /// executed it, takes the results from `started` instead. Caches the reply to a write, and
-    /// sends the reply if the leader has chosen this node to answer.
+    /// Executes an admitted request, or collects its result from `started` if a worker already ran
+    /// it.
     #[inline(always)]
     fn execute_request(
         &mut self,
@@ -810,14 +779,16 @@ impl Applier {
         if entry.read_only && !*is_replier {
             return Ok(Effect::ReadElsewhere);
         }
+
         context.index = self.replicated.number() + 1;
-        // A job has answered its client when it was complete.
-        let replies = *is_replier && started.is_none();
+        // A job has already replied, when it completed.
+        let should_reply = *is_replier && started.is_none();
         let mut effect = if entry.read_only {
             Effect::Queried
         } else {
             Effect::Wrote
         };
+
         let reply = self.reply_writer.new_reply();
         if started.is_some() {
             if let Some(Started::Write(mut job)) = started.take() {
@@ -842,22 +813,21 @@ impl Applier {
         } else if let Err(panic) = self.replicated.write(*context, body, reply) {
             return Err(self.halt_at(operation, panic));
         }
+
         reply_writer::finish_reply(reply, &mut self.counters);
         if !entry.read_only || mutated!(ReadChangesState) {
             self.replicated.record_reply(*session, operation, reply);
         }
-        if replies {
+        if should_reply {
             self.reply_writer
                 .send_reply(&entry.request, index, &mut self.counters, send);
         }
         Ok(effect)
     }
 
-    /// Opens the session that `entry` requests, and notifies the service. If `is_replier` is set,
-    /// this node sends the session's id to the client.
+    /// Opens a session, sends its id to the client and notifies the service.
     ///
-    /// `client_hello` describes the service that the client expects. An incompatible client gets a
-    /// session too, because only a session can cache the refusals of its operations.
+    /// Incompatible clients get a session too, because that is where refusals are cached.
     fn open_session(
         &mut self,
         turn: Turn,
@@ -870,7 +840,9 @@ impl Applier {
         let client = self
             .replicated
             .open_session(turn.index, entry, compatibility);
-        self.counters.sessions_of_other_services += u64::from(!compatibility.fits());
+        if !compatibility.fits() {
+            self.counters.sessions_of_other_services += 1;
+        }
         if is_replier && let Some(nonce) = entry.request.session {
             let request = RequestHead {
                 session: Some(Session { client, ..nonce }),
@@ -894,14 +866,13 @@ impl Applier {
                 send,
             );
         }
+
         self.replicated.close_sessions(turn, &mut self.counters)?;
         self.replicated.announce_session(turn, client)?;
         Ok(Effect::SessionOpened)
     }
 
-    /// Executes a log entry without a request (a tick entry). Its `body` may correct the cluster's
-    /// wall clock, and carry session updates such as keep-alives. If `is_replier` is set, this node
-    /// replies to the clients that sent those updates.
+    /// Applies a tick entry's clock correction and session updates, such as keep-alives.
     fn update_clock_and_sessions(
         &mut self,
         turn: Turn,
@@ -914,45 +885,50 @@ impl Applier {
             self.replicated
                 .correct_clock(turn, zero, tick_entry.goes_back);
         }
+
         for update in tick_entry.updates {
             let was_open = self.replicated.update_session(turn.index, &update);
-            if is_replier {
-                let session = Some(Session {
-                    client: update.client,
-                    seq: 0,
-                    first_unacked: update.number.into(),
-                });
-                let request = RequestHead {
-                    client: update.address,
-                    rid: update.rid,
-                    key: update.key,
-                    session,
-                    ..RequestHead::NONE
-                };
-                let reply = Response::empty(
-                    Some(turn.index),
-                    (!was_open).then_some(ReplyStatus::Expired),
-                );
-                self.reply_writer
-                    .send(&request, &reply, &mut self.counters, send);
-                self.reply_writer.finished(&request);
+            if !is_replier {
+                continue;
             }
+
+            let session = Some(Session {
+                client: update.client,
+                seq: 0,
+                first_unacked: update.number.into(),
+            });
+            let request = RequestHead {
+                client: update.address,
+                rid: update.rid,
+                key: update.key,
+                session,
+                ..RequestHead::NONE
+            };
+            let status = if was_open {
+                None
+            } else {
+                Some(ReplyStatus::Expired)
+            };
+            let reply = Response::empty(Some(turn.index), status);
+            self.reply_writer
+                .send(&request, &reply, &mut self.counters, send);
+            self.reply_writer.finished(&request);
         }
+
         self.replicated.close_sessions(turn, &mut self.counters)?;
         Ok(Effect::Tick)
     }
 
-    /// Executes a read that bypasses the log against the current state, and sends the reply. If the
-    /// session has ended or has recorded this operation, the read is handled like a retransmission
-    /// instead.
+    /// Answers a direct read, treating it as a retransmission if the session has closed or has
+    /// already seen this operation.
     ///
-    /// A read that would be refused gets no reply, because a session caches refusals only for
-    /// requests in the log. The client then retransmits the read to all nodes. The same happens if
-    /// a new version of the service classifies the request as a write.
+    /// Refusals are only cached for logged requests, so a read that would be refused gets no reply
+    /// and the client retransmits it to all nodes. The same goes for a read that a new service
+    /// version classifies as a write.
     fn answer_read(&mut self, read: &DirectRead, send: &mut Transmit<'_>) -> Effect {
         let DirectRead { request, body, .. } = read;
         if !self.sessions().may_read_directly(request) {
-            return self.answer_again(request, send);
+            return self.resend_reply(request, send);
         }
         if guard!(
             "read-before-due-timer",
@@ -990,8 +966,8 @@ impl Applier {
         self.count(Effect::Queried)
     }
 
-    /// Returns a read to the node, which gets a new entry for it. Answering it with the leader's
-    /// clock instead could show a value as expired that comes back after a failover.
+    /// Hands a read back to the node to wait for a new entry. Using the leader's clock instead
+    /// could report a value as expired that reappears after a failover.
     #[cold]
     fn postpone(&mut self, read: DirectRead) -> Effect {
         self.executed_reads
@@ -1001,10 +977,9 @@ impl Applier {
         Effect::ReadPostponed
     }
 
-    /// Executes a local read against the current state, and queues its result.
     #[inline(never)]
-    fn read_locally(&mut self, id: LocalReadId, asked: &LocalQuery) -> Effect {
-        let local_reply = match asked {
+    fn read_locally(&mut self, id: LocalReadId, query: &LocalQuery) -> Effect {
+        let local_reply = match query {
             LocalQuery::Request(body) => {
                 LocalReply::of_request(id, self.query_as(Caller::NONE, body))
             }
@@ -1017,18 +992,17 @@ impl Applier {
         self.count(Effect::ReadLocally)
     }
 
-    /// Executes a read with an operator's permissions, for a caller that has loaded a backup. That
-    /// caller already has all the data, so the service has nothing to hide from it.
+    /// Executes a read with operator permissions. Meant for callers that loaded a backup, and
+    /// therefore have all the data already.
     ///
     /// # Errors
-    /// The service has refused the read, has replied with an error, or has panicked.
+    /// If the service refuses the read, replies with an error or panics.
     ///
     /// # Panics
-    /// After an error of this applier, or while scheduled work is pending or an entry is partly
-    /// executed.
+    /// After an earlier error, or unless [`is_at_index`](Self::is_at_index).
     pub fn read_as_operator(&mut self, request: &Bytes) -> Result<Bytes, LocalReadError> {
         assert!(
-            self.health.is_sound() && self.is_at_index(),
+            self.health.is_healthy() && self.is_at_index(),
             "only the state after a whole entry can be read"
         );
         local::result_of(self.query_as(Caller::OPERATOR, request))
@@ -1040,6 +1014,7 @@ impl Applier {
         let context =
             self.replicated
                 .context(self.replicated.number(), self.sessions().time(), caller);
+
         let reply = self.reply_writer.new_reply();
         query(
             self.replicated.service(),
@@ -1052,12 +1027,13 @@ impl Applier {
         reply
     }
 
-    /// Answers a retransmitted request with the reply that is cached in the session table, if there
-    /// is one. The retransmission has no log entry, so it must not change the table.
-    fn answer_again(&mut self, request: &RequestHead, send: &mut Transmit<'_>) -> Effect {
+    /// Answers a retransmission from the reply cache. It has no log entry, so it must not modify
+    /// the session table.
+    fn resend_reply(&mut self, request: &RequestHead, send: &mut Transmit<'_>) -> Effect {
         let Some(session) = request.session else {
             return self.count(Effect::NoCachedReply);
         };
+
         let lookup = self
             .sessions()
             .lookup(session.client, request.key, session.seq);
@@ -1065,8 +1041,7 @@ impl Applier {
             Lookup::Executed(remembered) => {
                 Response::of_duplicate(remembered, self.last_begun(), &mut self.counters)
             }
-            // Sessions that are yet to be opened are unknown too. Their ids are greater than the
-            // applied index.
+            // An id above the applied index belongs to a session that isn't open yet.
             Lookup::NoSession if (1..=self.applied()).contains(&session.client) => {
                 Response::empty(None, Some(ReplyStatus::Expired))
             }
@@ -1078,6 +1053,7 @@ impl Applier {
                 return self.count(Effect::NoCachedReply);
             }
         };
+
         self.reply_writer
             .send(request, &reply, &mut self.counters, send);
         self.reply_writer.finished(request);
@@ -1090,8 +1066,8 @@ impl Applier {
         effect
     }
 
-    /// Decides how to execute the first work item in `upcoming`: at once, through the parallel
-    /// scheduler, or later. Returns [`Route::Wait`] if `upcoming` is empty.
+    /// Decides how to execute the first item in `upcoming`. Returns [`Route::Wait`] if there is
+    /// none.
     #[inline]
     pub fn route<'a>(&mut self, mut upcoming: impl Iterator<Item = &'a Work>) -> Route {
         let Some(work) = upcoming.next() else {
@@ -1101,38 +1077,38 @@ impl Applier {
             || self
                 .replicated
                 .partitions()
-                .is_none_or(|of| self.scheduler.is_bypassed(of, work))
+                .is_none_or(|partitions| self.scheduler.is_bypassed(partitions, work))
         {
             return Route::Now;
         }
+
         let (scheduler, mut lender) = self.lender();
         scheduler.route(&mut lender, work, &mut upcoming)
     }
 
-    /// Queues `work` for parallel execution, with the `plan` that [`route`](Self::route) has just
-    /// returned for it. Returns a ticket that identifies the work. A later call of `step` returns
-    /// that ticket exactly once, in [`Step::Executed`] or in a job for a worker thread, unless the
-    /// work fails.
+    /// Queues `work` with the `plan` that [`route`](Self::route) just returned for it.
+    ///
+    /// Unless the work fails, `step` later yields the ticket exactly once, in [`Step::Executed`] or
+    /// in a job.
     pub fn schedule(&mut self, work: Work, plan: Plan) -> Ticket {
-        let translated = if let Work::Apply(entry) = &work {
-            self.reply_writer.translation(entry.index)
-        } else {
-            None
+        let translated = match &work {
+            Work::Apply(entry) => self.reply_writer.translation(entry.index),
+            _ => None,
         };
         self.scheduler
             .push(self.replicated.sessions(), (work, plan), translated)
     }
 
-    /// Advances the parallel execution of requests by one step, if possible now: starts or executes
-    /// one piece of work, or finishes one in log order.
+    /// Starts, executes or retires one scheduled work item, if any is ready.
     ///
     /// # Errors
-    /// As for [`handle`](Self::handle). The error is the service's first panic in log order, with
-    /// any number of worker threads.
+    /// As for [`handle`](Self::handle). However many workers there are, the error is the first
+    /// panic in log order.
     pub fn step(&mut self, send: &mut Transmit<'_>) -> Result<Option<Step>, ApplyPanic> {
-        if self.scheduler.is_settled() {
+        if self.scheduler.is_drained() {
             return Ok(None);
         }
+
         let (scheduler, mut lender) = self.lender();
         let Some(mut next) = scheduler.next(&mut lender) else {
             return Ok(None);
@@ -1140,6 +1116,7 @@ impl Applier {
         if let Next::Run(job) | Next::Dispatch(job) = &mut next {
             job.complete_context(&mut self.replicated, &self.meter);
         }
+
         Ok(Some(match next {
             Next::Retire => self.retire(send)?,
             Next::Dispatch(job) => Step::Dispatch(job),
@@ -1152,7 +1129,7 @@ impl Applier {
         }))
     }
 
-    /// Takes back a job that has [run](Job::run), and answers its client.
+    /// Accepts a job that has [run](Job::run) and replies to its client.
     pub fn complete(&mut self, mut job: Box<Job>, send: &mut Transmit<'_>) {
         match job.take_postponed() {
             Some(read) => _ = self.postpone(read),
@@ -1164,12 +1141,12 @@ impl Applier {
         if let Some(reply) = job.local_reply() {
             self.local_replies.push(reply);
         }
-        self.scheduler
-            .complete(self.replicated.partitions_and_sessions().0, job);
+
+        let (partitions, _) = self.replicated.partitions_and_sessions();
+        self.scheduler.complete(partitions, job);
     }
 
-    /// Removes the oldest work from the parallel scheduler's queue, and executes it. If a worker
-    /// thread has already run the request, performs only the remaining steps.
+    /// Pops the oldest scheduled work and executes whatever a worker hasn't already done.
     fn retire(&mut self, send: &mut Transmit<'_>) -> Result<Step, ApplyPanic> {
         let Retired {
             ticket,
@@ -1183,12 +1160,13 @@ impl Applier {
         } else {
             Step::Executed(ticket, cost)
         };
+
         match work {
             Work::Query(read) if started.is_some() => {
                 self.executed_reads.get_or_insert_default().last = read.number
             }
             Work::LocalRead { .. } if started.is_some() => _ = self.count(Effect::ReadLocally),
-            Work::Apply(operation) if self.health.is_sound() => {
+            Work::Apply(operation) if self.health.is_healthy() => {
                 self.execute(&operation, translated, started, send, &mut |_, _, _| true)?;
             }
             work => _ = self.handle(work, send)?,
@@ -1197,90 +1175,83 @@ impl Applier {
     }
 
     fn lender(&mut self) -> (&mut Scheduler, Lender<'_>) {
-        let applied = (self.applied(), self.replicated.number());
+        let applied = self.applied();
+        let number = self.replicated.number();
         let reply_max = self.settings().reply_max;
         let (service, sessions) = self.replicated.partitions_and_sessions();
-        let health = &self.health;
-        let counters = &mut self.counters;
-        let origin = self.reply_writer.origin();
-        (
-            &mut self.scheduler,
-            Lender {
-                service,
-                sessions,
-                health,
-                counters,
-                applied,
-                reply_max,
-                origin,
-            },
-        )
+        let lender = Lender {
+            service,
+            sessions,
+            health: &self.health,
+            counters: &mut self.counters,
+            applied,
+            number,
+            reply_max,
+            origin: self.reply_writer.origin(),
+        };
+        (&mut self.scheduler, lender)
     }
 
-    /// Returns a copy of the current replicated state, which another thread can write as a
-    /// snapshot.
+    /// Captures the replicated state so that another thread can write it as a snapshot.
     ///
     /// # Panics
-    /// After an error of this applier, or while scheduled work is pending or an entry is partly
-    /// executed.
+    /// After an earlier error, or unless [`is_at_index`](Self::is_at_index).
     pub fn freeze(&self) -> Frozen {
         assert!(
-            self.health.is_sound(),
+            self.health.is_healthy(),
             "there is no state to snapshot after an error"
         );
         assert!(
             self.is_at_index(),
-            "a snapshot waits for all scheduled work, and for the end of a bundle"
+            "cannot snapshot with scheduled work pending or in the middle of a bundle"
         );
-        self.replicated.freeze((
-            self.table_growth,
-            self.store().map_or(0, |store| store.generation()),
-        ))
+
+        self.replicated.freeze(Origin {
+            growth: self.table_growth,
+            generation: self.store().map_or(0, |store| store.generation()),
+        })
     }
 
-    /// Returns the present state as bytes, as [`Applier::freeze`] would write it.
+    /// Serializes the current state as a snapshot.
     ///
     /// # Panics
-    /// As for `freeze`, and if the service panics or fails to write its state.
+    /// As for [`Applier::freeze`], and if the service panics or fails to write its state.
     pub fn snapshot(&self) -> Vec<u8> {
-        let mut to = Vec::new();
+        let mut bytes = Vec::new();
         Box::new(self.freeze())
-            .write(&mut to)
+            .write(&mut bytes)
             .expect("writing to a vector cannot fail");
-        to
+        bytes
     }
 
-    /// Replaces all replicated state by that of a snapshot. `from` must end where the snapshot
-    /// ends.
+    /// Replaces the replicated state with a snapshot, which must extend to the end of `from`.
     ///
     /// # Errors
-    /// See [`RestoreError`], which says after which errors the state is unspecified. The node must
-    /// then stop.
+    /// Some [`RestoreError`]s leave the state unspecified, in which case the node must stop.
     ///
     /// # Panics
-    /// After an earlier error that left the state unspecified.
+    /// If called again after such an error.
     pub fn restore(&mut self, from: &mut dyn Read) -> Result<(), RestoreError> {
         let (tables, version) = frozen::read_tables(from, &self.tables)?;
-        self.store().iter().for_each(|store| store.detach());
+        if let Some(store) = self.store() {
+            store.detach();
+        }
         self.restore_with(tables, (version, from))
     }
 
-    /// Replaces all replicated state with a state that is already in this node's on-disk tables.
-    /// `info` identifies either the state that was last saved there (the newest checkpoint), or a
-    /// snapshot that the table store [has](Store::has). The contents of the tables stay on disk,
-    /// and are not read.
+    /// Like [`restore`](Self::restore), for a state whose tables are already on disk and need not
+    /// be read.
     ///
-    /// # Errors
-    /// As for [`restore`](Self::restore).
+    /// `info` identifies the newest checkpoint, or a snapshot that the store [has](Store::has).
     ///
     /// # Panics
-    /// As for [`restore`](Self::restore), and if there is no checkpoint.
+    /// If there is no checkpoint.
     pub fn resume(&mut self, info: &SnapshotInfo) -> Result<(), RestoreError> {
         let store = Arc::clone(self.store().expect("only a durable node has checkpoints"));
         let (tables, mut rest) = store.resume(info.id)?;
         let version = crate::restore::array(&mut rest).map(u16::from_be_bytes);
         let restored = version.and_then(|version| self.restore_with(tables, (version, &mut rest)));
-        // A failed read of the file is the cause of any other error.
+        // If the file couldn't be read, report that rather than the error it caused.
         restored.map_err(|error| store.check().err().map_or(error, RestoreError::from))
     }
 
@@ -1289,44 +1260,43 @@ impl Applier {
         tables: Vec<ByteTable>,
         (version, from): (u16, &mut dyn Read),
     ) -> Result<(), RestoreError> {
-        assert!(
-            !self.health.is_broken(),
-            "an applier cannot go on after an error"
-        );
+        self.assert_usable();
         let head = Head::read((version, from), self.applied(), |service| {
-            self.replicated.check_fit(service)
+            self.replicated.check_compatible(service)
         })?;
+
         let recount_tables = stream::recounter(&tables, &self.tables);
-        // The node core takes checkpoints only for a service whose tables have grown.
-        self.table_growth += u64::from(!tables.is_empty());
+        // The node only takes checkpoints once the tables have grown.
+        if !tables.is_empty() {
+            self.table_growth += 1;
+        }
         let _metered = self.meter.enter();
-        tables.iter().for_each(ByteTable::attach_to_meter);
+        for table in &tables {
+            table.attach_to_meter();
+        }
         let restored = self.replicated.restore(head, (tables, from));
         recount_tables();
+
         self.health.restored(restored.is_ok());
         if !mutated!(RestoredSettingsIgnored) {
-            self.reply_writer.follow(self.replicated.settings());
+            self.reply_writer.apply_settings(self.replicated.settings());
         }
         restored
     }
 
-    /// Tests whether the restored state can be upgraded to the version `to`, as an upgrade entry
-    /// would do, and discards the result. The program must have that version of the service.
+    /// Dry-runs the upgrade of the restored state to `to`, which this build must support.
     ///
     /// # Errors
-    /// The error or the panic of the migration.
+    /// If the migration fails or panics.
     pub fn try_upgrade(mut self, to: &Descriptor) -> Result<(), String> {
         self.replicated.change_version(to)
     }
 
-    /// Tests whether a snapshot can be loaded, by calling `restore` on this applier, which must be
-    /// new. Then resets the service to its initial state, and returns it.
+    /// Checks that `restore` succeeds on this new applier, and returns the service in its initial
+    /// state.
     ///
-    /// The test is skipped if the service cannot be reset. That happens, for example, if the
-    /// deserializer of a field rejects that field's default value.
-    ///
-    /// # Errors
-    /// Why the snapshot cannot be restored.
+    /// The check is skipped if the service can't be reset, for example because a field's
+    /// deserializer rejects its default value.
     pub fn try_snapshot(
         mut self,
         restore: impl FnOnce(&mut Self) -> Result<(), RestoreError>,
@@ -1338,33 +1308,29 @@ impl Applier {
         Ok(self.replicated.into_service())
     }
 
-    /// Returns to the state before the first entry.
     fn reset(&mut self) -> Effect {
         if let Err(error) = self.replicated.reset() {
             tracing::error!(
                 error,
-                "the service cannot restore its initial state; start this node again"
+                "failed to reset the service to its initial state; restart this node"
             );
             return Effect::Halted;
         }
-        self.reply_writer.follow(self.replicated.settings());
+
+        self.reply_writer.apply_settings(self.replicated.settings());
         self.health = Health::default();
         self.pipeline.reset();
         Effect::Settings
     }
 
-    /// Checks the invariants of all parts. The time for that grows with the number of sessions,
-    /// cached replies, timers and messages, so only tests and the simulator call it.
-    ///
-    /// # Errors
-    /// The first violated invariant.
+    /// Returns the first violated invariant. Too slow for anything but tests and the simulator.
     pub fn check(&self) -> Result<(), String> {
         self.health.check(self.applied())?;
         self.reply_writer.check(self.settings())?;
         self.pipeline.check(self.replicated.number())?;
         self.scheduler.check(self.applied())?;
         // A panic leaves an entry half applied.
-        if self.health.is_sound() {
+        if self.health.is_healthy() {
             self.replicated.check()
         } else {
             Ok(())
@@ -1377,15 +1343,12 @@ impl Applier {
         self.replicated.applied()
     }
 
-    /// Index of the last entry of which any operation was applied. It exceeds
-    /// [`applied`](Self::applied) while a bundle is partly executed.
+    /// Like [`applied`](Self::applied), but includes a partly executed bundle.
     pub fn last_begun(&self) -> LogIndex {
         self.applied() + u64::from(self.replicated.is_in_bundle())
     }
 
-    /// Returns what the node needs to know about the applied state, such as when the next timer is
-    /// due. The driver passes it to [`Node::handle_apply_report`](crate::Node::handle_apply_report)
-    /// together with the applied index.
+    /// Returns the report for [`Node::handle_apply_report`](crate::Node::handle_apply_report).
     pub fn apply_report(&mut self) -> ApplyReport {
         ApplyReport {
             table_growth: self.table_growth,
@@ -1395,50 +1358,49 @@ impl Applier {
         }
     }
 
-    /// Takes the state hashes that the last [`Work::Digest`] has computed; a second call returns
-    /// `None`. The caller passes them to [`Node::handle_digest`](crate::Node::handle_digest).
+    /// Takes the result of the last [`Work::Digest`], for
+    /// [`Node::handle_digest`](crate::Node::handle_digest).
     pub fn take_digest(&mut self) -> Option<StateDigest> {
         self.digest.take()
     }
 
-    /// The progress with direct reads that has not been [taken](Self::take_executed_reads) yet.
+    /// Peeks at what [`take_executed_reads`](Self::take_executed_reads) would return.
     pub fn executed_reads(&self) -> Option<&ExecutedReads> {
         self.executed_reads.as_ref()
     }
 
-    /// Takes the progress with direct reads since the last call. After [`flush`](Self::flush), the
-    /// driver passes it to [`Node::handle_executed_reads`](crate::Node::handle_executed_reads).
+    /// Takes the report for [`Node::handle_executed_reads`](crate::Node::handle_executed_reads).
+    /// Call [`flush`](Self::flush) first.
     pub fn take_executed_reads(&mut self) -> Option<ExecutedReads> {
         self.executed_reads.take()
     }
 
-    /// Whether [`take_local_replies`](Self::take_local_replies) has a result.
+    /// Whether any local reads have finished.
     #[inline]
     pub fn has_local_replies(&self) -> bool {
         !self.local_replies.is_empty()
     }
 
-    /// Takes the results of the local reads that have ended. The driver hands each to its caller,
-    /// and reports it to
+    /// Drains the finished local reads. The driver must report each one to
     /// [`Node::handle_local_read_finished`](crate::Node::handle_local_read_finished).
     pub fn take_local_replies(&mut self) -> impl Iterator<Item = LocalReply> {
         self.local_replies.drain(..)
     }
 
-    /// The entry on which the service has panicked, and whether a timer was the cause. The driver
-    /// passes it to [`Node::handle_halted`](crate::Node::handle_halted).
+    /// Where the service panicked, for [`Node::handle_halted`](crate::Node::handle_halted).
     pub fn halt(&self) -> Option<Halt> {
         self.health.halt()
     }
 
-    /// Index of the entry on which the service has panicked, until its state is restored.
+    /// Index of the entry on which the service panicked, until the state is restored.
     pub fn halted(&self) -> Option<LogIndex> {
         self.halt().map(|halt| halt.index)
     }
 
-    /// Hash of all replicated state, equal on all replicas at equal log indices. `None` if the
-    /// service provides no state hash or has panicked. Also `None` while scheduled work is
-    /// unfinished, or an entry with several operations is partly executed.
+    /// Hash of the replicated state, which is the same on all replicas at a given index.
+    ///
+    /// `None` if the service provides no hash or has panicked, or unless
+    /// [`is_at_index`](Self::is_at_index).
     pub fn state_hash(&self) -> Option<u64> {
         if self.halt().is_none() && self.is_at_index() {
             self.replicated.state_hash()
@@ -1447,12 +1409,10 @@ impl Applier {
         }
     }
 
-    /// Looks for a table row that the service version in force in the cluster could not decode.
-    /// Returns a description of the row and the reason, or `None` if there is no such row. Such a
-    /// row can exist only while that version is older than this program's.
+    /// Describes a table row that the active service version couldn't decode, if there is one.
     ///
-    /// Like [`Self::state_hash`], this also returns `None` after a panic of the service, or while a
-    /// log entry is only partly executed.
+    /// This can only happen while the active version is older than this build. Returns `None` after
+    /// a panic, or unless [`is_at_index`](Self::is_at_index).
     pub fn premature_pair(&self) -> Option<String> {
         if self.halt().is_none() && self.is_at_index() {
             self.replicated.premature_pair()
@@ -1461,88 +1421,87 @@ impl Applier {
         }
     }
 
-    /// Whether the service's state is exactly that after the applied index: no scheduled work is
-    /// pending, and no entry is partly executed.
+    /// Whether the state is exactly that of the applied index, with no scheduled work pending and
+    /// no bundle partly executed.
     pub fn is_at_index(&self) -> bool {
-        self.scheduler.is_settled() && !self.replicated.is_in_bundle()
+        self.scheduler.is_drained() && !self.replicated.is_in_bundle()
     }
 
-    /// Whether a reply waits for [`flush`](Self::flush), or a local one has not been taken.
+    /// Whether any replies have yet to be [flushed](Self::flush) or taken.
     pub fn has_waiting_replies(&self) -> bool {
         self.reply_writer.has_waiting() || self.has_local_replies()
     }
 
-    /// Whether the service begins requests early, before the preceding entries are applied. A
-    /// service in another process does so.
+    /// Whether the service begins requests early, as an out-of-process service does.
     #[inline]
     pub fn has_pipeline(&self) -> bool {
         self.pipeline.is_used()
     }
 
-    /// Number of worker threads that may execute requests in parallel; 0 if the service's state is
-    /// not split into partitions.
+    /// Number of worker threads, or 0 if the service isn't partitioned.
     #[inline]
     pub fn workers(&self) -> usize {
         self.scheduler.workers()
     }
 
-    /// Whether all work that was scheduled for parallel execution has been applied, and no worker
-    /// thread still runs a request.
+    /// Whether all scheduled work has been applied and no job is still running.
     #[inline]
     pub fn is_idle(&self) -> bool {
         self.scheduler.is_idle()
     }
 
-    /// Returns the epoch (version number) of the membership that responses report. A client with an
-    /// older epoch then asks for the members.
+    /// The membership epoch sent in replies, so that clients notice when theirs is stale.
     pub fn membership_epoch(&self) -> u64 {
         self.reply_writer.epoch()
     }
 
-    /// The service's reply to the operation that was last executed or refused on this thread.
+    /// The reply to the last operation executed or refused on this thread.
     pub fn last_reply(&self) -> &Reply {
         self.reply_writer.reply()
     }
 
-    /// Counters of this applier since its start. They are not part of the replicated state.
+    /// This applier's counters, which aren't replicated.
     pub fn counters(&self) -> &ApplierCounters {
         &self.counters
     }
 
-    /// The settings of the cluster that are in force at the applied index.
+    /// The cluster settings as of the applied index.
     pub fn settings(&self) -> &Settings {
         self.replicated.settings()
     }
 
-    /// The pending timers of the service.
+    /// The service's pending timers.
     pub fn timers(&self) -> &Timers {
         self.replicated.timers()
     }
 
-    /// Number of unacknowledged messages to clients, and their size in bytes.
+    /// Number and total size in bytes of the unacknowledged events.
     pub fn messages(&self) -> (usize, usize) {
-        self.replicated.unacknowledged().fill()
+        self.replicated.unacknowledged().usage()
     }
 
-    /// This node's copy of the service. Tests get its concrete type with `downcast`.
+    /// This node's replica of the service.
     pub fn service(&self) -> &dyn Machine {
         self.replicated.service()
     }
 
-    /// The sessions that are open at the applied index.
+    /// The sessions open as of the applied index.
     pub fn sessions(&self) -> &SessionTable {
         self.replicated.sessions()
     }
 }
 
-/// Refuses a request, because an operator has told the cluster to skip it.
 #[cold]
 fn skip(Committed { index, entry, .. }: &Committed, reply: &mut Reply) {
-    tracing::warn!(index, identity = ?entry.request.identity, "entry skipped by decision of the operator");
+    tracing::warn!(
+        index,
+        identity = ?entry.request.identity,
+        "skipped entry at the operator's request"
+    );
     reply.refuse(SKIPPED);
 }
 
-/// Lets the service execute a read. A panic becomes an error reply.
+/// Runs a read, turning a panic into an error reply.
 fn query(
     service: &dyn Machine,
     (index, context): (LogIndex, &QueryContext),

@@ -1,33 +1,25 @@
-//! The operation numbers and fencing tokens that a service sees: [`Numbering`]
-//! (docs/internals/protocol/bundles.md).
+//! Operation numbers and fencing tokens (docs/internals/protocol/bundles.md).
 
 use crate::id::LogIndex;
 use crate::message::NUMBER_MAX;
 use crate::service::{PartitionTokens, Timeline};
 
-/// Gives each client operation its own serial number and fencing token. The log index cannot serve
-/// that purpose, because one log entry may hold several operations.
+/// Gives each operation its own number and fencing token, since a bundle has only one log index.
 ///
-/// An entry with several operations takes one number for each, whether they are executed or not.
-/// Any other entry takes one number. The numbers therefore depend only on the log, and are known
-/// before an entry is executed. If no entry has several operations, they equal the log indices.
+/// Every operation uses up a number, even if it isn't executed, and so does every other entry.
+/// Numbers therefore depend only on the log and are known before execution. Without bundles they
+/// equal the log indices.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Numbering {
-    /// Number of the last executed operation or log entry. The numbers count like log indexes,
-    /// except that an entry with several operations takes one number for each.
     last: u64,
-    /// Describes the part of the log that the current cluster has written; initializing, restoring
-    /// or recovering a cluster begins a new part. Here its start is counted in operations rather
-    /// than log entries. Fencing tokens are derived from it.
+    /// The current timeline, with its start counted in operations rather than entries.
     timeline: Timeline,
-    /// Number of tokens that calls of the whole service have taken in this timeline without being
-    /// operations: timers, session callbacks and upgrades.
+    /// Tokens used in this timeline by service-wide timers, session callbacks and upgrades.
     token_offset: u64,
 }
 
 impl Numbering {
-    /// Returns the numbering of operations after the entry at `applied`, for a log without bundles
-    /// (entries with several operations). Each operation's number is then its log index.
+    /// The numbering of a log without bundles.
     pub(super) const fn plain(applied: LogIndex, timeline: Timeline) -> Self {
         Self {
             last: applied,
@@ -51,70 +43,64 @@ impl Numbering {
         self.token_offset
     }
 
-    /// Uses up the next token for a call of the whole service that is not an operation.
-    pub(super) fn take_token(&mut self) {
-        self.token_offset += u64::from(!mutated!(CallbacksShareToken));
+    /// Uses up a token for a service-wide call that isn't an operation.
+    pub(super) fn consume_token(&mut self) {
+        if !mutated!(CallbacksShareToken) {
+            self.token_offset += 1;
+        }
     }
 
-    /// Makes the next token of the whole service follow those of all its `partitions`.
+    /// Moves the service-wide token past those of all `partitions`.
     pub(super) fn absorb(&mut self, partitions: &mut PartitionTokens) {
         self.token_offset += std::mem::take(partitions).highest();
     }
 
-    /// Advances the numbering by one operation, executed or not, or by one entry without a request.
     #[inline]
     pub(super) const fn advance(&mut self) {
         self.last += 1;
     }
 
-    /// Updates the operation numbers and fencing tokens when the timeline changes from `former` to
-    /// `next`, after the log entry `applied`. A timeline is the part of the log written since a
-    /// cluster was initialised, restored or recovered.
+    /// Switches from the `previous` timeline to `next` after entry `applied`.
     ///
-    /// The leader derives the first fencing token of `next` from log indices. But bundles and
-    /// callbacks use further tokens, so those already issued may be higher. In that case, new
-    /// tokens continue from the higher value.
-    pub(super) fn follow(&mut self, applied: LogIndex, former: Timeline, next: Timeline) {
-        self.timeline = if next.beginning() == former.beginning() {
-            next.with_beginning(self.timeline.beginning())
+    /// The leader derives the first token of `next` from log indices alone, but bundles and
+    /// callbacks may have issued higher ones, so we continue from whichever is greater.
+    pub(super) fn follow(&mut self, applied: LogIndex, previous: Timeline, next: Timeline) {
+        if next.beginning() == previous.beginning() {
+            self.timeline = next.with_beginning(self.timeline.beginning());
+            return;
+        }
+
+        let (index, token) = next.beginning();
+        let number = index + (self.last - applied);
+        let offset = std::mem::take(&mut self.token_offset);
+        let tracks_log_index = self.timeline == previous && number == index && offset == 0;
+        let reached = if tracks_log_index {
+            0
         } else {
-            let (index, token) = next.beginning();
-            let number = index + (self.last - applied);
-            let offset = std::mem::take(&mut self.token_offset);
-            let is_counted = self.timeline == former && number == index && offset == 0;
-            let reached = if is_counted {
-                0
-            } else {
-                self.timeline.token(number).saturating_add(offset)
-            };
-            guard!("token-falls-in-new-timeline", reached > token);
-            next.with_beginning((number, token.max(reached)))
+            self.timeline.token(number).saturating_add(offset)
         };
+
+        guard!("token-falls-in-new-timeline", reached > token);
+        self.timeline = next.with_beginning((number, token.max(reached)));
     }
 
-    /// Returns how far the last fencing token is ahead of the token that the log index `applied`
-    /// alone would give. `of_settings` is the cluster's mapping from log indices to tokens. Tokens
-    /// run ahead because a log entry with several operations uses one index, but one token per
-    /// operation, and because callbacks use tokens too.
-    pub(super) const fn token_surplus(&self, applied: LogIndex, of_settings: Timeline) -> u64 {
+    /// How far bundles and callbacks have pushed the last token beyond the one for index `applied`.
+    pub(super) const fn token_surplus(&self, applied: LogIndex, by_index: Timeline) -> u64 {
         self.timeline
             .token(self.last)
-            .saturating_sub(of_settings.token(applied))
+            .saturating_sub(by_index.token(applied))
             + self.token_offset
     }
 
-    /// Returns this numbering's part of the state hash, which is 0 while tokens follow the log
-    /// index.
-    pub(super) const fn hash(&self, applied: LogIndex, of_settings: Timeline) -> u64 {
+    /// Contribution to the state hash, which is 0 while tokens track the log index.
+    pub(super) const fn hash(&self, applied: LogIndex, by_index: Timeline) -> u64 {
         self.timeline
             .token(self.last)
-            .wrapping_sub(of_settings.token(applied))
+            .wrapping_sub(by_index.token(applied))
             .wrapping_add(self.token_offset)
     }
 
-    /// Returns the values that a snapshot stores: the number of the last operation, and the number
-    /// and the token of the timeline's first one. If callbacks have taken tokens, the offsets of
-    /// the whole service and of its `partitions` follow.
+    /// Encodes the last number, the timeline's first number and token, and any token offsets.
     pub(super) fn to_numbers(self, partitions: &PartitionTokens) -> Vec<u64> {
         let (first, token) = self.timeline.beginning();
         let mut numbers = vec![self.last, first, token];
@@ -125,23 +111,23 @@ impl Numbering {
         numbers
     }
 
-    /// Reverses [`to_numbers`](Self::to_numbers). Returns `None` if the values are invalid.
+    /// The inverse of [`to_numbers`](Self::to_numbers).
     pub(super) fn from_numbers(
         numbers: &[u64],
-        of_settings: Timeline,
+        by_index: Timeline,
     ) -> Option<(Self, PartitionTokens)> {
         let (&[last, first, token], offsets) = numbers.split_first_chunk()?;
         if last >= NUMBER_MAX || offsets.iter().any(|offset| *offset >= NUMBER_MAX) {
             return None;
         }
-        let (&token_offset, of_partitions) = offsets.split_first().unwrap_or((&0, &[]));
+        let (&token_offset, partition_offsets) = offsets.split_first().unwrap_or((&0, &[]));
 
         let numbering = Self {
             last,
-            timeline: of_settings.with_beginning((first, token)),
+            timeline: by_index.with_beginning((first, token)),
             token_offset,
         };
-        Some((numbering, PartitionTokens::from_numbers(of_partitions)?))
+        Some((numbering, PartitionTokens::from_numbers(partition_offsets)?))
     }
 }
 
@@ -161,28 +147,21 @@ mod tests {
         let mut numbering = Numbering::plain(0, Timeline::default());
         numbering.follow(0, Timeline::default(), first);
         // Entry 1, and a bundle of 30 operations.
-        (0..31).for_each(|_| numbering.advance());
-        assert_eq!(
-            (
-                numbering.timeline().token(31),
-                numbering.token_surplus(2, first)
-            ),
-            (130, 29)
-        );
+        for _ in 0..31 {
+            numbering.advance();
+        }
+        assert_eq!(numbering.timeline().token(31), 130);
+        assert_eq!(numbering.token_surplus(2, first), 29);
         for (clock, token) in [(110, 131), (500, 500)] {
             let mut numbering = numbering;
             let second = begin(first, 3, clock);
             numbering.follow(2, first, second);
             assert!(numbering.timeline().begins_at(32) && numbering.timeline().token(32) == token);
+
             numbering.follow(2, second, second.with_lease_wait_s(7));
-            assert_eq!(
-                (
-                    numbering.timeline().token(32),
-                    numbering.timeline().lease_wait_s()
-                ),
-                (token, 7)
-            );
-            numbering.take_token();
+            assert_eq!(numbering.timeline().token(32), token);
+            assert_eq!(numbering.timeline().lease_wait_s(), 7);
+            numbering.consume_token();
             let numbers = numbering.to_numbers(&PartitionTokens::default());
             assert_eq!(
                 Numbering::from_numbers(&numbers, second.with_lease_wait_s(7))

@@ -1,5 +1,4 @@
-//! Requests that a service begins early, before the preceding entries are applied: [`Pipeline`]
-//! (docs/internals/protocol/normal-case.md#apply-and-reply).
+//! Pipelined execution (docs/internals/protocol/normal-case.md#apply-and-reply).
 
 use r2p2::wire::Session;
 
@@ -10,25 +9,21 @@ use crate::id::NodeId;
 use crate::log::entry::EntryKind;
 use crate::session::excludes;
 
-/// Decides how many requests a service may [begin](crate::StateMachine::begin) early, before the
-/// preceding log entries are applied.
+/// Lets the service [begin](crate::StateMachine::begin) requests before earlier entries are
+/// applied.
 ///
-/// Beginning early changes no replicated state. Session checks, cached replies, messages to clients
-/// and the applied index still advance entry by entry. So they do not depend on how many entries a
-/// replica has seen at once.
+/// Sessions, cached replies, events and the applied index still advance entry by entry, so they
+/// don't depend on how a replica happened to batch the log.
 ///
-/// A request that has begun cannot be undone. The pipeline therefore stops at the first request
-/// that the client's session might refuse, or before which a timer or a callback might run.
+/// A begun request can't be undone, so the pipeline stops at the first one that its session might
+/// refuse or that a timer or callback might precede.
 #[derive(Debug)]
 pub(super) struct Pipeline {
     me: NodeId,
-    /// Maximum number of requests that the service may have begun but not completed: the service's
-    /// `IN_FLIGHT_MAX`. The value 0 turns pipelining off, so that a request begins only after all
-    /// earlier log entries are applied.
+    /// The service's `IN_FLIGHT_MAX`; 0 disables pipelining.
     depth: usize,
-    /// [Serial number](Replicated::number) of the last operation that [`fill`](Self::fill) has
-    /// started early, before the preceding operations were applied. An operation that `fill` has
-    /// skipped because another node executes it also counts.
+    /// [Number](Replicated::number) of the last operation begun, or passed over as another node's
+    /// read.
     begun: u64,
 }
 
@@ -41,29 +36,21 @@ impl Pipeline {
         }
     }
 
-    /// Whether the service ever begins a request before the preceding log entries are applied.
     #[inline]
     pub(super) fn is_used(&self) -> bool {
         self.depth > 0
     }
 
-    /// Whether the service can begin further requests early, before the preceding entries are
-    /// applied. This requires that the service supports early starts, and that all requests begun
-    /// so far are executed. `executed` is the serial number of the last executed operation.
+    /// Whether the pipeline is enabled and has drained, given the last `executed` operation number.
     #[inline]
     pub(super) fn wants_requests(&self, executed: u64) -> bool {
         self.is_used() && self.begun <= executed
     }
 
-    /// Forgets the requests that the service has begun to execute ahead of their turn. Called when
-    /// the service has been reset to its initial state.
     pub(super) fn reset(&mut self) {
         self.begun = 0;
     }
 
-    /// Checks that the service has started at most `IN_FLIGHT_MAX` requests that it has not
-    /// completed. `executed` is the serial number of the last completed operation. The error names
-    /// the violated invariant.
     pub(super) fn check(&self, executed: u64) -> Result<(), String> {
         let fits = self.begun <= executed + self.depth as u64;
         invariant!(
@@ -73,8 +60,6 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Lets the service begin the next few requests early, before the preceding log entries have
-    /// been applied. `upcoming` is the queue of work that waits for execution.
     pub(super) fn fill(
         &mut self,
         upcoming: &mut dyn Iterator<Item = &Work>,
@@ -84,18 +69,13 @@ impl Pipeline {
         let due = replicated.next_due();
         let mut time = replicated.sessions().time();
         let mut earlier: Vec<Session> = Vec::new();
-        let entries = upcoming.map_while(|work| {
-            if let Work::Apply(entry) = work {
-                Some(entry)
-            } else {
-                None
-            }
+        let entries = upcoming.map_while(|work| match work {
+            Work::Apply(entry) => Some(entry),
+            _ => None,
         });
-        for (operation, number) in entries
-            .flat_map(Committed::split)
-            .take(self.depth)
-            .zip(replicated.number() + 1..)
-        {
+        let operations = entries.flat_map(Committed::split).take(self.depth);
+
+        for (operation, number) in operations.zip(replicated.number() + 1..) {
             let Committed {
                 index,
                 ref entry,
@@ -111,6 +91,7 @@ impl Pipeline {
             {
                 return;
             }
+
             if let Some(session) = entry.request.session {
                 let is_excluded =
                     earlier.iter().any(|other| excludes(other, &session)) && !mutated!(CopiesBegun);
@@ -123,6 +104,7 @@ impl Pipeline {
                 }
                 earlier.push(session);
             }
+
             let is_executed_here = !entry.read_only || (entry.replier == self.me && !replayed);
             if is_executed_here && !replicated.begin(number, time, entry, body) {
                 return;

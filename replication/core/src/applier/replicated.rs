@@ -1,4 +1,4 @@
-//! The state that all replicas of a group have in common: [`Replicated`].
+//! The state that is identical on all replicas.
 
 use std::io::Read;
 
@@ -9,7 +9,7 @@ use r2p2::{Address, Handle, Instant};
 use super::digests::StateDigest;
 use super::failure::{Cause, Panic};
 use super::fingerprint::fingerprint;
-use super::frozen::{self, Frozen, Head, Sections};
+use super::frozen::{self, Frozen, Head, Origin, Sections};
 use super::numbering::Numbering;
 use super::reply_writer::status_of;
 use super::unacknowledged::{Outgoing, Unacknowledged};
@@ -32,107 +32,84 @@ use crate::service::{
 use crate::session::{Admission, Compatibility, SessionTable};
 use crate::table::{ByteTable, Summary};
 
-/// Maximum number of clients that are probed in one [`Work::Probe`](super::Work::Probe). The leader
-/// probes clients that have not yet acknowledged messages from the service.
+/// Clients probed per [`Work::Probe`](super::Work::Probe).
 const PROBES_MAX: usize = 256;
 
-/// Callback that pushes a message from the service to a client. The client is given as its address
-/// and the id of its authentication key.
+/// Sends an event to a client, given its address and client key.
 pub(super) type Deliver<'a> = dyn FnMut(&Outgoing<'_>, (Address, u32)) + 'a;
 
-/// The complete replicated state at one log index: the service, plus everything else that a
-/// snapshot contains.
+/// The service and everything else that goes into a snapshot.
 ///
-/// This state depends only on the log. It does not know on which node it runs, and sends no
-/// packets.
+/// Depends only on the log: it is unaware of which node it runs on and sends no packets.
 #[derive(Debug)]
 pub(super) struct Replicated {
     service: Box<dyn Machine>,
-    /// Version of the service in this program. It is stored to save a call for each request.
+    /// The service version of this build, cached to save a call per request.
     program: u32,
-    /// Newest version of the data layouts that this program knows.
+    /// Newest data format this build supports.
     format: Format,
-    /// Index of the last applied entry.
     applied: LogIndex,
     numbering: Numbering,
-    /// Whether the next entry is partly executed: it is a bundle of several operations, and only
-    /// some have run.
     is_in_bundle: bool,
-    /// The cluster-wide settings at the last applied entry. They come from the configuration until
-    /// a log entry sets them.
+    /// Taken from the configuration until a log entry replaces them.
     settings: Settings,
-    /// Hash of the settings; 0 until a log entry has set them.
+    /// 0 until a log entry has supplied the settings.
     settings_hash: u64,
-    /// The value from which the seeds of all calls in the current cluster derive.
+    /// Root of the seeds passed to the service.
     seed: Seed,
     sessions: SessionTable,
-    /// The pending timers, and the messages that the present entry has caused.
+    /// Pending timers, and events produced by the current entry.
     effects: Effects,
-    /// The messages that the service has pushed to clients, and that those clients have not
-    /// acknowledged yet.
     unacknowledged: Unacknowledged,
-    /// The time of day on which all replicas agree, because it derives from the log.
     clock: AgreedClock,
-    /// Running sum of the hashes of every reply to a write, and of every message from the service
-    /// to a client, since the first log entry. For a typed service it also includes the fingerprint
-    /// of the initial state. Comparing it reveals diverged replicas even if the service does not
-    /// hash its own state.
+    /// Running sum of the hashes of all write replies and events, plus a typed service's initial
+    /// fingerprint. Detects divergence even if the service doesn't hash its own state.
     replies_hash: u64,
-    /// The service's serialized initial state and the initial settings, kept so that the replica
-    /// can be reset to before the first log entry. The state is `None` if the service failed to
-    /// serialize it. A reset then requires restarting the node.
-    initial: (Option<Vec<u8>>, Settings),
+    /// Kept for resets. `None` if serialization failed, in which case a reset requires a restart.
+    initial_state: Option<Vec<u8>>,
+    initial_settings: Settings,
 }
 
-/// The log entry that is being applied, as seen by the service's callbacks for timers and for
-/// client sessions.
+/// The entry being applied, as seen by timer and session callbacks.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Turn {
     pub(super) index: LogIndex,
-    /// Timestamp that the leader has written into the entry, or that of an earlier entry if it is
-    /// later.
+    /// The entry's log time, clamped so that it never goes backwards.
     pub(super) time: Instant,
-    /// Whether an operator has told the cluster to skip the service's timers and session callbacks
-    /// that are due at this log entry.
+    /// Whether an operator chose to skip this entry's callbacks.
     pub(super) is_skipped: bool,
 }
 
-/// What the node needs to know about the state after the applied entries. For example, the leader
-/// uses it to append an entry when a timer is due, or to probe clients that have not acknowledged
-/// messages.
+/// What the node needs to know about the applied state, for example to schedule timers and probes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ApplyReport {
-    /// Time at which the next timer fires or the next session expires, on the clock with which the
-    /// leader timestamps log entries.
+    /// Log time at which the next timer fires or session expires.
     pub due: Instant,
-    /// The time of day on which all replicas agree, because it derives from the log.
+    /// The replicated wall clock.
     pub clock: AgreedClock,
-    /// Whether the service has pushed messages to any client that the client has not acknowledged
-    /// yet.
+    /// Whether any events are unacknowledged.
     pub has_messages: bool,
     /// Whether a timer is pending.
     pub has_timers: bool,
-    /// Number of fencing tokens that have been used beyond one per log entry. Each operation of a
-    /// bundle takes a token, and so does each callback.
+    /// Fencing tokens used by bundles and callbacks, beyond one per entry.
     pub token_surplus: u64,
-    /// Bytes of changes that the tables of the service have put into memory since this node
-    /// started. It is 0 for a service without tables.
+    /// Bytes of table changes since this node started.
     pub table_growth: u64,
-    /// Bytes of the tables that count against the quota. Workers may be ahead of the applied index,
-    /// so replicas can report different values.
+    /// Table bytes that count against the quota. May differ between replicas, because workers can
+    /// run ahead of the applied index.
     pub table_usage: u64,
-    /// Whether the service's tables are *cold*: recent lookups in them have waited for the disk.
+    /// Whether recent table lookups had to wait for the disk.
     pub is_cold: bool,
 }
 
 impl ApplyReport {
-    /// Whether the applier must send this report to the node immediately, given that the node has
-    /// the report `before`. If the next timer or session expiry (`due`) has only moved later, the
-    /// report can wait. The node wakes at the earlier time anyway.
+    /// Whether the node, which last saw `before`, needs this report immediately. A later `due` can
+    /// wait, because the node wakes up at the earlier time anyway.
     pub fn is_urgent_after(&self, before: &Self) -> bool {
         self.due < before.due
-            || (self.clock, self.has_messages, self.has_timers)
-                != (before.clock, before.has_messages, before.has_timers)
+            || self.clock != before.clock
+            || self.has_messages != before.has_messages
+            || self.has_timers != before.has_timers
     }
 }
 
@@ -152,14 +129,15 @@ impl Default for ApplyReport {
 }
 
 impl Replicated {
-    /// Creates the replicated state as it is before the first log entry is applied.
     pub(super) fn new(service: Box<dyn Machine>, settings: Settings, format: Format) -> Self {
         let write = || {
             let mut state = Vec::new();
             service.view().write(&mut state).map(|()| state)
         };
+
         Self {
-            initial: (catch(write).ok().and_then(Result::ok), settings.clone()),
+            initial_state: catch(write).ok().and_then(Result::ok),
+            initial_settings: settings.clone(),
             program: service.version(),
             format,
             service,
@@ -177,22 +155,18 @@ impl Replicated {
         }
     }
 
-    /// Index of the last applied entry.
     #[inline]
     pub(super) fn applied(&self) -> LogIndex {
         self.applied
     }
 
-    /// Serial number of the last executed operation or log entry. The service sees this number in
-    /// place of the log index. Unlike the log index, it counts each operation of an entry that has
-    /// several.
+    /// [Number](Numbering) of the last operation, which the service sees instead of the log index.
     #[inline]
     pub(super) fn number(&self) -> u64 {
         self.numbering.last()
     }
 
-    /// Whether an entry with several operations (a bundle) is partly executed, so that the state
-    /// belongs to no log index.
+    /// Whether a bundle is partly executed, so that the state matches no log index.
     pub(super) fn is_in_bundle(&self) -> bool {
         self.is_in_bundle
     }
@@ -217,64 +191,55 @@ impl Replicated {
         &self.unacknowledged
     }
 
-    /// Returns the partitions (shards) of the service's state, which worker threads borrow to
-    /// execute requests in parallel. Returns `None` if the service does not support parallel
-    /// execution.
+    /// `None` unless the service supports parallel execution.
     pub(super) fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         self.service.partitions()
     }
 
-    /// Returns the partitions of a parallel service's state, together with the table of client
-    /// sessions. The sessions decide whether a request may start before the preceding log entries
-    /// are applied.
     pub(super) fn partitions_and_sessions(&mut self) -> (&mut dyn Partitions, &mut SessionTable) {
-        (
-            self.service
-                .partitions()
-                .expect("only a service with partitions has workers"),
-            &mut self.sessions,
-        )
+        let partitions = self
+            .service
+            .partitions()
+            .expect("only a service with partitions has workers");
+        (partitions, &mut self.sessions)
     }
 
-    /// Returns what the node needs to know about this state, such as when the next timer or session
-    /// expiry is due.
     pub(super) fn apply_report(&mut self) -> ApplyReport {
+        let due = self.next_due();
+        let surplus = self
+            .numbering
+            .token_surplus(self.applied, self.settings.timeline);
         ApplyReport {
-            due: self.next_due(),
+            due,
             clock: self.clock,
             has_messages: self.unacknowledged.is_awaiting(),
             has_timers: !self.effects.timers.is_empty(),
-            token_surplus: self
-                .numbering
-                .token_surplus(self.applied, self.settings.timeline)
-                + self.effects.tokens.highest(),
+            token_surplus: surplus + self.effects.tokens.highest(),
             is_cold: false,
             table_growth: 0,
             table_usage: 0,
         }
     }
 
-    /// The log time at which the next timer fires or the next session expires.
+    /// Log time at which the next timer fires or session expires.
     pub(super) fn next_due(&mut self) -> Instant {
-        let due = self
-            .sessions
-            .next_expiry()
+        let expiry = self.sessions.next_expiry();
+        let timer = self.effects.timers.next();
+        expiry
             .into_iter()
-            .chain(self.effects.timers.next())
-            .min();
-        due.unwrap_or(Instant::FAR_FUTURE)
+            .chain(timer)
+            .min()
+            .unwrap_or(Instant::FAR_FUTURE)
     }
 
-    /// Returns the context that the service gets when it executes an operation.
-    /// [`number`](Self::number) is the operation's serial number in the log, and `now` is the
-    /// timestamp of its log entry.
     pub(super) fn context(&self, number: u64, now: Instant, caller: Caller) -> QueryContext {
-        // Without a log (mode `unreplicated`) the version of the program is in force.
+        // In `unreplicated` mode, the build's own version is active.
         let version = if self.has_log() {
             self.settings.service_version()
         } else {
             self.program
         };
+
         QueryContext {
             index: number,
             now,
@@ -290,23 +255,22 @@ impl Replicated {
         }
     }
 
-    /// Returns the token offsets for a write on `partitions` that a worker executes ahead of its
-    /// turn. All earlier calls on these partitions have ended, so their offsets are final.
+    /// Token offsets for a write that a worker runs early. They are final, because all earlier
+    /// calls on `partitions` have finished.
     pub(super) fn tokens_for_job(&mut self, partitions: PartitionSet) -> &PartitionTokens {
         self.effects.tokens.for_write(partitions);
         &self.effects.tokens
     }
 
-    /// Whether an applied log entry has set the cluster's settings, including the service version.
+    /// Whether a log entry has supplied the settings.
     fn has_log(&self) -> bool {
         self.settings.service_version() > 0
     }
 
-    /// Begins executing the log entry at `index`, or continues a partly executed one. Advances the
-    /// replicated clock to the entry's timestamp `time`, which ends expired sessions.
+    /// Starts or resumes the entry at `index`, expiring sessions up to `time`.
     ///
-    /// Returns the time on that clock, which never decreases and so may be later than `time`. The
-    /// first entry of a term may have time 0, and a damaged message may name any earlier time.
+    /// Returns the log time, which never decreases even though `time` can: it may be 0 in the first
+    /// entry of a term, or anything in a corrupt message.
     pub(super) fn begin_entry(&mut self, index: LogIndex, time: Instant) -> Instant {
         assert_eq!(
             index,
@@ -316,23 +280,23 @@ impl Replicated {
         self.sessions.advance(time)
     }
 
-    /// Finishes one operation of the entry that [`begin_entry`](Self::begin_entry) has begun. The
-    /// applied index advances with the entry's last operation.
+    /// Finishes one operation. The applied index advances with the entry's last one.
     #[inline]
     pub(super) fn end_part(&mut self, part: Part) {
         if part.is_last || !mutated!(BundleSharesIndex) {
             self.numbering.advance();
         }
-        self.applied += u64::from(part.is_last);
+        if part.is_last {
+            self.applied += 1;
+        }
         self.is_in_bundle = !part.is_last;
     }
 
-    /// Runs the service's callbacks that are due before a log entry is executed
-    /// (docs/internals/protocol/services.md#timers,
-    /// docs/internals/protocol/services.md#session-updates). It first tells the service which
-    /// client sessions have ended, and then fires the due timers.
+    /// Runs the callbacks that precede an entry: first closed sessions, then timers.
+    ///
+    /// See docs/internals/protocol/services.md#timers.
     #[inline]
-    pub(super) fn call_back(
+    pub(super) fn run_callbacks(
         &mut self,
         turn: Turn,
         counters: &mut ApplierCounters,
@@ -347,7 +311,7 @@ impl Replicated {
     }
 
     fn fire_timers(&mut self, turn: Turn, counters: &mut ApplierCounters) -> Result<(), Panic> {
-        /// Bytes of changes from which the timers of one entry endanger a small node.
+        /// Table changes per entry beyond which a small node risks running out of memory.
         const BURST_BYTES: u64 = 64 << 20;
 
         let mut warn_at = scope::growth() + BURST_BYTES;
@@ -356,13 +320,14 @@ impl Replicated {
                 warn_at = u64::MAX;
                 tracing::warn!(
                     index = turn.index,
-                    "timers that are due together have written over {} MiB to tables, and all of \
-                     it stays in memory until the last one has fired. If the node runs out of \
-                     memory, give it more to get past this entry. To prevent that, let one timer \
+                    "timers firing together have written over {} MiB to tables, all of which \
+                     stays in memory until the last one has fired. If the node runs out of \
+                     memory, give it more to get past this entry. To avoid this, let one timer \
                      handle the deadlines in small batches",
                     BURST_BYTES >> 20
                 );
             }
+
             counters.timers_fired += 1;
             if turn.is_skipped
                 && let Some(partitions) = self.service.partitions()
@@ -376,8 +341,7 @@ impl Replicated {
         Ok(())
     }
 
-    /// For each client session that has ended, drops the messages that its client has not
-    /// acknowledged, and notifies the service.
+    /// Notifies the service of closed sessions and drops their unacknowledged events.
     pub(super) fn close_sessions(
         &mut self,
         turn: Turn,
@@ -393,8 +357,7 @@ impl Replicated {
         Ok(())
     }
 
-    /// Opens the session that the entry at `index` requests, and returns its id. That may evict
-    /// another session.
+    /// Returns the new session's id. May evict another session.
     pub(super) fn open_session(
         &mut self,
         index: LogIndex,
@@ -417,8 +380,7 @@ impl Replicated {
         id
     }
 
-    /// Tells the service that the session `client` has opened. Does nothing for a hidden session:
-    /// one that is anonymous, or whose client has never been compatible with the service.
+    /// Notifies the service of a new session, unless it is hidden.
     pub(super) fn announce_session(&mut self, turn: Turn, client: u64) -> Result<(), Panic> {
         if self.sessions.is_hidden(client) {
             return Ok(());
@@ -428,22 +390,27 @@ impl Replicated {
         })
     }
 
-    /// After an upgrade from the service version `former`, checks again whether each session's
-    /// client is compatible with the service. Notifies the service of each session that is
-    /// compatible for the first time. Does nothing if the version is still `former`.
-    pub(super) fn judge_sessions(&mut self, turn: Turn, former: &Descriptor) -> Result<(), Panic> {
-        if *former == *self.settings.service {
+    /// After an upgrade, rechecks each client's compatibility and announces the sessions that are
+    /// compatible for the first time.
+    pub(super) fn recheck_sessions(
+        &mut self,
+        turn: Turn,
+        previous: &Descriptor,
+    ) -> Result<(), Panic> {
+        if *previous == *self.settings.service {
             return Ok(());
         }
-        let fit_at_last = self.sessions.change_version(former, &self.settings.service);
-        fit_at_last
-            .into_iter()
-            .try_for_each(|client| self.announce_session(turn, client))
+
+        let newly_compatible = self
+            .sessions
+            .change_version(previous, &self.settings.service);
+        for client in newly_compatible {
+            self.announce_session(turn, client)?;
+        }
+        Ok(())
     }
 
-    /// Runs `callback`, which notifies the service of a timer or of the start or end of a session.
-    /// Does nothing if an operator has chosen to skip the entry's callbacks. A panic of the service
-    /// is returned as an error with `cause`.
+    /// Runs a timer or session callback, unless the entry's callbacks are skipped.
     fn run(
         &mut self,
         turn: Turn,
@@ -453,26 +420,27 @@ impl Replicated {
         if turn.is_skipped {
             return Ok(());
         }
-        let at = self.context(self.number() + 1, turn.time, Caller::NONE);
-        // The partitions of a parallel service count their own callbacks.
+
+        let query_context = self.context(self.number() + 1, turn.time, Caller::NONE);
+        // Partitions count the tokens of their own callbacks.
         if self.service.partitions().is_none() {
-            self.numbering.take_token();
+            self.numbering.consume_token();
         }
 
-        let mut context = Context::new(at, &mut self.effects);
+        let mut context = Context::new(query_context, &mut self.effects);
         catch(|| callback(&mut *self.service, &mut context))
             .map_err(|message| Panic { cause, message })
     }
 
-    /// Executes a client's update of its session: keeps the session alive, drops the acknowledged
-    /// messages, and ends it if the client asks for that. Returns whether the session was open.
+    /// Applies a keep-alive, acknowledgement or close. Returns whether the session was open.
     pub(super) fn update_session(&mut self, index: LogIndex, update: &SessionUpdate) -> bool {
-        if !self
+        let is_open = self
             .sessions
-            .keep_alive((update.client, update.key), index, update.address)
-        {
+            .keep_alive((update.client, update.key), index, update.address);
+        if !is_open {
             return false;
         }
+
         self.unacknowledged
             .acknowledge(update.client, update.acknowledged);
         if let Some(end) = update.end {
@@ -481,10 +449,9 @@ impl Replicated {
         true
     }
 
-    /// Corrects the replicated time of day, which is `zero` plus the timestamp that the leader
-    /// writes into each log entry. The time of day may move backwards only if `goes_back` is true.
+    /// Sets the wall clock to `zero` plus the log time. It only moves backwards if `goes_back`.
     pub(super) fn correct_clock(&mut self, turn: Turn, zero: UnixTime, goes_back: bool) {
-        // Mode `unreplicated` has no settings in a log. Its timeline begins with its process.
+        // In `unreplicated` mode no settings entry starts a timeline, so each process starts one.
         if !self.has_log() && !self.clock.is_set() {
             let next = self.settings.timeline.next(turn.index, Instant::ZERO, zero);
             self.begin_timeline(next);
@@ -492,8 +459,8 @@ impl Replicated {
         self.clock.correct(turn.time, zero, goes_back);
     }
 
-    /// Switches to the tokens and seeds of a new cluster, if `settings` are its first ones. This
-    /// precedes the entry's callbacks, because the former cluster may have used the next tokens.
+    /// Switches tokens and seeds if `settings` start a new timeline. This must precede the entry's
+    /// callbacks, because the previous cluster may have used the next tokens.
     #[cold]
     pub(super) fn prepare_for_settings(&mut self, index: LogIndex, settings: &Settings) {
         if settings.timeline.begins_at(index) {
@@ -513,9 +480,8 @@ impl Replicated {
         self.settings.timeline = next;
     }
 
-    /// Applies the log entry at `index`, which changes the cluster settings. Client sessions end if
-    /// they exceed the new limits or belong to a revoked key. All sessions end if the entry marks
-    /// the start of a new cluster, as after a restore or a recovery.
+    /// Applies a settings entry. Closes sessions that exceed the new limits or use a revoked key,
+    /// or all of them if a new timeline starts.
     pub(super) fn change_settings(
         &mut self,
         index: LogIndex,
@@ -526,25 +492,25 @@ impl Replicated {
                 cause: Cause::Upgrade,
                 message,
             })?;
-        // Only now does every build encode the initial state alike, in the layout of the cluster's
-        // first version. The snapshots of a `StateMachine` may differ even if its states are equal.
+
+        // Only now do all builds encode the initial state the same way, in the first version's
+        // layout. An untyped `StateMachine` may serialize equal states differently.
         if !self.has_log() && settings.service.is_typed() {
-            self.replies_hash = self
-                .replies_hash
-                .wrapping_add(fingerprint(&*self.service).unwrap_or(0));
+            let initial_hash = fingerprint(&*self.service).unwrap_or(0);
+            self.replies_hash = self.replies_hash.wrapping_add(initial_hash);
         }
 
         if !mutated!(SettingsOfConfig) {
             self.sessions.set_limits(settings.sessions);
         }
-        settings
-            .revoked
-            .iter()
-            .for_each(|key| self.sessions.revoke(*key));
+        for key in settings.revoked.iter() {
+            self.sessions.revoke(*key);
+        }
         if settings.timeline.begins_at(index) && !mutated!(SessionsOutliveTimeline) {
             guard!("sessions-outlive-restore", !self.sessions.is_empty());
             self.sessions.end_all();
         }
+
         self.numbering
             .follow(self.applied, self.settings.timeline, settings.timeline);
         self.adopt(settings);
@@ -559,29 +525,28 @@ impl Replicated {
         self.settings.quota = quota;
     }
 
-    /// Checks that this program supports the service version and the data format that a snapshot
-    /// names in `in_force`.
-    pub(super) fn check_fit(&self, in_force: &Descriptor) -> Result<(), RestoreError> {
+    /// Checks that this build supports a snapshot's service version and data format.
+    pub(super) fn check_compatible(&self, active: &Descriptor) -> Result<(), RestoreError> {
         let versions = self
             .service
-            .versions(in_force.name())
+            .versions(active.name())
             .map_err(RestoreError::Service)?;
-        Ok(versions.with_format(self.format).check(in_force)?)
+        Ok(versions.with_format(self.format).check(active)?)
     }
 
-    /// Switches the service to the version `to`, which a log entry has made the cluster's active
-    /// version. Returns an error if migrating the service's state to that version fails.
+    /// Activates version `to`, migrating the service's state if necessary.
     pub(super) fn change_version(&mut self, to: &Descriptor) -> Result<(), String> {
         assert!(
             to.version() <= self.program,
-            "the node core stops before a version that this program does not have"
+            "the node stops before activating a version that this build doesn't support"
         );
+
         match self.settings.service_version() {
             0 => catch(|| self.service.follow(to)),
             from if from < to.version() => {
                 self.numbering.absorb(&mut self.effects.tokens);
                 let context = self.context(self.number() + 1, self.sessions.time(), Caller::NONE);
-                self.numbering.take_token();
+                self.numbering.consume_token();
                 catch(|| {
                     self.service
                         .upgrade(to, &context.with_version(to.version()))
@@ -591,8 +556,6 @@ impl Replicated {
         }
     }
 
-    /// Makes `settings`, which come from a log entry or a snapshot, the current cluster settings of
-    /// this replica, and updates their hash.
     fn adopt(&mut self, settings: Settings) {
         self.seed = seed_of(&settings);
         self.settings = settings;
@@ -603,16 +566,14 @@ impl Replicated {
         };
     }
 
-    /// Marks the session of a request as used by the entry at `index`, and returns its handle.
-    /// `None` if the request has no session, or the session is unknown.
+    /// Marks the request's session as used at `index`, and returns its handle if it is open.
     pub(super) fn enter(&mut self, index: LogIndex, request: &RequestHead) -> Option<Handle> {
         self.sessions
             .enter(request.session?, index, (request.client, request.key))
     }
 
-    /// Decides whether to execute the operation in `entry`, and records its sequence number in the
-    /// client's session. `entered` is that session's handle, as returned by `enter`. If it is
-    /// `None` although the operation names a session, the session has expired.
+    /// Decides whether to execute the operation, recording its sequence number in the session that
+    /// [`enter`](Self::enter) returned.
     #[inline(always)]
     pub(super) fn admit(&mut self, entered: Option<Handle>, entry: &Entry) -> Admission {
         match (entry.request.session, entered) {
@@ -627,8 +588,7 @@ impl Replicated {
         }
     }
 
-    /// Lets the service begin an operation early, before the preceding entries are applied. Returns
-    /// whether the service has begun it.
+    /// Offers an operation to the service's pipeline. Returns whether it was accepted.
     pub(super) fn begin(
         &mut self,
         number: u64,
@@ -645,7 +605,6 @@ impl Replicated {
         catch(|| self.service.begin(body, &context, class)).unwrap_or(false)
     }
 
-    /// Lets the service execute a write.
     #[inline(always)]
     pub(super) fn write(
         &mut self,
@@ -654,8 +613,8 @@ impl Replicated {
         reply: &mut Reply,
     ) -> Result<(), Panic> {
         catch(|| {
-            self.service
-                .apply(body, &mut Context::new(context, &mut self.effects), reply)
+            let mut context = Context::new(context, &mut self.effects);
+            self.service.apply(body, &mut context, reply)
         })
         .map_err(|message| Panic {
             cause: Cause::Write,
@@ -663,8 +622,8 @@ impl Replicated {
         })
     }
 
-    /// Writes the reply that is stored under the request's idempotency key, and returns whether
-    /// there is one. The leader may have refused the request because decoding it panics.
+    /// Writes the reply stored under the request's idempotency key, if any. A panic counts as none,
+    /// since it may be why the leader refused the request.
     pub(super) fn repeat_reply(
         &self,
         body: &[u8],
@@ -674,23 +633,21 @@ impl Replicated {
         catch(|| self.service.repeat_reply(body, context, reply)).unwrap_or(false)
     }
 
-    /// Merges `effects`, the timers and the messages to clients that a write has produced, into the
-    /// replicated state. A worker thread has executed that write on these `partitions` of the
-    /// service's state. Of the timers, `effects` contains only the earliest of each partition.
-    pub(super) fn take_effects(
+    /// Merges the effects of a write that a worker ran on `partitions`. `effects` holds only the
+    /// earliest timer of each partition.
+    pub(super) fn merge_effects(
         &mut self,
         partitions: impl Iterator<Item = u64>,
         effects: &mut Effects,
     ) {
         for partition in partitions {
-            self.effects
-                .timers
-                .follow(partition, effects.timers.get(partition));
+            let earliest = effects.timers.get(partition);
+            self.effects.timers.follow(partition, earliest);
         }
         self.effects.messages.append(&mut effects.messages);
     }
 
-    /// Caches the reply to a write for retransmissions, and adds it to the state hash.
+    /// Caches a write's reply for retransmissions and adds it to the reply hash.
     #[inline(always)]
     pub(super) fn record_reply(
         &mut self,
@@ -707,21 +664,19 @@ impl Replicated {
             }
             _ => None,
         };
+
         let hash = cached.unwrap_or_else(|| uncached_hash(index, body));
         self.replies_hash = self.replies_hash.wrapping_add(hash);
     }
 
-    /// Whether the current entry has caused messages to clients that `post` has not numbered and
-    /// queued yet.
     #[inline]
     pub(super) fn has_new_messages(&self) -> bool {
         !self.effects.messages.is_empty()
     }
 
-    /// Assigns sequence numbers to the messages that the service produced for clients while
-    /// executing the entry at `index`. Keeps the messages until the clients acknowledge them.
-    /// `deliver` sends them, and is `Some` only on the node that was chosen to reply to the entry
-    /// (docs/internals/protocol/services.md#events).
+    /// Numbers and queues the events produced by entry `index`. Only the replier passes `deliver`.
+    ///
+    /// See docs/internals/protocol/services.md#events.
     #[inline(never)]
     pub(super) fn post(
         &mut self,
@@ -730,30 +685,34 @@ impl Replicated {
         mut deliver: Option<&mut Deliver<'_>>,
     ) {
         for (ClientId(client), body) in std::mem::take(&mut self.effects.messages) {
-            // The end of a hidden session is not reported, so its messages would stay for ever.
-            let Some(receiver) = self
-                .sessions
-                .owner(client)
-                .filter(|_| !self.sessions.is_hidden(client))
-            else {
-                counters.messages_without_session += 1;
-                continue;
+            // Closing a hidden session isn't reported, so its events would stay forever.
+            let receiver = match self.sessions.owner(client) {
+                Some(receiver) if !self.sessions.is_hidden(client) => receiver,
+                _ => {
+                    counters.messages_without_session += 1;
+                    continue;
+                }
             };
-            let body = Some(body).filter(|body| body.len() <= self.settings.reply_max);
-            counters.messages_too_long += u64::from(body.is_none());
-            // A client of an earlier version might misread the message, so it misses it instead.
-            let body = body.filter(|_| {
-                !guard!(
-                    "message-to-unfit-client",
-                    !self.sessions.compatibility(client).fits()
-                )
-            });
+
+            let body = if body.len() > self.settings.reply_max {
+                counters.messages_too_long += 1;
+                None
+            } else if guard!(
+                "message-to-unfit-client",
+                !self.sessions.compatibility(client).fits()
+            ) {
+                // An older client might misinterpret the event, so it sees a gap instead.
+                None
+            } else {
+                Some(body)
+            };
             let bytes_max = super::message_bytes_max(self.settings.reply_max);
             counters.messages_dropped += self.unacknowledged.push(client, index, body, bytes_max);
-            // The client may acknowledge the message before the next digest.
+            // Hash it now, because it may be acknowledged before the next digest.
             self.replies_hash = self.replies_hash.wrapping_add(self.unacknowledged.hash());
+
             if let Some(deliver) = &mut deliver
-                && let Some(message) = self.unacknowledged.first_copy(client)
+                && let Some(message) = self.unacknowledged.first_transmission(client)
             {
                 deliver(&message, receiver);
                 counters.messages_sent += 1;
@@ -761,9 +720,7 @@ impl Replicated {
         }
     }
 
-    /// Asks clients which of the service's unacknowledged messages they have received. Only clients
-    /// whose probe is due at the local time `now` are asked. With `all`, a probe is due for every
-    /// client with unacknowledged messages.
+    /// Probes clients with unacknowledged events: those due at local time `now`, or `all` of them.
     pub(super) fn probe(
         &mut self,
         now: Instant,
@@ -780,9 +737,8 @@ impl Replicated {
             });
     }
 
-    /// Retransmits the service's messages that a client's SACK reports as missing. Does nothing
-    /// unless the session `client` belongs to the authentication key with the id `key`. The
-    /// messages go to the session's address as recorded in the log, not to the SACK's source.
+    /// Resends the events that a SACK reports missing, provided that `key` owns the session. They
+    /// go to the address recorded in the log, not to the SACK's source.
     pub(super) fn retransmit(
         &mut self,
         now: Instant,
@@ -791,37 +747,33 @@ impl Replicated {
         rounds_after: Option<u64>,
         deliver: &mut Deliver<'_>,
     ) {
-        let Some(receiver) = self
-            .sessions
-            .owner(client)
-            .filter(|(_, owner)| *owner == key)
-        else {
+        let Some(receiver) = self.sessions.owner(client) else {
             return;
         };
+        let (_, owner_key) = receiver;
+        if owner_key != key {
+            return;
+        }
         self.unacknowledged
             .retransmit(now, client, sack, rounds_after, &mut |message| {
                 deliver(message, receiver)
             });
     }
 
-    /// Hash of the whole state; `None` if the service has no state hash.
     pub(super) fn state_hash(&self) -> Option<u64> {
-        self.hash_of_service()
+        self.service_hash()
             .map(|service| mix(&[service, self.hash_without_service()]))
     }
 
-    /// Returns the service's own state hash. `None` if it has none, or panics while computing it.
-    /// Such a panic would otherwise stop every replica, also after each restart.
-    fn hash_of_service(&self) -> Option<u64> {
+    /// A panic yields `None`, because it would otherwise stop every replica, even after a restart.
+    fn service_hash(&self) -> Option<u64> {
         catch(|| self.service.state_hash()).ok()?
     }
 
-    /// Returns a summary of the service's key-value tables, including their hash. Returns `None`
-    /// unless replicas compare this hash to detect divergence.
+    /// Summarizes the tables, if replicas compare their hash.
     ///
-    /// Replicas always compare it while the cluster runs an older version of the service than this
-    /// program contains. In that case the service's own state hash is unsuitable, because it may
-    /// cover fields that the older version lacks.
+    /// They always do while this build is ahead of the active version, because the service's own
+    /// hash may then cover fields that the active version doesn't have.
     fn tables(&self) -> Option<Summary> {
         catch(|| self.service.tables(self.is_ahead())).ok()?
     }
@@ -830,44 +782,42 @@ impl Replicated {
         (1..self.program).contains(&self.settings.service_version())
     }
 
-    /// Describes a key-value pair in the service's tables that an older program, built for the
-    /// cluster's active service version, could not decode. `None` if there is no such pair, or if
-    /// this program is not newer than that version.
+    /// See [`Applier::premature_pair`](super::Applier::premature_pair).
     pub(super) fn premature_pair(&self) -> Option<String> {
-        self.is_ahead().then(|| self.tables()?.premature)?
+        if !self.is_ahead() {
+            return None;
+        }
+        self.tables()?.premature
     }
 
-    /// Returns the state hashes that replicas compare to detect divergence. The second value
-    /// matters while this program is newer than the cluster's active service version. It describes
-    /// a table row that a program of that version could not decode, if there is one (a [premature
-    /// pair](Self::premature_pair)).
+    /// Returns the hashes that replicas compare, and any [premature row](Self::premature_pair).
     pub(super) fn digest(&self) -> (StateDigest, Option<String>) {
         let tables = self.tables();
         let digest = StateDigest {
             index: self.applied,
             version: self.settings.service_version(),
             replies: self.hash_without_service(),
-            state: tables
-                .as_ref()
-                .map(|tables| tables.hash)
-                .or_else(|| self.hash_of_service()),
+            state: match &tables {
+                Some(tables) => Some(tables.hash),
+                None => self.service_hash(),
+            },
             is_of_tables: tables.is_some(),
         };
         (digest, tables.and_then(|tables| tables.premature))
     }
 
     fn hash_without_service(&self) -> u64 {
-        let clock = [self.clock.zero, self.clock.floor].map(UnixTime::as_nanos);
         let pending = mix(&[
             self.effects.timers.hash(),
             self.unacknowledged.hash(),
-            clock[0],
-            clock[1],
+            self.clock.zero.as_nanos(),
+            self.clock.floor.as_nanos(),
         ]);
         let tokens = self
             .numbering
             .hash(self.applied, self.settings.timeline)
             .wrapping_add(self.effects.tokens.hash());
+
         mix(&[
             self.sessions.hash(),
             self.number(),
@@ -877,12 +827,7 @@ impl Replicated {
         ])
     }
 
-    /// Returns a copy of the whole replicated state, which another thread can write as a snapshot.
-    ///
-    /// `origin` is stored in the copy, for use if the copy is saved incrementally. It holds two
-    /// counters: the bytes changed in the service's tables so far, and the number of times that the
-    /// state was replaced.
-    pub(super) fn freeze(&self, origin: (u64, u64)) -> Frozen {
+    pub(super) fn freeze(&self, origin: Origin) -> Frozen {
         let sections = Sections {
             applied: self.applied,
             numbering: self.numbering,
@@ -894,20 +839,15 @@ impl Replicated {
             unacknowledged: self.unacknowledged.clone(),
             replies_hash: self.replies_hash,
         };
-        Frozen::new(
-            Head {
-                sections,
-                hash: self.state_hash(),
-                program: self.program,
-            },
-            &*self.service,
-            origin,
-        )
+        let head = Head {
+            sections,
+            hash: self.state_hash(),
+            program: self.program,
+        };
+        Frozen::new(head, &*self.service, origin)
     }
 
-    /// Replaces the replicated state with the contents of a snapshot. `head` is the start of the
-    /// snapshot, which the caller has already read. `from` supplies the rest: the service's tables,
-    /// and a reader of its serialized state. After an error the state is unspecified.
+    /// Restores from a snapshot's `head` and its remainder. On error, the state is unspecified.
     pub(super) fn restore(
         &mut self,
         head: Head,
@@ -917,33 +857,31 @@ impl Replicated {
             .map_err(RestoreError::Service)?;
         frozen::read_service(from, &mut *self.service)?;
         self.install(head.sections);
-        // Another version of the service may compute another hash for the same state.
-        match (
-            self.state_hash(),
-            head.hash.filter(|_| head.program == self.program),
-        ) {
-            (Some(found), Some(expected)) if found != expected => {
-                Err(RestoreError::StateHash { found, expected })
-            }
-            _ => Ok(()),
+
+        // Another version of the service may hash the same state differently.
+        if let Some(found) = self.state_hash()
+            && let Some(expected) = head.hash
+            && head.program == self.program
+            && found != expected
+        {
+            return Err(RestoreError::StateHash { found, expected });
         }
+        Ok(())
     }
 
-    /// Returns the service, and drops the rest of the replicated state.
     pub(super) fn into_service(self) -> Box<dyn Machine> {
         self.service
     }
 
-    /// Returns to the state before the first entry. The error says why the service cannot.
+    /// Returns to the state before the first entry.
     pub(super) fn reset(&mut self) -> Result<(), String> {
         let state = self
-            .initial
-            .0
+            .initial_state
             .as_ref()
             .ok_or("it could not write that state")?;
-        catch(|| self.service.follow(&self.initial.1.service))?;
+        catch(|| self.service.follow(&self.initial_settings.service))?;
         catch(|| self.service.restore_from(&mut &state[..]))??;
-        self.install(Sections::empty(self.initial.1.clone()));
+        self.install(Sections::empty(self.initial_settings.clone()));
         Ok(())
     }
 
@@ -959,20 +897,26 @@ impl Replicated {
             unacknowledged,
             replies_hash,
         } = sections;
-        (self.applied, self.sessions, self.clock) = (applied, sessions, clock);
-        (self.numbering, self.is_in_bundle) = (numbering, false);
-        (self.unacknowledged, self.replies_hash) = (unacknowledged, replies_hash);
+
+        self.applied = applied;
+        self.sessions = sessions;
+        self.clock = clock;
+        self.numbering = numbering;
+        self.is_in_bundle = false;
+        self.unacknowledged = unacknowledged;
+        self.replies_hash = replies_hash;
         self.effects.timers = timers;
         self.effects.tokens = tokens;
         self.effects.messages.clear();
         self.adopt(settings);
     }
 
-    /// Checks the invariants that hold between two entries. Returns the first violated one.
+    /// Checks the invariants that hold between entries.
     pub(super) fn check(&self) -> Result<(), String> {
         self.sessions.check()?;
         self.effects.timers.check()?;
         self.unacknowledged.check()?;
+
         invariant!(
             !self.has_new_messages(),
             "the messages of an entry are posted with that entry"
@@ -1036,7 +980,7 @@ mod tests {
         )
     }
 
-    /// The state after one entry, which has opened a session.
+    /// The state after a single entry that opens a session.
     fn greeted() -> Replicated {
         let mut state = new();
         let turn = Turn {
@@ -1044,16 +988,14 @@ mod tests {
             time: state.begin_entry(1, Instant::ZERO),
             is_skipped: false,
         };
-        state.open_session(
-            1,
-            &Entry {
-                kind: EntryKind::SessionOpen,
-                ..Entry::term_start()
-            },
-            Compatibility::default(),
-        );
+        let entry = Entry {
+            kind: EntryKind::SessionOpen,
+            ..Entry::term_start()
+        };
+        state.open_session(1, &entry, Compatibility::default());
         state.announce_session(turn, 1).unwrap();
         assert!(state.check().is_err(), "the greeting is not posted yet");
+
         state.post(1, &mut ApplierCounters::default(), None);
         state.end_part(Part::WHOLE);
         assert_eq!(state.check(), Ok(()));
@@ -1065,28 +1007,30 @@ mod tests {
         let mut original = greeted();
         let mut restored = new();
         let mut bytes = Vec::new();
-        Box::new(original.freeze((0, 0))).write(&mut bytes).unwrap();
+        let origin = Origin {
+            growth: 0,
+            generation: 0,
+        };
+        Box::new(original.freeze(origin)).write(&mut bytes).unwrap();
         let from = &mut &bytes[..];
         let (tables, version) = frozen::read_tables(from, &Default::default()).unwrap();
-        let head = Head::read((version, from), 0, |service| original.check_fit(service)).unwrap();
+        let head = Head::read((version, from), 0, |service| {
+            original.check_compatible(service)
+        })
+        .unwrap();
         restored.restore(head, (tables, from)).unwrap();
-        assert_eq!(
-            (restored.digest(), restored.apply_report()),
-            (original.digest(), original.apply_report())
-        );
-        assert!(
-            restored.apply_report().has_messages
-                && restored.apply_report().due == DUE
-                && restored.check().is_ok()
-        );
+        assert_eq!(restored.digest(), original.digest());
+        assert_eq!(restored.apply_report(), original.apply_report());
+        assert!(restored.apply_report().has_messages);
+        assert_eq!(restored.apply_report().due, DUE);
+        assert!(restored.check().is_ok());
+
         restored.reset().unwrap();
-        assert_eq!(
-            (restored.digest(), restored.apply_report()),
-            (new().digest(), ApplyReport::default())
-        );
+        assert_eq!(restored.digest(), new().digest());
+        assert_eq!(restored.apply_report(), ApplyReport::default());
     }
 
-    /// A set of seats. It cannot be serialized while it contains [`UNLUCKY`].
+    /// Fails to serialize while it contains [`UNLUCKY`].
     #[derive(serde::Deserialize)]
     struct Seats(HashSet<u32>);
 
@@ -1108,18 +1052,14 @@ mod tests {
         Replicated::new(service.into(), Settings::default(), Format::NEWEST)
     }
 
-    /// Applies the settings of a new cluster, and returns the hash that all builds compare.
+    /// Applies a new cluster's settings and returns the hash that all builds compare.
     fn found_cluster(state: &mut Replicated) -> u64 {
         let service = Arc::clone(state.service.versions("seats").unwrap().own());
-        state
-            .change_settings(
-                1,
-                Settings {
-                    service,
-                    ..Settings::default()
-                },
-            )
-            .unwrap();
+        let settings = Settings {
+            service,
+            ..Settings::default()
+        };
+        state.change_settings(1, settings).unwrap();
         state.digest().0.replies
     }
 
@@ -1161,17 +1101,16 @@ mod tests {
                 is_skipped,
             };
             let cause = state
-                .call_back(turn, &mut ApplierCounters::default())
+                .run_callbacks(turn, &mut ApplierCounters::default())
                 .err()
                 .map(|panic| panic.cause);
-            assert_eq!(
-                (cause, state.timers().len()),
-                ((!is_skipped).then_some(Cause::Timer), 0)
-            );
+            let expected = if is_skipped { None } else { Some(Cause::Timer) };
+            assert_eq!(cause, expected);
+            assert_eq!(state.timers().len(), 0);
         }
     }
 
-    /// The service is never told the id of such a session, but a request can name it.
+    /// The service is never given such a session's id, but a request could contain it.
     #[test]
     fn an_anonymous_session_gets_no_messages() {
         let mut state = new();
@@ -1183,15 +1122,11 @@ mod tests {
         state
             .sessions
             .open_with_terms(1, Instant::ZERO, (Address::NONE, 0), terms);
+
         state.effects.messages.push((ClientId(1), Bytes::new()));
         state.post(2, &mut counters, None);
-        assert_eq!(
-            (
-                counters.messages_without_session,
-                state.unacknowledged().fill()
-            ),
-            (1, (0, 0))
-        );
+        assert_eq!(counters.messages_without_session, 1);
+        assert_eq!(state.unacknowledged().usage(), (0, 0));
     }
 
     #[test]
@@ -1199,6 +1134,7 @@ mod tests {
         let mut state = greeted();
         state.sessions.close(1, SessionEnd::Closed);
         assert!(state.check().is_err());
+
         let turn = Turn {
             index: 2,
             time: Instant::ZERO,
@@ -1207,9 +1143,7 @@ mod tests {
         state
             .close_sessions(turn, &mut ApplierCounters::default())
             .unwrap();
-        assert_eq!(
-            (state.check(), state.unacknowledged().fill()),
-            (Ok(()), (0, 0))
-        );
+        assert_eq!(state.check(), Ok(()));
+        assert_eq!(state.unacknowledged().usage(), (0, 0));
     }
 }

@@ -1,4 +1,4 @@
-//! The packets that one node sends for executed entries: [`ReplyWriter`].
+//! Outgoing packets for executed entries.
 
 use r2p2::Address;
 use r2p2::feedback::Outbox;
@@ -20,53 +20,55 @@ use crate::session::{CachedReply, Remembered};
 
 const FITS: &str = "reply_max is at most what fits packets of packet_max bytes";
 
-/// Builds the packets that a node sends for executed entries. Clients get replies and the service's
-/// messages, and gateways and routers get reports of answered requests.
+/// Sends replies and events to clients, and feedback to gateways and routers.
 ///
-/// Its state is neither replicated nor part of a snapshot: it only decides which packets this node
-/// sends.
+/// None of this state is replicated.
 #[derive(Debug)]
 pub(super) struct ReplyWriter {
     packet_max: usize,
     origin: Origin,
     responses: Responder,
     feedback: Outbox,
-    /// Addresses of the gateways and routers to which this node reports the requests that it has
-    /// answered.
+    /// Gateways and routers that receive feedback.
     forwarders: Vec<Address>,
-    /// The index of an entry whose client is behind a NAT, and the address at which this node
-    /// reaches that client.
-    translated: (LogIndex, Address),
-    /// Buffer for the service's reply. All requests reuse it, so that it is allocated once.
+    /// The entry whose client is behind a NAT, and that client's address as seen from this node.
+    translated_index: LogIndex,
+    translated_address: Address,
+    /// Reused for every request, to avoid allocating.
     reply: Reply,
 }
 
-/// Sends responses to clients. The responses to the operations of one bundle (a request with
-/// several operations) share a packet; all others are sent individually.
+/// Coalesces the responses to a bundle into shared packets, and sends all others individually.
 #[derive(Debug)]
 struct Responder {
     alone: Responses,
     shared: SharedResponse,
-    /// Whether the packet being built in `shared` ends with a reply to an earlier operation of the
-    /// current multi-operation request. If so, the next operation's reply can be appended with the
-    /// same header fields.
+    /// Whether `shared` ends with a reply to the current bundle, so that the next can reuse its
+    /// header.
     is_continued: bool,
-    /// The client address in the current entry, and the address at which this node reaches that
-    /// client through a NAT. `None` if no translation is needed.
-    detour: Option<(Address, Address)>,
+    detour: Option<Detour>,
+}
+
+/// Redirects a client's packets to its NAT address.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Detour {
+    /// The client's address in the log entry.
+    pub(super) stated: Address,
+    /// The client's address as seen from this node.
+    pub(super) seen: Address,
 }
 
 impl Responder {
     #[inline]
     fn route(&self, to: Address) -> Address {
-        self.detour
-            .filter(|(stated, _)| *stated == to)
-            .map_or(to, |(_, seen)| seen)
+        match self.detour {
+            Some(Detour { stated, seen }) if stated == to => seen,
+            _ => to,
+        }
     }
 }
 
-/// The metadata in a response's header: the cluster id, the membership epoch, and the timing of the
-/// request.
+/// Response header fields that don't come from the request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Origin {
     cluster: ClusterId,
@@ -75,23 +77,30 @@ pub(super) struct Origin {
 }
 
 impl Origin {
-    /// Returns a copy with `timing` in place of the current request timing.
+    /// The cluster id to send, once it is fully known.
+    #[inline]
+    fn cluster(&self) -> Option<u64> {
+        if self.cluster.is_complete() {
+            Some(self.cluster.0)
+        } else {
+            None
+        }
+    }
+
     pub(super) const fn with_timing(self, timing: Option<Timing>) -> Self {
         Self { timing, ..self }
     }
 }
 
-/// The contents of a response to a request.
 pub(super) struct Response<'a> {
-    /// Index of the entry that executed or refused the request; `None` if unknown.
+    /// The entry that executed or refused the request, if known.
     index: Option<LogIndex>,
-    /// The error status of the response; `None` for success.
+    /// `None` on success.
     status: Option<ReplyStatus>,
     body: &'a [u8],
 }
 
 impl<'a> Response<'a> {
-    /// A reply without a body. The status `None` means success.
     pub(super) const fn empty(index: Option<LogIndex>, status: Option<ReplyStatus>) -> Self {
         Self {
             index,
@@ -100,9 +109,8 @@ impl<'a> Response<'a> {
         }
     }
 
-    /// Creates the response to a request that has opened a session. `index` is the entry's log
-    /// index, which is the session's id. `rejection` is empty, or says why the operations of that
-    /// session will be refused.
+    /// Confirms that entry `index` opened a session, whose id is that index. A non-empty
+    /// `rejection` explains why its operations will be refused.
     pub(super) const fn of_opening(index: LogIndex, rejection: &'a [u8]) -> Self {
         Self {
             index: Some(index),
@@ -111,8 +119,7 @@ impl<'a> Response<'a> {
         }
     }
 
-    /// Creates the response for the service's `reply` to the entry at `index`. The reply must have
-    /// passed [`finish_reply`].
+    /// `reply` must have been through [`finish_reply`].
     pub(super) fn of_reply(index: LogIndex, reply: &'a Reply) -> Self {
         Self {
             index: Some(index),
@@ -121,12 +128,10 @@ impl<'a> Response<'a> {
         }
     }
 
-    /// Creates the response to a duplicate of an executed write, from the result that its session
-    /// has cached.
+    /// Responds to a duplicate write from the session's cache.
     ///
-    /// An evicted reply has lost its index, so the response names `latest`, an entry that is not
-    /// older than the write. The client's position must cover every write that it knows to be
-    /// executed.
+    /// An evicted reply has lost its index, so `latest` stands in as an upper bound: a client's
+    /// position must cover every write it knows was executed.
     pub(super) fn of_duplicate(
         remembered: &'a Remembered,
         latest: LogIndex,
@@ -156,10 +161,7 @@ impl<'a> Response<'a> {
 }
 
 impl ReplyWriter {
-    /// Creates the state for sending replies, with the limits and addresses of `config`.
-    ///
-    /// # Panics
-    /// If a reply of `reply_max` bytes does not fit into the 65 535 packets of one message.
+    /// Panics if `reply_max` bytes don't fit in a message's 65,535 packets.
     pub(super) fn new(config: &ApplierConfig) -> Self {
         let ApplierConfig {
             packet_max,
@@ -174,6 +176,7 @@ impl ReplyWriter {
             settings.reply_max <= limit,
             "reply_max exceeds the {limit} bytes of a message"
         );
+
         Self {
             packet_max,
             origin: Origin {
@@ -189,81 +192,72 @@ impl ReplyWriter {
             },
             feedback: Outbox::new(config.feedback_epoch),
             forwarders: config.forwarders.clone(),
-            translated: (0, Address::NONE),
+            translated_index: 0,
+            translated_address: Address::NONE,
             reply: Reply::new(settings.reply_max),
         }
     }
 
-    /// Adopts the cluster id and the maximum reply length from cluster settings that have just
-    /// taken effect.
-    pub(super) fn follow(&mut self, settings: &Settings) {
+    /// Picks up the cluster id and reply limit from new settings.
+    pub(super) fn apply_settings(&mut self, settings: &Settings) {
         self.origin.cluster = settings.cluster;
         self.reply.clear();
         self.reply.set_limit(settings.reply_max);
     }
 
-    /// Returns the metadata that responses currently carry: cluster id, membership epoch and
-    /// request timing.
     pub(super) fn origin(&self) -> Origin {
         self.origin
     }
 
-    /// Sets the congestion control signals that subsequent responses carry in their *timing* header
-    /// extension. Called before handling any request or other work that may send a reply.
+    /// Sets the congestion signals for subsequent responses. Call before any work that may reply.
     #[inline]
     pub(super) fn set_timing(&mut self, timing: Option<Timing>) {
-        (self.origin.timing, self.responses.is_continued) = (timing, false);
+        self.origin.timing = timing;
+        self.responses.is_continued = false;
     }
 
-    /// Returns the epoch (version number) of the membership that responses report to clients.
     pub(super) fn epoch(&self) -> u64 {
         self.origin.epoch
     }
 
-    /// Raises the membership epoch (version number) that responses report to `epoch`. A lower value
-    /// is ignored.
     pub(super) fn raise_epoch(&mut self, epoch: u64) {
         self.origin.epoch = self.origin.epoch.max(epoch);
     }
 
-    /// Replaces the addresses of the gateways and routers (proxies in front of the nodes) to which
-    /// this node reports the requests that it has answered.
     pub(super) fn set_forwarders(&mut self, forwarders: Vec<Address>) {
         self.forwarders = forwarders;
     }
 
-    /// Records that the reply for the log entry `index` must go to `address`, because a NAT has
-    /// translated the client's address (docs/internals/protocol/networks.md#clients-behind-nat).
-    /// Each call replaces the previous record.
+    /// Directs the reply for entry `index` to a NAT address, replacing any earlier translation.
+    ///
+    /// See docs/internals/protocol/networks.md#clients-behind-nat.
     pub(super) fn translate(&mut self, index: LogIndex, address: Address) {
-        self.translated = (index, address);
+        self.translated_index = index;
+        self.translated_address = address;
     }
 
-    /// Returns the client's NAT address that [`translate`](Self::translate) has recorded for the
-    /// entry at `index`, if any.
     #[inline]
     pub(super) fn translation(&self, index: LogIndex) -> Option<Address> {
-        (self.translated.0 == index).then_some(self.translated.1)
+        if self.translated_index == index {
+            Some(self.translated_address)
+        } else {
+            None
+        }
     }
 
-    /// Redirects packets until the next call: with `Some((stated, seen))`, packets for the client
-    /// address `stated` go to its NAT address `seen`. `None` ends the redirection.
     #[inline]
-    pub(super) fn set_detour(&mut self, detour: Option<(Address, Address)>) {
+    pub(super) fn set_detour(&mut self, detour: Option<Detour>) {
         self.responses.detour = detour;
     }
 
-    /// Sends a DROP, which tells the client of `request` that the request is not accepted now.
     pub(super) fn drop_request(
         &self,
         request: &RequestHead,
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) {
-        send(
-            self.responses.route(request.client),
-            write_drop_for(request.rid, &request.name()),
-        );
+        let to = self.responses.route(request.client);
+        send(to, write_drop_for(request.rid, &request.name()));
         counters.drops_sent += 1;
     }
 
@@ -271,15 +265,14 @@ impl ReplyWriter {
         &self.reply
     }
 
-    /// Empties the buffer for the service's reply, and returns it.
+    /// Clears and returns the reply buffer.
     #[inline]
     pub(super) fn new_reply(&mut self) -> &mut Reply {
         self.reply.clear();
         &mut self.reply
     }
 
-    /// Sends the reply in the buffer of `new_reply` to the client of `request`. `index` is the log
-    /// index at which the request was executed.
+    /// Sends the contents of the reply buffer for a request executed at `index`.
     #[inline]
     pub(super) fn send_reply(
         &mut self,
@@ -303,7 +296,6 @@ impl ReplyWriter {
         }
     }
 
-    /// Sends a reply to the client of `request`.
     pub(super) fn send(
         &mut self,
         request: &RequestHead,
@@ -314,9 +306,8 @@ impl ReplyWriter {
         self.send_as(self.origin, request, reply, counters, send);
     }
 
-    /// Sends a reply whose header carries the cluster id, membership epoch and timing in `origin`,
-    /// instead of the current values. A request that ran on a worker thread passes the values from
-    /// when it started. Its reply then equals that of a node without worker threads.
+    /// Like [`send`](Self::send), with the `origin` captured when a job started, so that the reply
+    /// is the same as without workers.
     pub(super) fn send_as(
         &mut self,
         origin: Origin,
@@ -329,43 +320,42 @@ impl ReplyWriter {
         self.responses.is_continued = false;
     }
 
-    /// Sends the packets of a long reply that a client has asked for with `pull`. `index` is the
-    /// log index that the reply carries.
+    /// Sends the requested packets of the large reply for entry `index`.
     pub(super) fn send_pulled(
         &mut self,
         (request, index, pull): (&RequestHead, LogIndex, Pull),
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) {
-        let session = request.session;
-        let key = ClientKey::of_reply(request.key);
         let name = Extensions {
-            session,
+            session: request.session,
             entry_index: Some(index),
-            key,
+            key: ClientKey::of_reply(request.key),
             ..Extensions::default()
         };
+
         let is_kept = self
             .responses
             .alone
             .pull(&name, pull, &mut |packet| send(request.client, packet));
-        *if is_kept {
-            &mut counters.pulls_answered
+        if is_kept {
+            counters.pulls_answered += 1;
         } else {
-            &mut counters.pulls_unanswered
-        } += 1;
+            counters.pulls_unanswered += 1;
+        }
     }
 
-    /// Sends a message that the service pushes to a client. `to` is the client's address, and `key`
-    /// identifies the credential with which the client has authenticated.
     pub(super) fn send_message(
         &self,
         message: &Outgoing<'_>,
         (to, key): (Address, u32),
         send: &mut Transmit<'_>,
     ) {
-        let cluster = self.origin.cluster;
         let to = self.responses.route(to);
+        let status = match message.body {
+            Some(_) => None,
+            None => Some(ReplyStatus::ReplyGone),
+        };
         let extensions = Extensions {
             session: Some(Session {
                 client: message.client,
@@ -373,8 +363,8 @@ impl ReplyWriter {
                 first_unacked: message.first,
             }),
             entry_index: Some(message.index),
-            status: message.body.is_none().then_some(ReplyStatus::ReplyGone),
-            cluster: cluster.is_complete().then_some(cluster.0),
+            status,
+            cluster: self.origin.cluster(),
             key: ClientKey::of_reply(key),
             ..Extensions::default()
         };
@@ -384,14 +374,13 @@ impl ReplyWriter {
             rid: message.label,
             extensions,
         };
+
         let body = message.body.unwrap_or_default();
         let head = head.with_digest(body, self.packet_max);
         write_packets(&head, body, self.packet_max, &mut |packet| send(to, packet)).expect(FITS);
     }
 
-    /// Records that the group has finished a request: it was answered, or needs no reply. The next
-    /// feedback reports this to the gateway, which can then admit another request
-    /// (docs/internals/protocol/flow-control.md).
+    /// Queues feedback for a request that was answered or needs no reply, releasing its credit.
     #[inline]
     pub(super) fn finished(&mut self, request: &RequestHead) {
         if !self.forwarders.is_empty() {
@@ -402,60 +391,48 @@ impl ReplyWriter {
         }
     }
 
-    /// Whether replies are buffered, waiting to share a packet with further replies to the same
-    /// bundle of operations.
+    /// Whether any bundle replies are still buffered.
     pub(super) fn has_waiting(&self) -> bool {
         !self.responses.shared.is_empty()
     }
 
-    /// Sends the buffered replies, which were waiting to share a packet with further replies to the
-    /// same bundle of operations.
     #[inline]
     pub(super) fn flush_replies(&mut self, send: &mut Transmit<'_>) {
         self.responses.shared.flush(send);
     }
 
-    /// Tells all gateways and routers about the requests that were finished since the last call.
     pub(super) fn flush_feedback(&mut self, send: &mut Transmit<'_>) {
-        if self.feedback.is_fresh() {
-            self.feedback.flush(&mut |packet| {
-                self.forwarders
-                    .iter()
-                    .for_each(|to| send(*to, packet.clone()))
-            });
+        if !self.feedback.is_fresh() {
+            return;
         }
+        self.feedback.flush(&mut |packet| {
+            for to in &self.forwarders {
+                send(*to, packet.clone());
+            }
+        });
     }
 
-    /// Checks that responses carry the cluster id from `settings`, and that the reply buffer has
-    /// the maximum length from `settings`. The error names the violated invariant.
     pub(super) fn check(&self, settings: &Settings) -> Result<(), String> {
         invariant!(
             self.origin.cluster == settings.cluster,
-            "answers name the cluster of the settings in force"
+            "responses carry the cluster id from the current settings"
         );
         let reply_max = self.reply.as_bytes().len() + self.reply.remaining();
         invariant!(
             reply_max == settings.reply_max,
-            "replies have the maximum length of the settings in force"
+            "the reply limit matches the current settings"
         );
         self.responses.alone.check()
     }
 }
 
-/// Sends a reply to the client of `request`. Returns `true` if the reply is only buffered, to share
-/// a packet with the replies to other operations that were sent in the same request.
+/// Sends a reply, or buffers it with the rest of its bundle and returns `true`.
 ///
-/// A client without a session gets the format of R2P2's C implementation, which cannot express a
-/// status. So it receives successful replies only. A DROP packet cannot replace an error reply: it
-/// would tell the client that its request was certainly not executed
-/// (docs/internals/protocol/flow-control.md).
+/// Sessionless clients only get successful replies, because the C implementation's format has no
+/// status. A DROP is no substitute, since it promises that the request wasn't executed.
 fn respond(
     responses: &mut Responder,
-    Origin {
-        cluster,
-        epoch,
-        timing,
-    }: Origin,
+    origin: Origin,
     request: &RequestHead,
     reply: &Response<'_>,
     counters: &mut ApplierCounters,
@@ -469,16 +446,17 @@ fn respond(
         (None, None) => request.name(),
         (Some(_), status) => Extensions {
             session: request.session,
-            timing,
+            timing: origin.timing,
             entry_index: reply.index,
             status,
-            epoch: Some(epoch),
-            cluster: cluster.is_complete().then_some(cluster.0),
+            epoch: Some(origin.epoch),
+            cluster: origin.cluster(),
             key: ClientKey::of_reply(request.key),
             ..Extensions::default()
         },
     };
     counters.replies_sent += 1;
+
     let to = responses.route(request.client);
     let rid = request.rid;
     if request.bundling == Bundling::Member
@@ -488,6 +466,7 @@ fn respond(
     {
         return true;
     }
+
     responses
         .alone
         .send(rid, extensions, reply.body, &mut |packet| send(to, packet))
@@ -496,11 +475,12 @@ fn respond(
     false
 }
 
-/// Replaces the service's reply with an error message if the reply is too long. Also increments
-/// `requests_refused` if the service has refused the request.
+/// Counts a refusal, and replaces an oversized reply with an error.
 #[inline(always)]
 pub(super) fn finish_reply(reply: &mut Reply, counters: &mut ApplierCounters) {
-    counters.requests_refused += u64::from(reply.refused());
+    if reply.refused() {
+        counters.requests_refused += 1;
+    }
     if reply.overflowed() {
         fail_too_long(reply, counters);
     }
@@ -508,7 +488,7 @@ pub(super) fn finish_reply(reply: &mut Reply, counters: &mut ApplierCounters) {
 
 #[cold]
 fn fail_too_long(reply: &mut Reply, counters: &mut ApplierCounters) {
-    // Not the status TOO LARGE, which says that the request was not executed.
+    // Not TOO LARGE, which would mean that the request wasn't executed.
     counters.replies_too_long += 1;
     reply.fail(&format!(
         "{REPLY_TOO_LARGE}is longer than the limit of {} bytes",
@@ -516,16 +496,16 @@ fn fail_too_long(reply: &mut Reply, counters: &mut ApplierCounters) {
     ));
 }
 
-/// The status with which a reply is sent and cached; `None` for success.
 pub(super) fn status_of(reply: &Reply) -> Option<ReplyStatus> {
     if reply.refused() {
         Some(ReplyStatus::Refused)
+    } else if reply.failed() {
+        Some(ReplyStatus::ServiceError)
     } else {
-        reply.failed().then_some(ReplyStatus::ServiceError)
+        None
     }
 }
 
-/// Replaces the reply to a read by the message of the service's panic.
 pub(super) fn fail_read(
     index: LogIndex,
     message: &str,
@@ -557,17 +537,12 @@ mod tests {
             ..Settings::default()
         };
         assert!(reply_writer.check(&settings).is_err());
-        reply_writer.follow(&settings);
-        assert_eq!(
-            (
-                reply_writer.check(&settings),
-                reply_writer.new_reply().remaining()
-            ),
-            (Ok(()), 3)
-        );
-        [5, 4]
-            .into_iter()
-            .for_each(|epoch| reply_writer.raise_epoch(epoch));
+        reply_writer.apply_settings(&settings);
+        assert_eq!(reply_writer.check(&settings), Ok(()));
+        assert_eq!(reply_writer.new_reply().remaining(), 3);
+
+        reply_writer.raise_epoch(5);
+        reply_writer.raise_epoch(4);
 
         let request = RequestHead {
             session: Some(Session {

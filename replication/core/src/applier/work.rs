@@ -1,4 +1,4 @@
-//! Work that the node core hands to the applier.
+//! Work items that the node passes to the applier.
 
 use std::time::Duration;
 
@@ -15,51 +15,46 @@ use crate::log::quota::Quota;
 use crate::log::settings::Skip;
 use crate::snapshot::{SnapshotInfo, SnapshotWanted};
 
-/// Time for which a driver executes work without a pause. It then sends the buffered replies and
-/// handles network I/O, even if more work is waiting.
+/// How long a driver may execute work before it must flush replies and service the network.
 pub const SLICE: Duration = Duration::from_micros(50);
-/// Time for which a node executes bundles (entries with several operations) that contain a write,
-/// before it sends the buffered replies. It is longer than `SLICE`, because a client that gets many
-/// replies at once can pack more operations into its next request.
-const SLICE_OF_BUNDLES: Duration = Duration::from_micros(500);
+/// The slice for bundles with writes. It is longer because a client that receives many replies at
+/// once can pack more operations into its next request.
+const BUNDLE_SLICE: Duration = Duration::from_micros(500);
 
-/// A committed log entry with its body, ready for execution. If the entry holds several client
-/// operations, this value may cover only those that are not executed yet.
+/// A committed entry and its body, ready to execute.
 ///
-/// The same type also represents a single [operation](Self::operations) of such an entry, with that
-/// operation's own header and body.
+/// May also stand for the remainder of a bundle, or for just one of its
+/// [operations](Self::operations).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Committed {
     /// Index of the entry.
     pub index: LogIndex,
-    /// The entry as the log stores it.
+    /// The log entry.
     pub entry: Entry,
-    /// The request's body; empty if there is none.
+    /// The entry's body, if any.
     pub body: Bytes,
-    /// Time at which the first packet of the request arrived, on the clock of this node.
+    /// When the request's first packet arrived, on this node's clock.
     pub received: Instant,
-    /// Whether the entry was in this node's log before the node restarted.
+    /// Whether the entry was already in the log when this node restarted.
     ///
-    /// Such an entry is executed, and this node does not answer it. The client has given up or has
-    /// retransmitted the request, and a sessionless client may use the RPC id for another request
-    /// by now.
+    /// Replayed entries aren't answered: the client has timed out or retransmitted, and a
+    /// sessionless client may have reused the RPC id.
     pub replayed: bool,
-    /// Position within the log entry of the first operation that is not executed yet. If the entry
-    /// has several operations, this work item covers that operation and all later ones.
+    /// The first operation that remains to be executed.
     pub part: Part,
 }
 
-/// Position of an operation in its log entry, which may hold several operations.
+/// An operation's position in its entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Part {
-    /// Number of operations that precede this one in the entry.
+    /// Zero-based position.
     pub position: u8,
-    /// Whether this is the entry's last operation, with which the entry counts as applied.
+    /// Whether this operation completes the entry.
     pub is_last: bool,
 }
 
 impl Part {
-    /// The part that covers all operations of a log entry, from the first to the last.
+    /// An entire entry.
     pub const WHOLE: Self = Self {
         position: 0,
         is_last: true,
@@ -67,25 +62,29 @@ impl Part {
 }
 
 impl Committed {
-    /// Returns the number of the entry's operations that are not executed yet. It is 1 unless the
-    /// entry is a bundle of several operations.
+    /// The number of remaining operations, which is 1 unless this is a bundle.
     #[inline]
     pub const fn count(&self) -> u8 {
-        if let Bundling::Bundle { count, .. } = self.entry.request.bundling {
-            count - self.part.position
-        } else {
-            1
+        match self.entry.request.bundling {
+            Bundling::Bundle { count, .. } => count - self.part.position,
+            _ => 1,
         }
     }
 
-    /// Returns how many of this committed entry's remaining operations `node` has to execute. Every
-    /// node executes the writes, but only the node chosen to reply executes the reads. The count
-    /// includes operations that the client's session may still refuse.
+    /// How many remaining operations `node` executes, assuming the session admits them all. Reads
+    /// only count on the replier.
     pub fn count_for(&self, node: NodeId) -> u8 {
+        if self.entry.kind != EntryKind::Request {
+            return 0;
+        }
+        if self.entry.replier == node {
+            return self.count();
+        }
+        if self.entry.read_only {
+            return 0;
+        }
+
         match self.entry.request.bundling {
-            _ if self.entry.kind != EntryKind::Request => 0,
-            _ if self.entry.replier == node => self.count(),
-            _ if self.entry.read_only => 0,
             Bundling::Bundle { reads, .. } => self
                 .count()
                 .saturating_sub((reads >> self.part.position).count_ones() as u8),
@@ -93,7 +92,7 @@ impl Committed {
         }
     }
 
-    /// Returns a cursor over the client operations in this entry that have not been executed yet.
+    /// Returns a cursor over the remaining operations.
     #[inline]
     pub fn operations(&self) -> Operations<'_> {
         let position = self.part.position;
@@ -110,12 +109,15 @@ impl Committed {
                 bundle: None,
             };
         };
+
         let reads = if self.entry.read_only {
             u32::MAX
+        } else if mutated!(BundledReadsWritten) {
+            0
         } else {
-            reads * u32::from(!mutated!(BundledReadsWritten))
+            reads
         };
-        // An invalid bundle counts as one operation, which is the same on all replicas.
+        // Every replica treats an invalid bundle as a single operation.
         let valid = request.items(&self.body);
         let (bundling, count) = if valid.is_some() {
             (Bundling::Member, count)
@@ -124,6 +126,7 @@ impl Committed {
         };
         let mut items = valid.unwrap_or(Items::new(&[], 0));
         items.by_ref().take(position.into()).for_each(drop);
+
         let entry = Entry {
             request: RequestHead {
                 bundling,
@@ -131,7 +134,7 @@ impl Committed {
             },
             ..self.entry
         };
-        let present = Self {
+        let current = Self {
             entry,
             ..self.clone()
         };
@@ -145,45 +148,42 @@ impl Committed {
                 reads,
                 refused,
                 first_seq,
-                present,
+                current,
             }),
         }
     }
 
-    /// Returns the operations of this committed log entry that are not executed yet, each as a
-    /// separate work item.
+    /// Returns the remaining operations as separate values.
     pub fn split(&self) -> impl Iterator<Item = Self> {
         let mut operations = self.operations();
         std::iter::from_fn(move || operations.advance().cloned())
     }
 
-    /// Returns the time slice for executing log entries, which depends on the kind of this entry.
-    /// When the slice is used up, the caller must send the buffered replies and handle network I/O
-    /// (docs/internals/protocol/bundles.md).
+    /// The time [slice](SLICE) for executing entries like this one.
     #[inline]
     pub fn slice(&self) -> Duration {
         if self.entry.read_only || self.entry.request.bundling == Bundling::Alone {
             SLICE
         } else {
-            SLICE_OF_BUNDLES
+            BUNDLE_SLICE
         }
     }
 
-    /// Returns the congestion control data for the response: when the request arrived, and a code
-    /// for how long it was queued. `None` if the log entry is not a request.
+    /// The congestion signals for the response, if the entry is a request.
     pub(super) fn timing(&self) -> Option<Timing> {
-        self.entry
-            .is_request()
-            .then(|| Timing::of_response(self.received, self.entry.mark))
+        if !self.entry.is_request() {
+            return None;
+        }
+        Some(Timing::of_response(self.received, self.entry.mark))
     }
 }
 
-/// A cursor over the client operations in one log entry. It changes one [`Committed`] in place,
-/// because the operations of an entry differ in a few fields only.
+/// A cursor over an entry's operations. They differ in only a few fields, so it updates a single
+/// [`Committed`] in place.
 #[derive(Debug)]
 pub struct Operations<'a> {
     whole: &'a Committed,
-    /// Position of the next operation within the log entry, which may hold several operations.
+    /// Position of the next operation.
     position: u8,
     bundle: Option<Bundle<'a>>,
 }
@@ -192,138 +192,119 @@ pub struct Operations<'a> {
 struct Bundle<'a> {
     items: Items<'a>,
     count: u8,
-    /// One bit for each operation that is a read.
+    /// Bitmask by position.
     reads: u32,
-    /// Bit mask of the operations in this log entry that every replica refuses to execute, lowest
-    /// bit first.
+    /// Bitmask by position.
     refused: u32,
     first_seq: u64,
-    present: Committed,
+    current: Committed,
 }
 
 impl Operations<'_> {
-    /// Moves to the next operation of the log entry, which may hold several, and returns it. `None`
-    /// after the last one.
+    /// Advances to the next operation and returns it.
     #[inline(always)]
     pub fn advance(&mut self) -> Option<&Committed> {
         let whole = self.whole;
         let position = self.position;
         self.position += 1;
-        let Some(Bundle {
-            items,
-            count,
-            reads,
-            refused,
-            first_seq,
-            present,
-        }) = &mut self.bundle
-        else {
-            return (position == whole.part.position).then_some(whole);
+        let Some(bundle) = &mut self.bundle else {
+            return if position == whole.part.position {
+                Some(whole)
+            } else {
+                None
+            };
         };
-        if position >= *count {
+        if position >= bundle.count {
             return None;
         }
-        let Entry {
-            request, read_only, ..
-        } = &mut present.entry;
-        (*read_only, request.is_refused) =
-            (*reads >> position & 1 == 1, *refused >> position & 1 == 1);
-        present.part = Part {
+
+        let current = &mut bundle.current;
+        current.entry.read_only = bundle.reads >> position & 1 == 1;
+        current.part = Part {
             position,
-            is_last: position + 1 == *count,
+            is_last: position + 1 == bundle.count,
         };
-        if let (Some(item), Some(session)) = (items.next(), &mut request.session) {
-            (request.rid, session.seq) = (item.rid, first_seq.wrapping_add(item.offset.into()));
+
+        let request = &mut current.entry.request;
+        request.is_refused = bundle.refused >> position & 1 == 1;
+        if let Some(item) = bundle.items.next()
+            && let Some(session) = &mut request.session
+        {
+            request.rid = item.rid;
+            session.seq = bundle.first_seq.wrapping_add(item.offset.into());
             request.body_len = item.body.len() as u32;
-            present.body = whole.body.slice(item.body);
+            current.body = whole.body.slice(item.body);
         }
-        Some(present)
+        Some(current)
     }
 }
 
-/// A piece of work for the applier, or for the driver's snapshot store.
+/// A work item for the applier or the driver's snapshot store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Work {
-    /// Execute the next committed log entry. If the entry holds several operations (a bundle),
-    /// execute the remaining ones that this value covers.
+    /// Execute the next committed entry, or the rest of a bundle.
     Apply(Committed),
-    /// Do not execute these parts of the entry at this index, which comes next. The client of a
-    /// skipped operation gets an error reply. This is how an operator gets a cluster past an entry
-    /// on which the service panics (docs/internals/protocol/divergence.md#panics).
+    /// Skip these parts of the next entry, to get past a service panic. Skipped operations get an
+    /// error reply.
     Skip(LogIndex, Skip),
-    /// Return to the state before the first entry, after the service has panicked. A snapshot or
-    /// the whole log follows.
+    /// Return to the initial state after a service panic. A snapshot or the whole log follows.
     Reset,
-    /// Answer a retransmission of an executed write from its session's cache.
+    /// Answer a retransmitted write from the reply cache.
     RetransmitReply {
-        /// Metadata of the retransmitted request: its identifiers and the address for the reply.
+        /// The retransmitted request.
         request: RequestHead,
     },
-    /// Send further packets of a multi-packet reply. This node has already sent the first packets,
-    /// and the client now asks for more (docs/internals/protocol/wire.md#multi-packet-messages).
+    /// Send more packets of a large reply (docs/internals/protocol/wire.md#multi-packet-messages).
     Pull {
-        /// Header of the request in which the client asks for further packets of a long reply.
+        /// The client's pull request.
         request: RequestHead,
-        /// The log index that identifies the multi-packet reply of which the client wants more
-        /// packets. The header of that reply states this index.
+        /// The log index in the reply's header, which identifies it.
         index: LogIndex,
-        /// The packets of the reply that the client asks for.
+        /// The packets requested.
         pull: Pull,
     },
-    /// Save the state at this point: call [`Applier::freeze`](super::Applier::freeze), and write
-    /// the result while the applier continues. Use [`Frozen::save`](super::Frozen::save) if it
-    /// [belongs in](super::Frozen::belongs_in) the tables, and [`crate::snapshot::keep`] otherwise.
+    /// [Freeze](super::Applier::freeze) the state and write it in the background, using
+    /// [`Frozen::save`](super::Frozen::save) if it [belongs in](super::Frozen::belongs_in) the
+    /// table store and [`crate::snapshot::keep`] otherwise.
     Snapshot(SnapshotWanted),
-    /// Replace the replicated state. Either load a snapshot from the snapshot store with
-    /// [`Applier::restore`](super::Applier::restore), or reopen the state saved in this node's
-    /// on-disk tables with [`Applier::resume`](super::Applier::resume). Later work refers to the
-    /// new state.
+    /// Replace the state, using [`Applier::restore`](super::Applier::restore) for a snapshot or
+    /// [`Applier::resume`](super::Applier::resume) for on-disk tables.
     Install(SnapshotInfo),
-    /// Report this membership version in replies to clients, unless the replies already report a
-    /// later one. The node issues this work after installing a snapshot, because the applier does
-    /// not read the membership from the snapshot.
+    /// Raise the membership epoch sent in replies. Needed after a snapshot, from which the applier
+    /// doesn't read the membership.
     Epoch(u64),
-    /// Use this quota. Only for mode `unreplicated`, which has no log to carry settings.
+    /// Set the quota in `unreplicated` mode, which has no log to carry settings.
     Quota(Quota),
-    /// Send the reply for the entry with this index to this address, because a NAT has changed the
-    /// client address that the entry contains
-    /// (docs/internals/protocol/networks.md#clients-behind-nat).
+    /// Send the reply for this entry to the client's NAT address.
     ReplyAt(LogIndex, Address),
-    /// From now on, report finished requests to the gateways and routers at these addresses, in
-    /// FEEDBACK packets.
+    /// Replace the gateways and routers that receive feedback.
     Forwarders(Vec<Address>),
     /// Hash the state, for [`Applier::take_digest`](super::Applier::take_digest).
     Digest,
-    /// Send a probe to each client that has left messages from the service unacknowledged for a
-    /// while. Only the leader does so.
+    /// Probe clients whose events have gone unacknowledged for a while. Leader only.
     Probe {
-        /// The time, on the clock of this node.
+        /// The time on this node's clock.
         now: Instant,
-        /// Whether to immediately probe every client that has unacknowledged messages from the
-        /// service, even if its probe is not due. A probe lists those messages, so that the client
-        /// can detect missing ones. This matters when the node that should have sent them may have
-        /// failed.
+        /// Whether to probe them all immediately, because the node that should have sent their
+        /// events may have failed.
         all: bool,
     },
-    /// Retransmit the messages that a client lacks. Only the leader does so.
+    /// Retransmit the events that a client is missing. Leader only.
     Retransmit {
-        /// Time at which the SACK arrived, on the clock of this node.
+        /// When the SACK arrived, on this node's clock.
         now: Instant,
-        /// The id of the client's session, and the number of the key with which the client has
-        /// authenticated.
+        /// The session id and client key.
         client: (u64, u32),
-        /// Sequence number that the client has given this SACK, its selective acknowledgement of
-        /// the service's messages. It has 31 bits.
+        /// The SACK's 31-bit sequence number.
         number: u32,
-        /// The client's selective acknowledgement, which lists the messages that it lacks.
+        /// The selective acknowledgement.
         sack: Sack,
     },
-    /// Execute and answer a direct read on the present state. The applier reports it with
+    /// Answer a direct read, and report it in
     /// [`Applier::take_executed_reads`](super::Applier::take_executed_reads).
     Query(DirectRead),
-    /// Execute a local read on the present state. Its result comes from
-    /// [`Applier::take_local_replies`](super::Applier::take_local_replies), even if the service has
-    /// panicked.
+    /// Execute a local read. [`Applier::take_local_replies`](super::Applier::take_local_replies)
+    /// yields a result even if the service has panicked.
     LocalRead {
         /// Identifies the read in its result.
         id: LocalReadId,
@@ -333,8 +314,8 @@ pub enum Work {
 }
 
 impl Work {
-    /// Whether the work only sends packets to a client, and has no log entry. It may be dropped,
-    /// because the client asks again.
+    /// Whether the work can be dropped, because it only sends packets that the client will ask for
+    /// again.
     pub const fn is_optional(&self) -> bool {
         matches!(
             self,
@@ -345,20 +326,17 @@ impl Work {
         )
     }
 
-    /// Returns how long replies may stay buffered after this work has been executed, while the
-    /// caller executes further work. See [`Committed::slice`].
+    /// How long replies may stay buffered after this work; see [`Committed::slice`].
     #[inline]
     pub fn slice(&self) -> Duration {
-        if let Self::Apply(committed) = self {
-            committed.slice()
-        } else {
-            SLICE
+        match self {
+            Self::Apply(committed) => committed.slice(),
+            _ => SLICE,
         }
     }
 
-    /// Returns the timing data for the response to this work: when the request arrived, and a
-    /// congestion signal. Returns `None` for a reply that is resent from the session's cache,
-    /// because it may answer any retransmission of the request.
+    /// The congestion signals for the response. A cached reply has none, because it could be
+    /// answering any retransmission.
     pub(super) fn timing(&self) -> Option<Timing> {
         match self {
             Self::Apply(committed) => committed.timing(),

@@ -1,41 +1,37 @@
-//! The session table's decisions about an operation: execute, answer again or refuse.
+//! Results of session table lookups.
 
 use bytes::Bytes;
 use r2p2::wire::ReplyStatus;
 
 use crate::id::LogIndex;
 
-/// The session table's decision on the request in a log entry: execute it, answer it again as a
-/// duplicate, or refuse it.
+/// What to do with the request in a log entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Admission {
-    /// Execute the request. A write counts as executed from now on, and
-    /// [`record`](super::SessionTable::record) may add its reply.
+    /// Execute it. A write now counts as executed, and its reply can be
+    /// [recorded](super::SessionTable::record).
     Execute,
-    /// Refuse the request, because the client is incompatible with the service version that the
-    /// cluster runs. Even if the request looks like a read, the session records it as an executed
-    /// write, with the refusal as its reply.
+    /// The client is incompatible. Even an apparent read is recorded as a write, with the refusal
+    /// as its reply.
     Refuse,
-    /// The write was executed before. Do not execute it, and answer with the remembered result.
+    /// The write was already executed; reply with its remembered result.
     Duplicate(Remembered),
-    /// The client has received the reply or has given up. Neither execute nor answer the request.
+    /// The client has the reply or stopped waiting; ignore the request.
     BelowWindow,
-    /// The request's sequence number is beyond the session's window. Do not execute the request,
-    /// and refuse it.
+    /// The seq is beyond the session's window; drop the request.
     AboveWindow,
-    /// The session is unknown or has expired. Do not execute the request, and answer EXPIRED.
+    /// The session is unknown or has expired; reply EXPIRED.
     Expired,
 }
 
-/// Result of a write that was executed before.
+/// What is known about an earlier write.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Remembered {
-    /// The write's original reply is still cached, and can be sent again.
+    /// The reply is still cached.
     Reply(CachedReply),
-    /// The reply has been evicted. The client gets the status REPLY GONE.
+    /// The reply was evicted, so the client gets REPLY GONE.
     Gone,
-    /// The write was refused at its first attempt, and the reason has since been evicted from the
-    /// reply cache.
+    /// The write was refused, and the reason has been evicted.
     Refused,
 }
 
@@ -44,22 +40,20 @@ pub enum Remembered {
 pub struct CachedReply {
     /// Index of the entry that executed the write.
     pub index: LogIndex,
-    /// The error status of the reply; `None` for success.
+    /// `None` on success.
     pub status: Option<ReplyStatus>,
-    /// Body of the reply.
+    /// The reply body.
     pub body: Bytes,
 }
 
-/// State of an operation in its session.
+/// The state of an operation in its session.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Lookup {
-    /// The operation is a write and was executed.
+    /// A write that has been executed.
     Executed(Remembered),
-    /// The session has no record that the operation was executed: it is a write that has not run,
-    /// or a read.
+    /// A read, or a write that hasn't been executed.
     NotExecuted,
-    /// The operation's sequence number is below the first one that the client still waits for. The
-    /// client has received the reply or has given up.
+    /// The client has the reply or stopped waiting.
     BelowWindow,
     /// The session is unknown or has expired.
     NoSession,

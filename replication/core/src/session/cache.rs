@@ -1,8 +1,8 @@
-//! The replies that the sessions keep for retransmissions: [`ReplyCache`].
+//! Replies cached for retransmissions.
 //!
-//! The replies of one log entry are stored in one buffer, a *run*, which usually leaves the cache
-//! as a whole. Replicas may divide replies into runs differently. So limits, evictions, hashes and
-//! snapshots are defined on single replies, never on runs.
+//! The replies to one entry share a buffer, called a *run*, which is usually freed as a whole.
+//! Replicas may split runs differently, so limits, eviction, hashes and snapshots are all defined
+//! in terms of individual replies.
 
 use std::io::{self, Write};
 
@@ -11,48 +11,40 @@ use r2p2::wire::ReplyStatus;
 use r2p2::{Handle, OrderedSlab, Shares};
 
 use super::fields::{FieldReader, write_body, write_u64s};
-use super::{CachedReply, LOOKED_AT_MAX, SnapshotError};
+use super::{CachedReply, EVICTION_SCAN_MAX, RunRef, SnapshotError};
 use crate::id::LogIndex;
 use crate::log::settings::REPLY_COST;
 use crate::mixing::{mix, mix_bytes};
 use crate::small_bytes::SmallBytes;
 
-const _: () =
-    assert!(size_of::<Run>() + size_of::<(u64, Handle)>() + 3 * size_of::<u32>() <= REPLY_COST);
+const _: () = assert!(size_of::<Run>() + size_of::<RunRef>() + 3 * size_of::<u32>() <= REPLY_COST);
 
-/// Length in bytes of the header that precedes each cached reply in a buffer of replies. The header
-/// holds a u16 offset from the buffer's base sequence number, a u8 status, and the u32 length of
-/// the reply's body.
+/// Size of each reply's header in a run: seq offset (u16), status (u8) and body length (u32).
 const HEAD_LEN: usize = 7;
 
-/// Maximum size in bytes of a buffer (run) that holds more than one cached reply. Removing only
-/// some replies from such a buffer requires copying the rest.
+/// Size limit of a run with several replies, because trimming one copies the rest.
 const RUN_BYTES_MAX: usize = 2048;
 
-/// The replies that all sessions keep for answering retransmissions, in log order. It also tracks
-/// how much memory the replies for each client credential use.
+/// The cached replies of all sessions in log order, with memory use tracked per client key.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReplyCache {
     runs: OrderedSlab<Run>,
-    /// The newest run (the cached replies of one log entry), as long as more replies can be added
-    /// to it. Until the run is complete, its bytes are in `buffer`.
+    /// The run still being appended to, whose bytes are in `buffer`.
     open: Option<Handle>,
     buffer: Vec<u8>,
     len: usize,
     bytes: Shares,
-    /// Wrapping sum of the hashes of all cached replies, which serves as the hash of the cache.
+    /// Wrapping sum of the hashes of all replies.
     sum: u64,
     hasher: BodyHasher,
 }
 
-/// Hashes the bodies of replies, and remembers the latest short one. Most writes get one of a few
-/// short replies, such as "OK".
+/// Memoizes the hash of the last short body, since most writes get a reply like "OK".
 #[derive(Clone, Debug, Default)]
 struct BodyHasher {
-    /// A cache of one item, which saves hashing the same short reply body again: (packed body, hash
-    /// of the body). The packed body is a byte 1 followed by the body's bytes, as an integer. It is
-    /// 0 before the first body.
-    latest: (u64, u64),
+    /// A 1 byte followed by the body, as an integer; initially 0.
+    last_packed: u64,
+    last_hash: u64,
 }
 
 impl BodyHasher {
@@ -61,64 +53,60 @@ impl BodyHasher {
         if body.len() >= size_of::<u64>() {
             return mix_bytes(body);
         }
-        let number = body
+
+        let packed = body
             .iter()
-            .fold(1, |number, byte| number << 8 | u64::from(*byte));
-        if number != self.latest.0 {
-            self.latest = (number, mix_bytes(body));
+            .fold(1, |packed, byte| packed << 8 | u64::from(*byte));
+        if packed != self.last_packed {
+            self.last_packed = packed;
+            self.last_hash = mix_bytes(body);
         }
-        self.latest.1
+        self.last_hash
     }
 }
 
 /// An executed write, and the status of its reply.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Written {
-    /// Id of the session.
     pub(super) client: u64,
     pub(super) seq: u64,
-    /// Index of the entry that executed the write.
     pub(super) index: LogIndex,
     pub(super) status: Option<ReplyStatus>,
 }
 
 impl Written {
     #[inline(always)]
-    fn hash(&self, of_body: u64) -> u64 {
+    fn hash(&self, body_hash: u64) -> u64 {
         mix(&[
             3,
             self.client,
             self.seq,
             self.index,
             status_code(self.status).into(),
-            of_body,
+            body_hash,
         ])
     }
 }
 
-/// The cached replies of one session and one log entry, in one buffer and in ascending order of
-/// seq.
+/// Replies to one entry from one session, in ascending seq order.
 #[derive(Clone, Debug)]
 struct Run {
     client: u64,
     index: LogIndex,
-    /// Sequence number of the first reply added to this buffer. Each reply stores its own sequence
-    /// number as an offset from this one.
+    /// The seq that the replies' offsets are relative to.
     base: u64,
-    /// Sum of the hashes of the replies.
+    /// Sum of the replies' hashes.
     sum: u64,
-    /// Id of the authentication key of the client whose session these replies belong to.
+    /// The session's client key.
     owner: u32,
-    /// Sequence number of the last reply in this buffer, as an offset from `base`.
+    /// Offset of the last reply.
     last: u16,
     count: u16,
     replies: SmallBytes,
 }
 
 impl ReplyCache {
-    /// Caches the newest reply. `owner` identifies the key with which the session's client has
-    /// authenticated. The replies of one log entry share a buffer (a run). Returns the reply's
-    /// hash, and the handle of a new buffer if the reply begins one.
+    /// Appends a reply. Returns its hash, and the run's handle if it starts a new one.
     #[inline(always)]
     pub(super) fn push(
         &mut self,
@@ -128,42 +116,42 @@ impl ReplyCache {
     ) -> (u64, Option<Handle>) {
         let hash = write.hash(self.hasher.hash(body));
         self.bytes.add(owner, cost(body));
-        (self.sum, self.len) = (self.sum.wrapping_add(hash), self.len + 1);
-        let [a, b, c, d] = (body.len() as u32).to_le_bytes();
-        let status = status_code(write.status);
-        let mut new = None;
-        let distance = if let Some(run) = self.open.map(|open| self.runs.get_mut(open))
-            && (run.index, run.client) == (write.index, write.client)
+        self.sum = self.sum.wrapping_add(hash);
+        self.len += 1;
+
+        let mut new_run = None;
+        let offset = if let Some(run) = self.open.map(|open| self.runs.get_mut(open))
+            && run.index == write.index
+            && run.client == write.client
             && self.buffer.len() + HEAD_LEN + body.len() <= RUN_BYTES_MAX
-            && let Some(Ok(distance)) = write.seq.checked_sub(run.base).map(u16::try_from)
-            && distance > run.last
+            && let Some(Ok(offset)) = write.seq.checked_sub(run.base).map(u16::try_from)
+            && offset > run.last
         {
-            (run.sum, run.last, run.count) = (run.sum.wrapping_add(hash), distance, run.count + 1);
-            distance
+            run.sum = run.sum.wrapping_add(hash);
+            run.last = offset;
+            run.count += 1;
+            offset
         } else {
-            new = Some(self.begin(write, owner, hash));
+            new_run = Some(self.begin(write, owner, hash));
             0
         };
-        let [e, f] = distance.to_le_bytes();
-        self.buffer.extend_from_slice(&[e, f, status, a, b, c, d]);
+
+        let mut head = [0; HEAD_LEN];
+        head[..2].copy_from_slice(&offset.to_le_bytes());
+        head[2] = status_code(write.status);
+        head[3..].copy_from_slice(&(body.len() as u32).to_le_bytes());
+        self.buffer.extend_from_slice(&head);
         self.buffer.extend_from_slice(body);
-        (hash, new)
+        (hash, new_run)
     }
 
     #[inline(never)]
-    fn begin(
-        &mut self,
-        Written {
-            client, seq, index, ..
-        }: Written,
-        owner: u32,
-        sum: u64,
-    ) -> Handle {
+    fn begin(&mut self, write: Written, owner: u32, sum: u64) -> Handle {
         self.close();
         let run = Run {
-            client,
-            index,
-            base: seq,
+            client: write.client,
+            index: write.index,
+            base: write.seq,
             sum,
             owner,
             last: 0,
@@ -173,8 +161,7 @@ impl ReplyCache {
         *self.open.insert(self.runs.push_back(run))
     }
 
-    /// Finishes the run (the cached replies of one log entry) that is being filled. Moves its
-    /// replies out of the shared `buffer` into memory of exactly their size.
+    /// Moves the open run out of `buffer` into an allocation of its exact size.
     fn close(&mut self) {
         let Some(open) = self.open.take() else { return };
         self.runs.get_mut(open).replies = match self.buffer.len() {
@@ -184,15 +171,15 @@ impl ReplyCache {
         self.buffer.clear();
     }
 
-    /// Removes the replies with a sequence number of at most `seq` from the run `handle` (the
-    /// cached replies of one log entry). Returns the first remaining sequence number, or `None` if
-    /// the whole run is removed.
+    /// Removes the run's replies up to and including `seq`. Returns the first remaining seq, if
+    /// any.
     #[inline]
     pub(super) fn trim(&mut self, handle: Handle, seq: u64) -> Option<u64> {
         let run = self.runs.get(handle);
         if seq < run.base + u64::from(run.last) {
             return Some(self.trim_part(handle, seq));
         }
+
         let len = self.bytes_of(handle).len();
         let Run {
             owner, count, sum, ..
@@ -201,12 +188,13 @@ impl ReplyCache {
             self.buffer.clear();
             self.buffer.shrink_to(2 * RUN_BYTES_MAX);
         }
-        self.forget(owner, (count, len), sum);
+        self.forget(owner, count, len, sum);
         None
     }
 
     fn trim_part(&mut self, handle: Handle, seq: u64) -> u64 {
         self.close();
+
         let mut count = 0;
         let mut len = 0;
         let mut sum = 0_u64;
@@ -216,34 +204,34 @@ impl ReplyCache {
             if first > seq {
                 break;
             }
-            (count, len, sum) = (
-                count + 1,
-                len + HEAD_LEN + body.len(),
-                sum.wrapping_add(write.hash(mix_bytes(body))),
-            );
+            count += 1;
+            len += HEAD_LEN + body.len();
+            sum = sum.wrapping_add(write.hash(mix_bytes(body)));
         }
+
         let run = self.runs.get_mut(handle);
-        (run.count, run.sum) = (run.count - count, run.sum.wrapping_sub(sum));
+        run.count -= count;
+        run.sum = run.sum.wrapping_sub(sum);
         run.replies = SmallBytes::new(&run.replies[len..]);
         let owner = run.owner;
-        self.forget(owner, (count, len), sum);
+        self.forget(owner, count, len, sum);
         first
     }
 
-    /// Updates the cache's totals after `count` replies were removed. The replies took `len` bytes
-    /// in their shared buffer, and `sum` is the sum of their hashes. `owner` is the client
-    /// credential to which their memory was charged.
-    fn forget(&mut self, owner: u32, (count, len): (u16, usize), sum: u64) {
+    /// Deducts `count` replies, which occupied `len` bytes of a run, from the totals.
+    fn forget(&mut self, owner: u32, count: u16, len: usize, sum: u64) {
+        let count = usize::from(count);
         self.bytes
-            .remove(owner, len + usize::from(count) * (REPLY_COST - HEAD_LEN));
-        (self.sum, self.len) = (self.sum.wrapping_sub(sum), self.len - usize::from(count));
+            .remove(owner, len + count * (REPLY_COST - HEAD_LEN));
+        self.sum = self.sum.wrapping_sub(sum);
+        self.len -= count;
     }
 
-    /// Returns the cached reply to the write with sequence number `seq`, if it is in the buffer of
-    /// replies that `handle` names.
     pub(super) fn get(&self, handle: Handle, seq: u64) -> Option<CachedReply> {
-        let run =
-            Some(self.runs.get(handle)).filter(|run| seq <= run.base + u64::from(run.last))?;
+        let run = self.runs.get(handle);
+        if seq > run.base + u64::from(run.last) {
+            return None;
+        }
         let (Written { index, status, .. }, body) = self
             .replies_of(handle)
             .find(|(write, _)| write.seq == seq)?;
@@ -258,8 +246,6 @@ impl ReplyCache {
         })
     }
 
-    /// Iterates over the writes whose replies are cached in the buffer `handle`, each with the body
-    /// of its reply. All belong to one log entry.
     pub(super) fn replies_of(&self, handle: Handle) -> impl Iterator<Item = (Written, &[u8])> {
         let &Run {
             client,
@@ -269,19 +255,18 @@ impl ReplyCache {
         } = self.runs.get(handle);
         let mut rest = self.bytes_of(handle);
         std::iter::from_fn(move || {
-            let (&[e, f, status, a, b, c, d], behind) = rest.split_first_chunk()?;
-            let body;
-            (body, rest) = behind.split_at(u32::from_le_bytes([a, b, c, d]) as usize);
-            let seq = base + u64::from(u16::from_le_bytes([e, f]));
-            Some((
-                Written {
-                    client,
-                    seq,
-                    index,
-                    status: status_from(status)?,
-                },
-                body,
-            ))
+            let (&[offset_low, offset_high, status, len @ ..], tail) =
+                rest.split_first_chunk::<HEAD_LEN>()?;
+            let (body, tail) = tail.split_at(u32::from_le_bytes(len) as usize);
+            rest = tail;
+
+            let write = Written {
+                client,
+                seq: base + u64::from(u16::from_le_bytes([offset_low, offset_high])),
+                index,
+                status: status_from(status)?,
+            };
+            Some((write, body))
         })
     }
 
@@ -293,8 +278,6 @@ impl ReplyCache {
         }
     }
 
-    /// Returns the owner of the cached replies at `handle`, as the id of the key with which their
-    /// client has authenticated. A handle refers to the replies of one log entry.
     pub(super) fn owner_of(&self, handle: Handle) -> u32 {
         self.runs.get(handle).owner
     }
@@ -303,37 +286,39 @@ impl ReplyCache {
         self.runs.front()
     }
 
-    /// Chooses a cached reply to evict, to make room for a new reply to a client with the
-    /// credential `owner`. Returns the buffer (run) that begins with the chosen reply. The choice
-    /// keeps one credential from displacing another (docs/internals/protocol/keys.md).
+    /// Chooses the run whose first reply to evict in favor of a new one for `owner`, such that no
+    /// key can displace another (docs/internals/protocol/keys.md).
     ///
-    /// A credential is *heavy* if its replies use at least the average amount of memory. Among the
-    /// oldest replies, the first that belongs to a heavy credential is chosen. If there is none,
-    /// the oldest reply of all is chosen, unless `owner` is heavy itself. The result is then
-    /// `None`: the new reply is not cached.
+    /// We prefer an old reply from a *heavy* key, one that uses at least the average amount of
+    /// memory. Failing that, we take the oldest, unless `owner` is heavy itself and goes uncached.
     pub(super) fn victim(&self, owner: u32) -> Option<Handle> {
         let mut seen = 0;
         let mut oldest = self.runs.handles().take_while(|handle| {
             let before = seen;
             seen += usize::from(self.runs.get(*handle).count);
-            before < LOOKED_AT_MAX
+            before < EVICTION_SCAN_MAX
         });
-        let heavy = oldest.find(|handle| self.bytes.is_heavy(self.owner_of(*handle)));
-        heavy.or_else(|| self.oldest().filter(|_| !self.bytes.is_heavy(owner)))
+        if let Some(heavy) = oldest.find(|handle| self.bytes.is_heavy(self.owner_of(*handle))) {
+            return Some(heavy);
+        }
+
+        let oldest = self.oldest()?;
+        if self.bytes.is_heavy(owner) {
+            None
+        } else {
+            Some(oldest)
+        }
     }
 
-    /// Number of cached replies.
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    /// Memory that all replies take, in bytes.
     #[inline]
     pub(super) fn bytes(&self) -> usize {
         self.bytes.total()
     }
 
-    /// Wrapping sum of the hashes of all cached replies.
     pub(super) fn sum(&self) -> u64 {
         self.sum
     }
@@ -344,7 +329,7 @@ impl ReplyCache {
             .flat_map(|handle| self.replies_of(handle))
     }
 
-    /// Encodes the number of replies, and then each reply as [`parse_reply`] decodes it.
+    /// Writes the reply count, then each reply in the format of [`parse_reply`].
     pub(super) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
         write_u64s(to, [self.len() as u64])?;
         for (write, body) in self.replies() {
@@ -355,35 +340,30 @@ impl ReplyCache {
         Ok(())
     }
 
-    /// Checks that the cache's running totals (count, bytes and hash) match the replies that it
-    /// holds. The error names the violated invariant.
     pub(super) fn check(&self) -> Result<(), String> {
         let mut len = 0;
         let mut bytes = 0;
         let mut sum = 0_u64;
         for (handle, run) in self.runs.handles().zip(self.runs.iter()) {
-            let before = (len, sum);
+            let mut run_len = 0;
+            let mut run_sum = 0_u64;
             let mut last = None;
             for (write, body) in self.replies_of(handle) {
                 invariant!(
                     last.replace(write.seq) < Some(write.seq),
                     "the seqs of a run rise"
                 );
-                (len, bytes, sum) = (
-                    len + 1,
-                    bytes + cost(body),
-                    sum.wrapping_add(write.hash(mix_bytes(body))),
-                );
+                run_len += 1;
+                run_sum = run_sum.wrapping_add(write.hash(mix_bytes(body)));
+                bytes += cost(body);
             }
-            let stated = (
-                usize::from(run.count),
-                run.sum,
-                Some(run.base + u64::from(run.last)),
-            );
-            invariant!(
-                (len - before.0, sum.wrapping_sub(before.1), last) == stated,
-                "a run describes its replies"
-            );
+
+            let is_consistent = run_len == usize::from(run.count)
+                && run_sum == run.sum
+                && last == Some(run.base + u64::from(run.last));
+            invariant!(is_consistent, "a run describes its replies");
+            len += run_len;
+            sum = sum.wrapping_add(run_sum);
         }
         invariant!(
             (len, bytes, sum) == (self.len, self.bytes(), self.sum),
@@ -397,33 +377,29 @@ impl ReplyCache {
     }
 }
 
-/// Memory that a cached reply with this body takes, in bytes.
+/// Bytes charged for caching a reply.
 #[inline]
 pub(super) fn cost(body: &[u8]) -> usize {
     body.len() + REPLY_COST
 }
 
-/// Decodes one cached reply from a snapshot. Returns the description of the write that it answers,
-/// and the reply's body. It is safe to call with untrusted input.
+/// Decodes one reply from an untrusted snapshot.
 pub(super) fn parse_reply(from: &mut FieldReader<'_>) -> Result<(Written, Vec<u8>), SnapshotError> {
     let client = from.u64()?;
     let seq = from.u64()?;
     let index = from.u64()?;
     let status =
         status_from(from.u8()?).ok_or(SnapshotError::Damaged("a reply has an unknown status"))?;
-    Ok((
-        Written {
-            client,
-            seq,
-            index,
-            status,
-        },
-        from.body()?,
-    ))
+    let write = Written {
+        client,
+        seq,
+        index,
+        status,
+    };
+    Ok((write, from.body()?))
 }
 
-/// Code of a status in snapshots and hashes. It is independent of the code on the wire, which may
-/// change.
+/// The code used in snapshots and hashes, kept separate because the wire code may change.
 const fn status_code(status: Option<ReplyStatus>) -> u8 {
     match status {
         None => 0,
@@ -453,7 +429,7 @@ const fn status_from(code: u8) -> Option<Option<ReplyStatus>> {
 mod tests {
     use super::*;
 
-    /// Adds a reply. All replies of a key that follow each other have one entry.
+    /// Consecutive replies for the same key share an entry.
     fn push(cache: &mut ReplyCache, owner: u32, len: usize) -> Option<Handle> {
         let write = Written {
             client: owner.into(),
@@ -470,8 +446,11 @@ mod tests {
         let light = push(&mut cache, 1, 0);
         let heavy = push(&mut cache, 2, 100_000);
         assert_eq!([1, 2].map(|owner| cache.victim(owner)), [heavy; 2]);
+
         cache.trim(heavy.unwrap(), 1);
-        (1..LOOKED_AT_MAX).for_each(|_| _ = push(&mut cache, 1, 0));
+        for _ in 1..EVICTION_SCAN_MAX {
+            push(&mut cache, 1, 0);
+        }
         push(&mut cache, 2, 100_000);
         assert_eq!([1, 2].map(|owner| cache.victim(owner)), [light, None]);
         assert_eq!(cache.check(), Ok(()));

@@ -1,19 +1,18 @@
-//! Reads and writes the fields of a snapshot section as a stream, so that a large section is never
-//! in memory twice. Numbers are in network byte order.
+//! Streaming big-endian I/O for snapshot sections, so that large ones are never in memory twice.
 
 use std::io::{self, Read, Write};
 
 use super::SnapshotError;
 
-/// Reads the fields of one section. The bytes need not be trusted.
+/// Reads the fields of one untrusted section.
 pub(crate) struct FieldReader<'a> {
     from: io::Take<&'a mut dyn Read>,
-    /// The error of the underlying reader, which the methods report as a truncation.
+    /// The underlying I/O error, which the methods report as truncation.
     error: Option<io::Error>,
 }
 
 impl<'a> FieldReader<'a> {
-    /// Creates a reader for the next `len` bytes of `from`.
+    /// Reads the next `len` bytes of `from`.
     pub(crate) fn new(from: &'a mut dyn Read, len: u64) -> Self {
         Self {
             from: from.take(len),
@@ -45,21 +44,21 @@ impl<'a> FieldReader<'a> {
         Ok(bytes)
     }
 
-    /// Reads what [`write_body`] has written.
+    /// The inverse of [`write_body`].
     pub(crate) fn body(&mut self) -> Result<Vec<u8>, SnapshotError> {
         let len = self.u64()?;
-        // The length may be damaged.
+        // Don't trust the length for the allocation.
         let mut body = Vec::with_capacity(len.min(64 << 10) as usize);
         (&mut self.from)
             .take(len)
             .read_to_end(&mut body)
             .map_err(|error| self.fail(error))?;
         body.shrink_to_fit();
-        if body.len() as u64 == len {
-            Ok(body)
-        } else {
-            Err(SnapshotError::Truncated)
+
+        if body.len() as u64 != len {
+            return Err(SnapshotError::Truncated);
         }
+        Ok(body)
     }
 
     pub(crate) fn is_at_end(&self) -> bool {
@@ -80,12 +79,13 @@ pub(crate) fn write_u64s(
     to: &mut dyn Write,
     numbers: impl IntoIterator<Item = u64>,
 ) -> io::Result<()> {
-    numbers
-        .into_iter()
-        .try_for_each(|number| to.write_all(&number.to_be_bytes()))
+    for number in numbers {
+        to.write_all(&number.to_be_bytes())?;
+    }
+    Ok(())
 }
 
-/// Writes `body` after its length.
+/// Writes `body` with a length prefix.
 pub(crate) fn write_body(to: &mut dyn Write, body: &[u8]) -> io::Result<()> {
     write_u64s(to, [body.len() as u64])?;
     to.write_all(body)

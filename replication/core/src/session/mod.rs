@@ -1,10 +1,8 @@
-//! Exactly-once execution: [`SessionTable`] is the part of the replicated state that records which
-//! operations were executed (docs/internals/protocol/sessions.md,
-//! docs/internals/protocol/invariants.md#at-most-once).
+//! Exactly-once execution of client operations.
 //!
-//! The table is a function of the log alone. Every replica updates its table for the same entries
-//! in the same order, no matter which replica answers them. So all replicas make the same
-//! decisions, cache the same replies and expire the same sessions.
+//! The [`SessionTable`] depends only on the log, regardless of who replies, so all replicas make
+//! the same decisions, cache the same replies and expire the same sessions. See
+//! docs/internals/protocol/sessions.md.
 
 mod admission;
 mod cache;
@@ -39,92 +37,89 @@ use owners::Owners;
 pub use snapshot_error::SnapshotError;
 use window::{Place, Window};
 
-/// Maximum number of sessions or cached replies that are examined, oldest first, to choose one for
-/// eviction.
-const LOOKED_AT_MAX: usize = 64;
+/// How many of the oldest sessions or replies are considered for eviction.
+const EVICTION_SCAN_MAX: usize = 64;
 
-/// Version of the format of [`SessionTable::snapshot`].
+/// Version of the [`SessionTable::snapshot`] format.
 const FORMAT: u16 = 3;
 
-/// Counters of a session table. They are not replicated: a session table restored from a snapshot
-/// starts at 0.
+/// Session table counters. They aren't replicated, and restart from 0 after a restore.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct SessionCounters {
     /// Sessions opened.
     pub opened: u64,
-    /// Sessions that ended because nothing used them for `session_expiry`, or for their own expiry
-    /// time.
+    /// Sessions that expired from disuse.
     pub expired: u64,
-    /// Sessions that ended because `sessions_max` was reached, or because `seq_window` was changed.
+    /// Sessions evicted because of `sessions_max` or a change of `seq_window`.
     pub evicted: u64,
     /// Replies evicted or not cached because of `cache_bytes_max`.
     pub replies_evicted: u64,
 }
 
-/// The sessions of a group, with the operations that each has executed and the cached replies.
+/// A group's sessions, with their executed operations and cached replies.
 ///
-/// Every replica calls [`advance`](Self::advance), [`open`](Self::open), [`admit`](Self::admit) and
-/// [`record`](Self::record) for every entry in log order, no matter which replica answers.
+/// Every replica must call [`advance`](Self::advance), [`open`](Self::open), [`admit`](Self::admit)
+/// and [`record`](Self::record) in log order, whether or not it is the replier.
 ///
-/// A session's id is the index of the log entry that opened it, so no id is ever used twice. The
-/// table keeps nothing of an expired session: a request is recognised as expired because its
-/// session is not in the table.
+/// A session's id is the index of the entry that opened it, so ids are never reused and nothing
+/// needs to be remembered about expired sessions.
 #[derive(Clone, Debug)]
 pub struct SessionTable {
     limits: SessionLimits,
-    /// The highest timestamp of all log entries so far, by which sessions expire.
     time: Instant,
     by_client: BTreeMap<u64, Handle>,
     owners: Owners,
-    /// Ids of the anonymous client sessions, which only deduplicate requests and are hidden from
-    /// the service. The set is small, so a lookup for each request is cheap.
+    /// Sessions that only deduplicate and are hidden from the service. Small enough to check on
+    /// every request.
     anonymous: BTreeSet<u64>,
-    /// The sessions, least recently used first.
+    /// Least recently used first.
     sessions: OrderedSlab<SessionState>,
     cache: ReplyCache,
     own_expiries: OwnExpiries,
-    /// The sessions that have ended and that [`SessionTable::take_ended`] has yet to return.
-    /// Sessions hidden from the service are left out.
+    /// Closed sessions not yet returned by [`SessionTable::take_ended`].
     ended: VecDeque<(u64, SessionEnd)>,
-    /// Sum of the hashes of all sessions, and of the sequence numbers of their executed operations;
-    /// see [`SessionTable::hash`].
+    /// Sum of the hashes of all sessions and their executed seqs.
     sum: u64,
     counters: SessionCounters,
 }
 
-/// An open session.
 #[derive(Clone, Debug)]
 struct SessionState {
-    /// Id of the session: the index of the entry that opened it.
+    /// The session id.
     client: u64,
-    /// Index of the last entry that used the session.
     used_index: LogIndex,
-    /// Timestamp that the leader has written into the last log entry that used the session.
     used_time: Instant,
-    /// Id of the credential (client key) with which the client has opened the session, or 0 if it
-    /// used none.
+    /// The client key that opened the session.
     owner: u32,
-    /// Address from which the client has sent its last request.
+    /// Source of the latest request.
     address: Address,
-    /// Time at which the session was opened, on the clock of the log entries' timestamps.
     opened: Instant,
-    /// Session timeout that the client has chosen, or zero if the cluster's session timeout
-    /// applies.
+    /// The client's own timeout, or zero to use the cluster's.
     own_expiry: Duration,
     window: Window,
-    /// The sequence numbers in `window` whose requests were refused. They are recorded here because
-    /// a refusal may be evicted from the reply cache, and the client must not then mistake it for
-    /// an executed write. Most sessions never need this field.
+    /// The refused seqs in `window`, so that a refusal evicted from the cache isn't mistaken for an
+    /// executed write. Rarely needed.
     refused: Option<Box<Window>>,
-    /// The buffers that hold this session's cached replies, as (first sequence number in the
-    /// buffer, handle), sorted by that number. The sequence numbers in two buffers may interleave.
-    runs: VecDeque<(u64, Handle)>,
-    /// Hash of this session's state. It leaves out the executed sequence numbers, the cached
-    /// replies and the field `compatibility`.
+    /// Sorted by `first_seq`. The seqs of two runs may interleave.
+    runs: VecDeque<RunRef>,
+    /// Excludes the executed seqs, the cached replies and `compatibility`.
     hash: u64,
-    /// Whether the client is compatible with the service version that the cluster runs. This value
-    /// is excluded from the session's `hash` field, to avoid hashing it again for each request.
+    /// Hashed separately, to avoid rehashing it on every request.
     compatibility: Compatibility,
+}
+
+/// One of a session's runs in the [`ReplyCache`].
+#[derive(Clone, Copy, Debug)]
+struct RunRef {
+    first_seq: u64,
+    handle: Handle,
+}
+
+/// The entry that last used a session.
+#[derive(Clone, Copy, Debug)]
+struct LastUse {
+    index: LogIndex,
+    time: Instant,
 }
 
 impl SessionTable {
@@ -151,15 +146,12 @@ impl SessionTable {
         }
     }
 
-    /// Advances the session table's clock to `time`, the timestamp of a log entry, and ends the
-    /// sessions that have expired by then. Returns the clock's new value. The clock never goes
-    /// back, even if `time` is earlier.
+    /// Advances the log time, expiring sessions, and returns it. It never goes backwards.
     ///
-    /// [`open`](Self::open) and [`admit`](Self::admit) do this too, so only entries without a
-    /// session need this call.
+    /// [`open`](Self::open) and [`admit`](Self::admit) call this implicitly.
     #[inline]
     pub fn advance(&mut self, time: Instant) -> Instant {
-        // The entries of a batch have the same time.
+        // Entries in a batch share a timestamp.
         if time > self.time {
             self.time = time;
             self.expire();
@@ -167,10 +159,8 @@ impl SessionTable {
         self.time
     }
 
-    /// Ends the sessions that have expired.
     fn expire(&mut self) {
-        // Log time never decreases, so the least recently used session is the first to expire,
-        // except for those with an expiry time of their own.
+        // Apart from those with their own timeout, sessions expire in LRU order.
         while let Some(handle) = self.sessions.front() {
             let is_in_use =
                 self.time.since(self.sessions.get(handle).used_time) < self.limits.session_expiry;
@@ -180,19 +170,17 @@ impl SessionTable {
             self.end(handle, SessionEnd::Expired);
             self.counters.expired += 1;
         }
+
         if self.own_expiries.may_be_due(self.time) {
-            for client in self.own_expiries.take_expired(self.time, |client| {
-                own_end(&self.by_client, &self.sessions, client)
-            }) {
+            let end_of = |client| own_deadline(&self.by_client, &self.sessions, client);
+            for client in self.own_expiries.take_expired(self.time, end_of) {
                 self.end(self.by_client[&client], SessionEnd::Expired);
                 self.counters.expired += 1;
             }
         }
     }
 
-    /// Opens a client session and returns its id, which is the `index` of the log entry that
-    /// requested it. Only requests authenticated with the key whose id is `owner` can use the
-    /// session.
+    /// Opens a session that only client key `owner` may use, and returns its id, which is `index`.
     ///
     /// # Panics
     /// If entries arrive out of order.
@@ -206,6 +194,7 @@ impl SessionTable {
             index > newest,
             "session {index} opened after session {newest}"
         );
+
         while self.sessions.len() >= self.limits.sessions_max {
             let Some(victim) = self.victim(owner) else {
                 break;
@@ -213,14 +202,13 @@ impl SessionTable {
             self.end(victim, SessionEnd::Evicted);
             self.counters.evicted += 1;
         }
+
         let window = Window::new(self.limits.seq_window);
-        let session = SessionState::new(
-            (index, owner),
-            (index, self.time),
-            address,
-            self.time,
-            window,
-        );
+        let used = LastUse {
+            index,
+            time: self.time,
+        };
+        let session = SessionState::new((index, owner), used, address, self.time, window);
         self.sum = self.sum.wrapping_add(session.hash);
         self.by_client
             .insert(index, self.sessions.push_back(session));
@@ -229,9 +217,10 @@ impl SessionTable {
         index
     }
 
-    /// Like [`Self::open`], with the client's own `terms`. The session expires when it is unused
-    /// for the time in `terms` (at least 100 ms), or for the cluster's expiry time if that is
-    /// shorter. A time of zero stands for the cluster's expiry time.
+    /// Like [`Self::open`], with the client's own `terms`.
+    ///
+    /// A nonzero expiry in `terms` is raised to at least 100 ms, and can only shorten the
+    /// cluster's.
     pub fn open_with_terms(
         &mut self,
         index: LogIndex,
@@ -250,8 +239,6 @@ impl SessionTable {
         client
     }
 
-    /// Sets whether the client of an open session is compatible with the service version that the
-    /// cluster currently runs.
     pub(crate) fn set_compatibility(&mut self, client: u64, compatibility: Compatibility) {
         let session = self.sessions.get_mut(self.by_client[&client]);
         self.sum = self
@@ -261,93 +248,82 @@ impl SessionTable {
         session.compatibility = compatibility;
     }
 
-    /// Whether the client of a session is compatible with the service version in force. Returns the
-    /// default value if the session is not open.
+    /// Returns the default if the session isn't open.
     pub(crate) fn compatibility(&self, client: u64) -> Compatibility {
-        self.by_client
-            .get(&client)
-            .map_or_else(Compatibility::default, |handle| {
-                self.sessions.get(*handle).compatibility
-            })
+        match self.by_client.get(&client) {
+            Some(handle) => self.sessions.get(*handle).compatibility,
+            None => Compatibility::default(),
+        }
     }
 
-    /// Rechecks whether each client's message types are compatible with the service, when the
-    /// service version changes from `former` to `new`. Ends a session if its client's compatibility
-    /// cannot be determined. Returns the ids of the sessions whose clients have become compatible
-    /// for the first time, oldest first.
-    pub(crate) fn change_version(&mut self, former: &Descriptor, new: &Descriptor) -> Vec<u64> {
-        let change = Change::between(former, new);
-        let mut fit_at_last = Vec::new();
-        // Many clients run the same program, and comparing a fingerprint takes time.
-        let mut judged = BTreeMap::new();
+    /// Rechecks each client against the `new` version, closing sessions that can't be decided.
+    /// Returns those that are compatible for the first time, oldest first.
+    pub(crate) fn change_version(&mut self, previous: &Descriptor, new: &Descriptor) -> Vec<u64> {
+        let change = Change::between(previous, new);
+        let mut newly_compatible = Vec::new();
+        // Memoized, because many clients run the same build and comparing fingerprints is slow.
+        let mut verdicts = BTreeMap::new();
+
         for (client, handle) in self.by_client.clone() {
             let before = self.sessions.get(handle).compatibility;
-            match *judged
+            let after = *verdicts
                 .entry(before)
-                .or_insert_with(|| before.after(change, new))
-            {
-                Some(compatibility) => {
-                    self.set_compatibility(client, compatibility);
-                    fit_at_last
-                        .extend((before.is_hidden() && compatibility.fits()).then_some(client));
-                }
-                None => self.end(handle, SessionEnd::Evicted),
+                .or_insert_with(|| before.after(change, new));
+            let Some(compatibility) = after else {
+                self.end(handle, SessionEnd::Evicted);
+                continue;
+            };
+
+            self.set_compatibility(client, compatibility);
+            if before.is_hidden() && compatibility.fits() {
+                newly_compatible.push(client);
             }
         }
-        fit_at_last
+        newly_compatible
     }
 
-    /// Sets the expiry time that the client of an open session has chosen.
     fn set_own_expiry(&mut self, client: u64, own_expiry: Duration) {
         let session = self.sessions.get_mut(self.by_client[&client]);
         session.own_expiry = own_expiry;
         session.rehash(&mut self.sum);
+
         self.own_expiries
             .insert(client, session.used_time + own_expiry);
         self.own_expiries.prune(self.sessions.len(), |client| {
-            own_end(&self.by_client, &self.sessions, client)
+            own_deadline(&self.by_client, &self.sessions, client)
         });
     }
 
-    /// Chooses the session to evict when the table is full and a client with the credential `owner`
-    /// opens a new session.
+    /// Chooses a session to evict to make room for one from `owner`.
     ///
-    /// The victim belongs to a credential with the most sessions, preferably `owner`. So a client
-    /// cannot push out the sessions of a credential with fewer sessions by opening its own
-    /// (docs/internals/protocol/keys.md). The search takes the least recently used such session. If
-    /// there is none among the first `LOOKED_AT_MAX` sessions, it takes the credential's oldest
-    /// one.
+    /// The victim comes from a key with the most sessions, preferably `owner`, so that no key can
+    /// push out another that has fewer (docs/internals/protocol/keys.md). We take the least
+    /// recently used, or the key's oldest if the bounded search finds none.
     fn victim(&self, owner: u32) -> Option<Handle> {
         let (most, oldest) = self.owners.most()?;
-        if self.owners.count(owner) >= most {
-            // The new session would make this owner the one with the most.
-            let own = self
-                .sessions
-                .iter()
-                .take(LOOKED_AT_MAX)
-                .find(|session| session.owner == owner);
-            let own = own
-                .map(|session| session.client)
-                .or_else(|| self.owners.first(owner))?;
-            return self.by_client.get(&own).copied();
-        }
-        let mut oldest_uses = self.sessions.iter().take(LOOKED_AT_MAX);
-        let found = oldest_uses.find(|session| self.owners.count(session.owner) == most);
-        self.by_client
-            .get(&found.map_or(oldest, |session| session.client))
-            .copied()
+        let mut candidates = self.sessions.iter().take(EVICTION_SCAN_MAX);
+
+        let client = if self.owners.count(owner) >= most {
+            // The new session would put this key in the lead.
+            match candidates.find(|session| session.owner == owner) {
+                Some(session) => session.client,
+                None => self.owners.first(owner)?,
+            }
+        } else {
+            candidates
+                .find(|session| self.owners.count(session.owner) == most)
+                .map_or(oldest, |session| session.client)
+        };
+        self.by_client.get(&client).copied()
     }
 
-    /// Decides whether to execute the request in the log entry at `index`, whose timestamp is
-    /// `time`, and updates the client's session. `sender` is the client's address and the id of its
-    /// credential. A session that was opened with another credential counts as unknown.
+    /// Decides whether to execute the request in entry `index`, and updates its session.
     ///
-    /// The session is kept alive, and forgets all operations below the client's first
-    /// unacknowledged sequence number. An admitted write is recorded as executed at once.
+    /// The session is kept alive and forgets the operations that the client has acknowledged.
+    /// `sender` is the client's address and key; another key's session is treated as unknown.
     ///
-    /// A read (`read_only`) is executed each time it appears in the log, until the client
-    /// acknowledges its sequence number. A read has no effect that could occur twice, and an old
-    /// reply would not match the state at the new index.
+    /// An admitted write is immediately recorded as executed. A read runs each time it appears in
+    /// the log until it is acknowledged, because it has no effects and an old reply would be stale.
     pub fn admit(
         &mut self,
         request: Session,
@@ -357,32 +333,26 @@ impl SessionTable {
         sender: (Address, u32),
     ) -> Admission {
         self.advance(time);
-        self.enter(request, index, sender)
-            .map_or(Admission::Expired, |session| {
-                self.admit_in(session, request.seq, read_only)
-            })
+        match self.enter(request, index, sender) {
+            Some(session) => self.admit_in(session, request.seq, read_only),
+            None => Admission::Expired,
+        }
     }
 
-    /// Performs the steps of [`admit`](Self::admit) that are needed only once per log entry. It
-    /// marks the client's session as used, and forgets the sequence numbers that the client has
-    /// acknowledged. Returns the session, or `None` if it is unknown.
-    ///
-    /// Call this before admitting the entry's operations, because a request may acknowledge its own
-    /// sequence number.
+    /// The per-entry half of [`admit`](Self::admit). It must come first, because a request may
+    /// acknowledge its own seq.
     pub(crate) fn enter(
         &mut self,
         request: Session,
         index: LogIndex,
         (address, owner): (Address, u32),
     ) -> Option<Handle> {
-        self.find(request.client, owner)
-            .inspect(|handle| self.touch(*handle, index, request.first_unacked, address))
+        let handle = self.find(request.client, owner)?;
+        self.touch(handle, index, request.first_unacked, address);
+        Some(handle)
     }
 
-    /// Decides whether an operation in the log entry being applied is executed, treated as a
-    /// duplicate, or refused. `seq` is its sequence number, and `handle` is the client's session as
-    /// returned by `enter` for that entry. An executed operation is recorded for duplicate
-    /// detection unless it is `read_only`.
+    /// The per-operation half of [`admit`](Self::admit).
     #[inline(always)]
     pub(crate) fn admit_in(&mut self, handle: Handle, seq: u64, read_only: bool) -> Admission {
         let session = self.sessions.get_mut(handle);
@@ -399,13 +369,14 @@ impl SessionTable {
                 Admission::Duplicate(self.remembered(handle, seq))
             }
             Place::Inside => {
-                // The bytes of a client that does not fit may be a write in its own version.
-                let fits = !guard!("request-of-unfit-client", !session.compatibility.fits());
-                if !read_only || !fits || mutated!(ReadChangesState) {
+                // What looks like a read may be a write in an incompatible client's version.
+                let is_compatible =
+                    !guard!("request-of-unfit-client", !session.compatibility.fits());
+                if !read_only || !is_compatible || mutated!(ReadChangesState) {
                     session.window.insert(seq);
                     self.sum = self.sum.wrapping_add(executed_hash(session.client, seq));
                 }
-                if fits {
+                if is_compatible {
                     Admission::Execute
                 } else {
                     Admission::Refuse
@@ -414,15 +385,12 @@ impl SessionTable {
         }
     }
 
-    /// Caches the reply (`status` and `body`) to the write `seq` of session `client`, which was
-    /// executed at log index `index`. If the cache is full, it evicts the oldest replies of the
-    /// client credentials that occupy a large share of it.
+    /// Caches the reply to a write executed at `index`, evicting older replies if necessary.
     ///
-    /// Returns a hash of the reply and `index`, so that the caller need not hash the body again.
-    /// Returns `None` if the reply was not cached.
+    /// Returns the reply's hash if it was cached, to save the caller from hashing it again.
     ///
     /// # Panics
-    /// If this write is not the last operation that the table has admitted for execution.
+    /// If this write isn't the last operation admitted.
     pub fn record(
         &mut self,
         client: u64,
@@ -431,7 +399,7 @@ impl SessionTable {
         status: Option<ReplyStatus>,
         body: &[u8],
     ) -> Option<u64> {
-        // `admit` has moved the session of the write to the end.
+        // `admit` moved the session to the back.
         let handle = self
             .sessions
             .back()
@@ -444,8 +412,7 @@ impl SessionTable {
         self.record_in(handle, (seq, index), status, body)
     }
 
-    /// Caches the reply to a write like [`record`](Self::record), but in the session `handle` that
-    /// `enter` has already looked up.
+    /// Like [`record`](Self::record), for a session that has already been looked up.
     #[inline(always)]
     pub(crate) fn record_in(
         &mut self,
@@ -464,91 +431,80 @@ impl SessionTable {
             session.cached(seq, &self.cache).is_none(),
             "the reply to ({client}, {seq}) is recorded once"
         );
+
         let owner = session.owner;
         if status == Some(ReplyStatus::Refused) {
             self.sessions
                 .get_mut(handle)
-                .note_refused(seq, self.limits.seq_window);
+                .mark_refused(seq, self.limits.seq_window);
             self.sum = self.sum.wrapping_add(refused_hash(client, seq));
         }
-        if self.cache.bytes() + cost(body) > self.limits.cache_bytes_max {
-            self.make_room(owner, cost(body))?;
+
+        if self.cache.bytes() + cost(body) > self.limits.cache_bytes_max
+            && !self.evict_for(owner, cost(body))
+        {
+            return None;
         }
-        Some(self.keep_reply(
-            (handle, owner),
-            Written {
-                client,
-                seq,
-                index,
-                status,
-            },
-            body,
-        ))
+
+        let write = Written {
+            client,
+            seq,
+            index,
+            status,
+        };
+        Some(self.cache_reply((handle, owner), write, body))
     }
 
-    /// Evicts cached replies until a new reply of `cost` bytes fits. `owner` identifies the
-    /// credential of the client that gets the new reply, and influences which replies are evicted.
-    /// Returns `None` if the new reply must not be cached.
+    /// Evicts replies to fit `cost` more bytes for `owner`. Returns `false` if the new reply should
+    /// be dropped instead.
     #[cold]
-    fn make_room(&mut self, owner: u32, cost: usize) -> Option<()> {
+    fn evict_for(&mut self, owner: u32, cost: usize) -> bool {
         while self.cache.bytes() + cost > self.limits.cache_bytes_max {
             self.counters.replies_evicted += 1;
-            self.evict_reply(
-                self.cache
-                    .victim(owner)
-                    .filter(|_| cost <= self.limits.cache_bytes_max)?,
-            );
+            match self.cache.victim(owner) {
+                Some(run) if cost <= self.limits.cache_bytes_max => self.evict_reply(run),
+                _ => return false,
+            }
         }
-        Some(())
+        true
     }
 
-    /// Caches `body`, the reply to `write`, for answering retransmissions. Returns the hash of the
-    /// reply. The write must come later in the log than all writes with cached replies, in any
-    /// session.
+    /// Caches a reply and returns its hash. Replies must be added in log order.
     #[inline(always)]
-    fn keep_reply(&mut self, (session, owner): (Handle, u32), write: Written, body: &[u8]) -> u64 {
+    fn cache_reply(&mut self, (session, owner): (Handle, u32), write: Written, body: &[u8]) -> u64 {
         let (hash, new) = self.cache.push(write, owner, body);
         if let Some(run) = new {
-            self.sessions.get_mut(session).list(write.seq, run);
+            self.sessions.get_mut(session).insert_run(write.seq, run);
         }
         hash
     }
 
-    /// Evicts the first reply of `run`, a buffer of cached replies. Its write still counts as
-    /// executed.
+    /// Evicts the first reply in `run`. Its write still counts as executed.
     fn evict_reply(&mut self, run: Handle) {
         let (Written { client, seq, .. }, _) =
             self.cache.replies_of(run).next().expect("no run is empty");
         let session = self.sessions.get_mut(self.by_client[&client]);
-        let place = session
+        let position = session
             .runs
-            .binary_search_by_key(&seq, |(first, _)| *first)
+            .binary_search_by_key(&seq, |run| run.first_seq)
             .expect("a session lists its runs");
-        session.trim(place, seq, &mut self.cache);
+        session.trim(position, seq, &mut self.cache);
     }
 
-    /// Looks up the cached reply to the write `seq`, which the session `handle` has already
-    /// processed. Without a cached reply, the result says whether the write was refused or its
-    /// reply is gone.
+    /// What is still known about the outcome of the already processed write `seq`.
     #[cold]
     fn remembered(&self, handle: Handle, seq: u64) -> Remembered {
         let session = self.sessions.get(handle);
-        let is_refused = session
-            .refused
-            .as_ref()
-            .is_some_and(|refused| refused.contains(seq));
-        let gone = if is_refused {
+        if let Some(reply) = session.cached(seq, &self.cache) {
+            Remembered::Reply(reply)
+        } else if session.is_refused(seq) {
             Remembered::Refused
         } else {
             Remembered::Gone
-        };
-        session
-            .cached(seq, &self.cache)
-            .map_or(gone, Remembered::Reply)
+        }
     }
 
-    /// Marks a session as used by the entry at `index`, which contains no request. Returns whether
-    /// the session is open.
+    /// Marks a session as used by the tick entry at `index`. Returns whether it is open.
     pub fn keep_alive(
         &mut self,
         (client, owner): (u64, u32),
@@ -564,7 +520,7 @@ impl SessionTable {
         true
     }
 
-    /// Ends a session at its client's request. Returns whether it was open.
+    /// Closes a session at its client's request. Returns whether it was open.
     pub fn close(&mut self, client: u64, reason: SessionEnd) -> bool {
         let Some(&handle) = self.by_client.get(&client) else {
             return false;
@@ -573,23 +529,21 @@ impl SessionTable {
         true
     }
 
-    /// Ends all sessions, in the order in which they were opened.
+    /// Closes all sessions, oldest first.
     pub fn end_all(&mut self) {
         while let Some((_, &handle)) = self.by_client.first_key_value() {
             self.end(handle, SessionEnd::Evicted);
         }
     }
 
-    /// Ends all sessions of the clients that authenticated with the key whose id is `owner`, oldest
-    /// session first.
+    /// Closes all sessions of client key `owner`, oldest first.
     pub fn revoke(&mut self, owner: u32) {
         while let Some(client) = self.owners.first(owner) {
             self.end(self.by_client[&client], SessionEnd::Evicted);
         }
     }
 
-    /// Takes the next session that has ended, with the reason. Sessions hidden from the service are
-    /// not reported.
+    /// Pops the next closed session and the reason. Hidden sessions aren't reported.
     pub fn take_ended(&mut self) -> Option<(u64, SessionEnd)> {
         self.ended.pop_front()
     }
@@ -599,19 +553,17 @@ impl SessionTable {
         !self.ended.is_empty()
     }
 
-    /// Returns the address from which the client of an open session was last heard, in a request or
-    /// a keep-alive, and the id of that client's authentication key.
+    /// An open session's most recent address, and its client key.
     pub fn owner(&self, client: u64) -> Option<(Address, u32)> {
         let session = self.sessions.get(*self.by_client.get(&client)?);
         Some((session.address, session.owner))
     }
 
-    /// Returns the earliest time at which a session expires unless its client uses it again. The
-    /// time is on the clock that timestamps log entries.
+    /// The log time at which the next session expires, unless it is used again.
     pub fn next_expiry(&mut self) -> Option<Instant> {
         let own = self
             .own_expiries
-            .next(|client| own_end(&self.by_client, &self.sessions, client));
+            .next(|client| own_deadline(&self.by_client, &self.sessions, client));
         let oldest = self
             .sessions
             .front()
@@ -619,9 +571,7 @@ impl SessionTable {
         own.into_iter().chain(oldest).min()
     }
 
-    /// Looks up whether the operation `seq` of the session `client` has been executed so far,
-    /// without changing anything. `owner` is the id of the credential with which the client has
-    /// authenticated.
+    /// Looks up an operation on behalf of client key `owner`, without modifying the table.
     #[must_use]
     pub fn lookup(&self, client: u64, owner: u32, seq: u64) -> Lookup {
         let Some(handle) = self.find(client, owner) else {
@@ -637,30 +587,27 @@ impl SessionTable {
         }
     }
 
-    /// Whether [`admit`](Self::admit) would certainly let the request be executed now.
+    /// Whether [`admit`](Self::admit) would definitely execute the request now.
     pub(crate) fn would_admit(&self, request: Session, owner: u32) -> bool {
-        self.find(request.client, owner).is_some_and(|handle| {
-            let SessionState {
-                window,
-                compatibility,
-                ..
-            } = self.sessions.get(handle);
-            let is_inside =
-                request.seq >= request.first_unacked && window.place(request.seq) == Place::Inside;
-            is_inside && !window.contains(request.seq) && compatibility.fits()
-        })
+        let Some(handle) = self.find(request.client, owner) else {
+            return false;
+        };
+
+        let session = self.sessions.get(handle);
+        request.seq >= request.first_unacked
+            && session.window.place(request.seq) == Place::Inside
+            && !session.window.contains(request.seq)
+            && session.compatibility.fits()
     }
 
-    /// Returns the sender's identity as it is presented to the service: its session id, the number
-    /// of its authentication key, and whether it has operator rights. The session table must
-    /// already have accepted `request`.
+    /// The sender of an admitted request, as the service sees it.
     #[inline]
     pub(crate) fn caller(&self, request: &RequestHead) -> Caller {
         let client = request
             .session
             .map(|session| session.client)
             .filter(|client| !self.is_anonymous(*client));
-        // Only a cluster without keys gives a session to a client that has none.
+        // A keyless client only gets a session in a cluster without keys.
         let is_operator = request.operates || (request.key == 0 && request.session.is_some());
         Caller {
             client: client.map(ClientId),
@@ -669,42 +616,36 @@ impl SessionTable {
         }
     }
 
-    /// Whether the session of `request` allows it to be executed as a read without a log entry.
-    /// Such a read bypasses `admit`, so the session is checked here. It must be open, because the
-    /// service may grant access by client id. Its client's types must also be compatible with this
-    /// service.
+    /// The session check for direct reads, which bypass [`admit`](Self::admit).
     ///
-    /// The result is also false if the session has already recorded this operation. An earlier
-    /// service version may have refused it as incompatible, and that refusal remains the reply.
+    /// The session must be open, because the service may authorize by client id, and compatible. It
+    /// also must not have recorded this seq: if an earlier version refused it, that refusal stands.
     pub(crate) fn may_read_directly(&self, request: &RequestHead) -> bool {
         let Some(Session { client, seq, .. }) = request.session else {
             return true;
         };
-        self.find(client, request.key)
-            .map(|handle| self.sessions.get(handle))
-            .is_some_and(|session| {
-                session.compatibility.fits()
-                    && !guard!("direct-read-of-executed-seq", session.window.contains(seq))
-            })
+        let Some(handle) = self.find(client, request.key) else {
+            return false;
+        };
+
+        let session = self.sessions.get(handle);
+        session.compatibility.fits()
+            && !guard!("direct-read-of-executed-seq", session.window.contains(seq))
     }
 
-    /// Whether the session `client` is open and anonymous: its client has asked that the replicated
-    /// service not be told about the session.
+    /// Whether the client asked for its session to be hidden from the service.
     #[inline]
     pub(crate) fn is_anonymous(&self, client: u64) -> bool {
         self.anonymous.contains(&client) && !mutated!(AnonymousSessionShown)
     }
 
-    /// Whether the replicated service has not been told about the open session `client`. That is so
-    /// if the client asked to stay anonymous, or if its message types have never been compatible
-    /// with the running service version.
+    /// Whether the service is unaware of the session, because it is anonymous or has never been
+    /// compatible.
     pub(crate) fn is_hidden(&self, client: u64) -> bool {
         self.is_anonymous(client) || self.compatibility(client).is_hidden()
     }
 
-    /// Returns a hash of all session state that affects how later requests are handled. Replicas at
-    /// the same log index have the same hash. It is maintained incrementally as a sum, so this call
-    /// is cheap.
+    /// Hash of all state that affects later requests. Maintained incrementally, so it is cheap.
     #[must_use]
     pub fn hash(&self) -> u64 {
         mix(&[
@@ -733,21 +674,19 @@ impl SessionTable {
         self.cache.len()
     }
 
-    /// Memory that the cached replies take; at most `cache_bytes_max`.
+    /// Memory used by cached replies, at most `cache_bytes_max`.
     #[must_use]
     pub fn cached_bytes(&self) -> usize {
         self.cache.bytes()
     }
 
-    /// Returns the highest timestamp of all log entries applied so far. Sessions expire by this
-    /// clock.
+    /// The highest log time seen so far.
     #[must_use]
     pub fn time(&self) -> Instant {
         self.time
     }
 
-    /// Changes the limits of the session table. The least recently used sessions and the oldest
-    /// cached replies that exceed them are evicted at once. A change of `seq_window` ends all
+    /// Changes the limits, evicting any excess immediately. Changing `seq_window` closes all
     /// sessions.
     ///
     /// # Panics
@@ -763,6 +702,7 @@ impl SessionTable {
             "sessions-outlive-window-change",
             !is_same_window && !self.is_empty()
         );
+
         let sessions_max = if is_same_window {
             limits.sessions_max
         } else {
@@ -775,6 +715,7 @@ impl SessionTable {
             self.end(least_recently_used, SessionEnd::Evicted);
             self.counters.evicted += 1;
         }
+
         while self.cache.bytes() > limits.cache_bytes_max {
             let Some(oldest) = self.cache.oldest() else {
                 break;
@@ -782,34 +723,36 @@ impl SessionTable {
             self.evict_reply(oldest);
             self.counters.replies_evicted += 1;
         }
+
         self.expire();
     }
 
-    /// Limits of the table.
+    /// The current limits.
     #[must_use]
     pub fn limits(&self) -> &SessionLimits {
         &self.limits
     }
 
-    /// Counters of the table.
+    /// The table's counters.
     #[must_use]
     pub fn counters(&self) -> &SessionCounters {
         &self.counters
     }
 
-    /// Finds the session with the id `client`. Returns `None` unless it belongs to the client
-    /// authentication key with the number `owner`.
+    /// Finds a session, provided that it was opened with client key `owner`.
     fn find(&self, client: u64, owner: u32) -> Option<Handle> {
         let handle = *self.by_client.get(&client)?;
-        (!guard!(
+        if guard!(
             "session-of-other-key",
             self.sessions.get(handle).owner != owner
-        ) || mutated!(SessionsOfOthersUsed))
-        .then_some(handle)
+        ) && !mutated!(SessionsOfOthersUsed)
+        {
+            return None;
+        }
+        Some(handle)
     }
 
-    /// Marks a session as used by the entry at `index`. Forgets its executed operations and cached
-    /// replies with sequence numbers below `first_unacked`.
+    /// Marks a session as used, and forgets its operations below `first_unacked`.
     fn touch(&mut self, handle: Handle, index: LogIndex, first_unacked: u64, address: Address) {
         let session = self.sessions.get_mut(handle);
         verify!(
@@ -817,10 +760,12 @@ impl SessionTable {
             "entry {index} does not precede entry {}",
             session.used_index
         );
+
         let client = session.client;
         session.used_index = index;
         session.used_time = self.time;
         session.address = address;
+
         session.window.advance(first_unacked, |seq| {
             self.sum = self.sum.wrapping_sub(executed_hash(client, seq));
         });
@@ -830,17 +775,17 @@ impl SessionTable {
             });
         }
         session.rehash(&mut self.sum);
+
         while session
             .runs
             .front()
-            .is_some_and(|(first, _)| *first < first_unacked)
+            .is_some_and(|run| run.first_seq < first_unacked)
         {
             session.trim(0, first_unacked - 1, &mut self.cache);
         }
         self.sessions.move_to_back(handle);
     }
 
-    /// Removes a session and everything it has executed.
     fn end(&mut self, handle: Handle, reason: SessionEnd) {
         let session = self.sessions.remove(handle);
         if self.anonymous.remove(&session.client) {
@@ -848,62 +793,55 @@ impl SessionTable {
         } else if !session.compatibility.is_hidden() {
             self.ended.push_back((session.client, reason));
         }
+
         self.by_client.remove(&session.client);
         self.owners.remove(session.owner, session.client);
         self.sum = self
             .sum
             .wrapping_sub(session.hash)
-            .wrapping_sub(session.compatibility.hash(session.client));
-        self.sum = self.sum.wrapping_sub(session.hash_of_seqs());
-        for (_, run) in session.runs {
-            self.cache.trim(run, u64::MAX);
+            .wrapping_sub(session.compatibility.hash(session.client))
+            .wrapping_sub(session.seqs_hash());
+
+        for run in session.runs {
+            self.cache.trim(run.handle, u64::MAX);
         }
     }
 
-    /// Encodes the table. [`SessionTable::restore`] returns a table that behaves the same.
+    /// Encodes the table for [`SessionTable::restore`].
     ///
-    /// Equal tables give equal bytes, whatever their history. Numbers are in network byte order,
-    /// and of type u64 unless stated otherwise.
+    /// Equal tables produce equal bytes, whatever their history. Integers are big-endian, and u64
+    /// unless noted. Each list is preceded by its length.
     ///
-    /// 1. Head: format version u16, log time.
-    /// 2. Sessions: their number; each session, least recently used first: client id, key of its
-    ///    owner u32, address of the client (16 bytes as in an entry) and port u16, time of opening,
-    ///    last index, last time, its [`SessionTerms`], the verdict on its client u8, the
-    ///    fingerprint of that client, first unacknowledged seq, number of executed seqs, the
-    ///    executed seqs, and likewise those of them that were refused.
-    /// 3. Replies: their number; each reply in log order: client id, seq, index, status u8, length
-    ///    of the body, the body.
-    /// 4. Tail: [`SessionTable::hash`].
+    /// 1. Format version (u16) and log time.
+    /// 2. Sessions in LRU order: id, client key (u32), address (16 bytes) and port (u16), opening
+    ///    time, last index, last time, [`SessionTerms`], compatibility verdict (u8) and
+    ///    fingerprint, first unacknowledged seq, executed seqs, refused seqs.
+    /// 3. Replies in log order: session id, seq, index, status (u8), body length, body.
+    /// 4. [`SessionTable::hash`].
     #[must_use]
     pub fn snapshot(&self) -> Vec<u8> {
-        let mut to = Vec::new();
-        self.write(&mut to).expect("a vector accepts every write");
-        to
+        let mut bytes = Vec::new();
+        self.write(&mut bytes)
+            .expect("a vector accepts every write");
+        bytes
     }
 
     /// Streams the bytes of [`SessionTable::snapshot`].
     pub(crate) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(&FORMAT.to_be_bytes())?;
         write_u64s(to, [self.time.as_nanos(), self.sessions.len() as u64])?;
+
         for session in self.sessions.iter() {
             write_u64s(to, [session.client])?;
             to.write_all(&session.owner.to_be_bytes())?;
             to.write_all(&session.address.to_bytes())?;
-            let is_anonymous = self.anonymous.contains(&session.client);
+
             let terms = SessionTerms {
                 expiry: session.own_expiry,
-                is_anonymous,
-            }
-            .to_word();
-            write_u64s(
-                to,
-                [
-                    session.opened.as_nanos(),
-                    session.used_index,
-                    session.used_time.as_nanos(),
-                    terms,
-                ],
-            )?;
+                is_anonymous: self.anonymous.contains(&session.client),
+            };
+            write_u64s(to, [session.opened.as_nanos(), session.used_index])?;
+            write_u64s(to, [session.used_time.as_nanos(), terms.to_word()])?;
             session.compatibility.write(to)?;
 
             write_u64s(to, [session.window.first(), session.window.len()])?;
@@ -911,15 +849,15 @@ impl SessionTable {
             write_u64s(to, [session.refused().count() as u64])?;
             write_u64s(to, session.refused())?;
         }
+
         self.cache.write(to)?;
         write_u64s(to, [self.hash()])
     }
 
-    /// Decodes a table from the bytes of [`SessionTable::snapshot`], which need not be trusted.
-    /// `limits` are the limits that were in force when the snapshot was taken.
+    /// Decodes an untrusted [`SessionTable::snapshot`] that was taken under `limits`.
     ///
     /// # Errors
-    /// See [`SnapshotError`].
+    /// If the snapshot is truncated, corrupt or in another format version.
     ///
     /// # Panics
     /// If `sessions_max` or `seq_window` is 0.
@@ -940,22 +878,28 @@ impl SessionTable {
                 expected: FORMAT,
             });
         }
+
         let mut table = Self::new(limits);
         table.time = Instant::from_nanos(from.u64()?);
-        let mut newest = (0, Instant::ZERO);
+        let mut newest = LastUse {
+            index: 0,
+            time: Instant::ZERO,
+        };
         for _ in 0..from.u64()? {
             newest = table.restore_session(from, newest)?;
         }
+
         let mut newest = 0;
         let mut restored = BTreeSet::new();
         for _ in 0..from.u64()? {
             newest = table.restore_reply(from, newest, &mut restored)?;
         }
-        // The hash detects all remaining inconsistencies.
+
+        // The hash catches any remaining inconsistency.
         table.sum = table.sum_from_scratch();
         if from.u64()? != table.hash() {
             return Err(SnapshotError::Damaged(
-                "the session table has another hash than when it was saved",
+                "the session table does not match its saved hash",
             ));
         }
         if !from.is_at_end() {
@@ -966,33 +910,36 @@ impl SessionTable {
         Ok(table)
     }
 
-    /// Decodes and adds a session, and returns the index and the time of its last use. These must
-    /// not precede `newest`, the last use of the previous session in the snapshot.
+    /// Decodes and adds a session, returning its last use, which must not precede `newest`.
     fn restore_session(
         &mut self,
         from: &mut FieldReader<'_>,
-        newest: (LogIndex, Instant),
-    ) -> Result<(LogIndex, Instant), SnapshotError> {
+        newest: LastUse,
+    ) -> Result<LastUse, SnapshotError> {
         let client = from.u64()?;
         let owner = from.u32()?;
         let address = Address::v6(from.array()?.into(), from.u16()?);
         let opened = Instant::from_nanos(from.u64()?);
-        let used = (from.u64()?, Instant::from_nanos(from.u64()?));
+        let used = LastUse {
+            index: from.u64()?,
+            time: Instant::from_nanos(from.u64()?),
+        };
         let SessionTerms {
             expiry: own_expiry,
             is_anonymous,
         } = SessionTerms::from_word(from.u64()?);
         let compatibility = Compatibility::parse(from)?;
-        if opened > used.1 {
+
+        if opened > used.time {
             return Err(SnapshotError::Damaged(
                 "a session was used before it was opened",
             ));
         }
         if client == 0
-            || used.0 < client
-            || used.0 < newest.0
-            || used.1 < newest.1
-            || used.1 > self.time
+            || used.index < client
+            || used.index < newest.index
+            || used.time < newest.time
+            || used.time > self.time
         {
             return Err(SnapshotError::Damaged(
                 "a session's last use is out of order",
@@ -1003,39 +950,16 @@ impl SessionTable {
                 "there are more sessions than sessions_max",
             ));
         }
-        let mut window = Window::new(self.limits.seq_window);
-        window.advance(from.u64()?, |_| ());
-        let mut above = None;
-        for _ in 0..from.u64()? {
-            let seq = from.u64()?;
-            if above.is_some_and(|above| seq <= above) || window.place(seq) != Place::Inside {
-                return Err(SnapshotError::Damaged(
-                    "an executed seq is out of order or outside the window",
-                ));
-            }
-            window.insert(seq);
-            above = Some(seq);
-        }
+
+        let window = read_window(from, self.limits.seq_window)?;
         let mut session = SessionState {
             compatibility,
             ..SessionState::new((client, owner), used, address, opened, window)
         };
-        let mut above = None;
-        for _ in 0..from.u64()? {
-            let seq = from.u64()?;
-            if above.replace(seq).is_some_and(|above| seq <= above) || !session.window.contains(seq)
-            {
-                return Err(SnapshotError::Damaged(
-                    "a refused seq is out of order or was not admitted",
-                ));
-            }
-            session.note_refused(seq, self.limits.seq_window);
-        }
-        if self
-            .by_client
-            .insert(client, self.sessions.push_back(session))
-            .is_some()
-        {
+        session.read_refused(from, self.limits.seq_window)?;
+
+        let handle = self.sessions.push_back(session);
+        if self.by_client.insert(client, handle).is_some() {
             return Err(SnapshotError::Damaged("a session occurs twice"));
         }
         self.owners.insert(owner, client);
@@ -1048,27 +972,25 @@ impl SessionTable {
         Ok(used)
     }
 
-    /// Decodes and caches one reply of a snapshot, and returns the index of its entry. That index
-    /// must be at least `newest`, the index of the previous reply. `restored` has the session and
-    /// seq of all earlier replies, to detect duplicates.
+    /// Decodes and caches a reply, returning its index, which must be at least `newest`. `restored`
+    /// collects session ids and seqs to detect duplicates.
     fn restore_reply(
         &mut self,
         from: &mut FieldReader<'_>,
         newest: LogIndex,
         restored: &mut BTreeSet<(u64, u64)>,
     ) -> Result<LogIndex, SnapshotError> {
-        let (
-            write @ Written {
-                client, seq, index, ..
-            },
-            body,
-        ) = cache::parse_reply(from)?;
+        let (write, body) = cache::parse_reply(from)?;
+        let Written {
+            client, seq, index, ..
+        } = write;
         if index < newest.max(1) {
             return Err(SnapshotError::Damaged("a reply is out of order"));
         }
         if self.cache.bytes() + cost(&body) > self.limits.cache_bytes_max {
             return Err(SnapshotError::Damaged("the replies exceed cache_bytes_max"));
         }
+
         let handle = self.by_client.get(&client).copied();
         let Some(handle) = handle.filter(|&handle| self.sessions.get(handle).window.contains(seq))
         else {
@@ -1080,16 +1002,12 @@ impl SessionTable {
         if !restored.insert((client, seq)) {
             return Err(SnapshotError::Damaged("a write has two replies"));
         }
-        self.keep_reply((handle, session.owner), write, &body);
+
+        self.cache_reply((handle, session.owner), write, &body);
         Ok(index)
     }
 
-    /// Checks the invariants of the session table. The sessions and their cached replies must be
-    /// within the limits. The lookup structures and the incrementally updated hash must match the
-    /// stored sessions.
-    ///
-    /// # Errors
-    /// The first violated invariant.
+    /// Checks the limits, indices and incremental hash, returning the first violated invariant.
     pub fn check(&self) -> Result<(), String> {
         self.cache.check()?;
         let fits = self.len() <= self.limits.sessions_max
@@ -1098,29 +1016,33 @@ impl SessionTable {
             fits,
             "the sessions and their cached replies are within the limits"
         );
+
         let is_indexed =
             |(client, handle): (&u64, &Handle)| self.sessions.get(*handle).client == *client;
         let are_indexed =
             self.by_client.len() == self.len() && self.by_client.iter().all(is_indexed);
         invariant!(are_indexed, "each session is found by its id");
+
         let is_ordered = self
             .sessions
             .iter()
             .map(|session| session.used_time)
             .is_sorted();
         invariant!(is_ordered, "the sessions are ordered by their last use");
-        let replies = self.sessions.iter().flat_map(|of| {
-            let replies = of
+
+        let replies = self.sessions.iter().flat_map(|session| {
+            session
                 .runs
                 .iter()
-                .flat_map(|(_, run)| self.cache.replies_of(*run));
-            replies.filter(|(write, _)| of.window.contains(write.seq))
+                .flat_map(|run| self.cache.replies_of(run.handle))
+                .filter(|(write, _)| session.window.contains(write.seq))
         });
         let is_owned = replies.count() == self.cache.len();
         invariant!(
             is_owned,
             "each cached reply belongs to an executed, unacknowledged write of an open session"
         );
+
         invariant!(
             self.sum == self.sum_from_scratch(),
             "the hash of the session table is that of its contents"
@@ -1132,11 +1054,12 @@ impl SessionTable {
                 .all(|id| self.by_client.contains_key(id)),
             "anonymous sessions are open"
         );
-        self.own_expiries.check(
-            self.by_client
-                .keys()
-                .filter_map(|id| Some((*id, own_end(&self.by_client, &self.sessions, *id)?))),
-        )?;
+
+        let own_deadlines = self
+            .by_client
+            .keys()
+            .filter_map(|id| Some((*id, own_deadline(&self.by_client, &self.sessions, *id)?)));
+        self.own_expiries.check(own_deadlines)?;
         self.sessions
             .iter()
             .try_for_each(|session| self.check_session(session))
@@ -1147,7 +1070,6 @@ impl SessionTable {
             client,
             owner,
             window,
-            refused,
             runs,
             ..
         } = session;
@@ -1161,10 +1083,15 @@ impl SessionTable {
             "only admitted seqs are refused"
         );
         invariant!(
-            runs.iter().is_sorted_by(|a, b| a.0 < b.0),
+            runs.iter().is_sorted_by(|a, b| a.first_seq < b.first_seq),
             "the runs of a session are ordered by seq"
         );
-        for &(first, run) in runs {
+
+        for &RunRef {
+            first_seq,
+            handle: run,
+        } in runs
+        {
             let mut writes = self
                 .cache
                 .replies_of(run)
@@ -1175,15 +1102,12 @@ impl SessionTable {
                 self.cache.owner_of(run),
             );
             invariant!(
-                found == (Some((*client, first)), *owner),
+                found == (Some((*client, first_seq)), *owner),
                 "a session lists its own replies"
             );
             for Written { seq, status, .. } in writes {
-                let is_refused = refused
-                    .as_ref()
-                    .is_some_and(|refused| refused.contains(seq));
                 invariant!(
-                    is_refused == (status == Some(ReplyStatus::Refused)),
+                    session.is_refused(seq) == (status == Some(ReplyStatus::Refused)),
                     "a refusal outlasts its reply"
                 );
             }
@@ -1191,13 +1115,11 @@ impl SessionTable {
         Ok(())
     }
 
-    /// Recomputes the field `sum`, the sum of the hashes of all sessions and executed operations,
-    /// from the contents of the session table.
     fn sum_from_scratch(&self) -> u64 {
         let sessions = self.sessions.iter().map(|session| {
             session
-                .hash_now()
-                .wrapping_add(session.hash_of_seqs())
+                .compute_hash()
+                .wrapping_add(session.seqs_hash())
                 .wrapping_add(session.compatibility.hash(session.client))
         });
         let anonymous = self.anonymous.iter().copied().map(anonymous_hash);
@@ -1206,43 +1128,34 @@ impl SessionTable {
 }
 
 impl SessionState {
-    /// Creates the state of a new session, which has no cached replies and uses the cluster's
-    /// default expiry time. `client` is the session's id, and `owner` identifies the credential
-    /// that opened it. `used_index` and `used_time` describe the last log entry that used the
-    /// session.
     fn new(
         (client, owner): (u64, u32),
-        (used_index, used_time): (LogIndex, Instant),
+        used: LastUse,
         address: Address,
         opened: Instant,
         window: Window,
     ) -> Self {
-        let own_expiry = Duration::ZERO;
-        let runs = VecDeque::new();
-        let hash = 0;
-        let compatibility = Compatibility::default();
         let mut session = Self {
             client,
-            used_index,
-            used_time,
+            used_index: used.index,
+            used_time: used.time,
             owner,
             address,
             opened,
-            own_expiry,
+            own_expiry: Duration::ZERO,
             window,
             refused: None,
-            runs,
-            hash,
-            compatibility,
+            runs: VecDeque::new(),
+            hash: 0,
+            compatibility: Compatibility::default(),
         };
-        session.hash = session.hash_now();
+        session.hash = session.compute_hash();
         session
     }
 
-    /// Marks the operation with the sequence number `seq` as refused, after the session has
-    /// admitted it. `width` is the size of the session's sliding window of sequence numbers.
+    /// Marks an admitted `seq` as refused. `width` is the size of the window.
     #[cold]
-    fn note_refused(&mut self, seq: u64, width: u64) {
+    fn mark_refused(&mut self, seq: u64, width: u64) {
         let refused = self
             .refused
             .get_or_insert_with(|| Box::new(Window::new(width)));
@@ -1250,15 +1163,36 @@ impl SessionState {
         refused.insert(seq);
     }
 
-    /// The sequence numbers of this session's requests that are recorded as refused, in ascending
-    /// order.
+    fn read_refused(
+        &mut self,
+        from: &mut FieldReader<'_>,
+        width: u64,
+    ) -> Result<(), SnapshotError> {
+        let mut previous = None;
+        for _ in 0..from.u64()? {
+            let seq = from.u64()?;
+            if previous.is_some_and(|previous| seq <= previous) || !self.window.contains(seq) {
+                return Err(SnapshotError::Damaged(
+                    "a refused seq is out of order or was not admitted",
+                ));
+            }
+            self.mark_refused(seq, width);
+            previous = Some(seq);
+        }
+        Ok(())
+    }
+
+    fn is_refused(&self, seq: u64) -> bool {
+        self.refused
+            .as_ref()
+            .is_some_and(|refused| refused.contains(seq))
+    }
+
     fn refused(&self) -> impl Iterator<Item = u64> {
         self.refused.iter().flat_map(|refused| refused.iter())
     }
 
-    /// Hashes each sequence number that this session records as executed or refused, and returns
-    /// the sum of these hashes.
-    fn hash_of_seqs(&self) -> u64 {
+    fn seqs_hash(&self) -> u64 {
         let executed = self
             .window
             .iter()
@@ -1268,55 +1202,55 @@ impl SessionState {
             .fold(0, u64::wrapping_add)
     }
 
-    /// Returns the cached reply to the write `seq`, or `None` if it is not cached. For an evicted
-    /// reply, the search visits all of this session's earlier reply buffers, of which there are
-    /// fewer than `seq_window`.
+    /// A miss scans all of the session's earlier runs, of which there are fewer than `seq_window`.
     fn cached(&self, seq: u64, cache: &ReplyCache) -> Option<CachedReply> {
-        let earlier = self
-            .runs
-            .range(..self.runs.partition_point(|(first, _)| *first <= seq));
-        earlier.rev().find_map(|(_, run)| cache.get(*run, seq))
+        let end = self.runs.partition_point(|run| run.first_seq <= seq);
+        self.runs
+            .range(..end)
+            .rev()
+            .find_map(|run| cache.get(run.handle, seq))
     }
 
-    /// Adds a buffer of cached replies (`run`) to this session's list, which is sorted by sequence
-    /// number. `first` is the sequence number of the buffer's first reply.
-    fn list(&mut self, first: u64, run: Handle) {
-        // A session's operations are mostly ordered by seq, so the place is nearly always the last
-        // one.
-        if self.runs.back().is_none_or(|(last, _)| *last < first) {
-            self.runs.push_back((first, run));
+    fn insert_run(&mut self, first_seq: u64, handle: Handle) {
+        let run = RunRef { first_seq, handle };
+        // Fast path: operations nearly always arrive in seq order.
+        if self
+            .runs
+            .back()
+            .is_none_or(|last| last.first_seq < first_seq)
+        {
+            self.runs.push_back(run);
         } else {
-            self.runs.insert(
-                self.runs.partition_point(|(other, _)| *other < first),
-                (first, run),
-            );
+            let position = self
+                .runs
+                .partition_point(|other| other.first_seq < first_seq);
+            self.runs.insert(position, run);
         }
     }
 
-    /// Removes the cached replies with sequence numbers up to `seq` from `runs[place]`. A run is a
-    /// buffer with this session's replies for one log entry.
+    /// Removes the replies up to and including `seq` from `runs[position]`.
     #[inline]
-    fn trim(&mut self, place: usize, seq: u64, cache: &mut ReplyCache) {
-        let removed = if place == 0 {
+    fn trim(&mut self, position: usize, seq: u64, cache: &mut ReplyCache) {
+        let removed = if position == 0 {
             self.runs.pop_front()
         } else {
-            self.runs.remove(place)
+            self.runs.remove(position)
         };
-        if let Some((first, run)) = removed.and_then(|(_, run)| Some((cache.trim(run, seq)?, run)))
+        if let Some(run) = removed
+            && let Some(first_seq) = cache.trim(run.handle, seq)
         {
-            self.list(first, run);
+            self.insert_run(first_seq, run.handle);
         }
     }
 
-    /// Recomputes this session's `hash` after its fields have changed, and updates `sum`, the sum
-    /// of the hashes of all sessions.
+    /// Recomputes `hash` and updates the table's `sum` to match.
     fn rehash(&mut self, sum: &mut u64) {
         let before = self.hash;
-        self.hash = self.hash_now();
+        self.hash = self.compute_hash();
         *sum = sum.wrapping_sub(before).wrapping_add(self.hash);
     }
 
-    fn hash_now(&self) -> u64 {
+    fn compute_hash(&self) -> u64 {
         let address = self.address.word();
         let lifetime = self.opened.as_nanos().rotate_left(16)
             ^ (self.own_expiry.as_nanos() as u64).rotate_left(40);
@@ -1332,21 +1266,38 @@ impl SessionState {
     }
 }
 
-/// Returns when the session `client` expires unless it is used again, on the clock with which the
-/// leader timestamps log entries. `None` if the session has ended, or uses the cluster's default
-/// timeout instead of its own.
-fn own_end(
+fn read_window(from: &mut FieldReader<'_>, width: u64) -> Result<Window, SnapshotError> {
+    let mut window = Window::new(width);
+    window.advance(from.u64()?, |_| ());
+
+    let mut previous = None;
+    for _ in 0..from.u64()? {
+        let seq = from.u64()?;
+        if previous.is_some_and(|previous| seq <= previous) || window.place(seq) != Place::Inside {
+            return Err(SnapshotError::Damaged(
+                "an executed seq is out of order or outside the window",
+            ));
+        }
+        window.insert(seq);
+        previous = Some(seq);
+    }
+    Ok(window)
+}
+
+/// When an open session with its own timeout will expire, unless it is used again.
+fn own_deadline(
     by_client: &BTreeMap<u64, Handle>,
     sessions: &OrderedSlab<SessionState>,
     client: u64,
 ) -> Option<Instant> {
     let session = sessions.get(*by_client.get(&client)?);
-    (!session.own_expiry.is_zero()).then(|| session.used_time + session.own_expiry)
+    if session.own_expiry.is_zero() {
+        return None;
+    }
+    Some(session.used_time + session.own_expiry)
 }
 
-/// Returns whether executing the request `earlier` can prevent `later` from being executed. This is
-/// so if both belong to the same session, and `earlier` either has the same sequence number or
-/// acknowledges `later` as finished.
+/// Whether executing `earlier` can prevent `later` from being executed.
 #[inline]
 pub(crate) fn excludes(earlier: &Session, later: &Session) -> bool {
     earlier.client == later.client

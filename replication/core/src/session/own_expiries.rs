@@ -1,48 +1,39 @@
-//! The sessions whose client has chosen an expiry time: [`OwnExpiries`].
+//! Expiry of sessions with a client-chosen timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use r2p2::Instant;
 
-/// Finds the expired sessions among those whose client has chosen a custom expiry time. For each
-/// such session it stores a lower bound on the time of expiry.
+/// Lower bounds on the expiry of sessions with their own timeout, which don't expire in LRU order.
 ///
-/// All other sessions expire in the order of their last use, and the session table already keeps
-/// them in that order. Requests do not update the bounds, and so cost nothing here. When a bound
-/// has passed, it is replaced by the session's actual expiry time. The methods get that time from
-/// the callback `end_of`, which returns `None` for a session that has ended.
+/// To keep requests cheap, a bound is only refreshed once it has passed. The `end_of` callbacks
+/// return a session's actual expiry, or `None` if it has closed.
 ///
-/// The bounds may differ between replicas, so they never affect the result. All sessions that have
-/// expired by a given time end together, ordered by their actual expiry times.
+/// Bounds may differ between replicas, so they must never affect the result: sessions expire in the
+/// order of their actual expiry times.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OwnExpiries {
     bounds: BTreeSet<(Instant, u64)>,
 }
 
 impl OwnExpiries {
-    /// Registers the session of `client`, which expires at `end` unless the client uses it before
-    /// then.
     pub(super) fn insert(&mut self, client: u64, end: Instant) {
         self.bounds.insert((end, client));
     }
 
-    /// Drops the expiry records of sessions that have ended, once there are more than twice as many
-    /// records as `open` sessions. Otherwise a record could stay until its expiry time, which the
-    /// client may have set years ahead.
+    /// Drops the bounds of closed sessions once they dominate. They would otherwise stay until they
+    /// expire, which could be years away.
     pub(super) fn prune(&mut self, open: usize, end_of: impl Fn(u64) -> Option<Instant>) {
         if self.bounds.len() > 2 * open {
             self.bounds.retain(|(_, client)| end_of(*client).is_some());
         }
     }
 
-    /// Whether any session with a client-chosen expiry time may have expired at `now`, which is on
-    /// the clock of the log's timestamps.
     pub(super) fn may_be_due(&self, now: Instant) -> bool {
         self.bounds.first().is_some_and(|(bound, _)| *bound <= now)
     }
 
-    /// Removes the sessions that have expired at `now`, and returns their ids in the order of their
-    /// expiry.
+    /// Removes and returns the sessions that have expired by `now`, in order of expiry.
     pub(super) fn take_expired(
         &mut self,
         now: Instant,
@@ -58,13 +49,12 @@ impl OwnExpiries {
                 None => {}
             }
         }
+
         expired.sort_unstable();
         expired.into_iter().map(|(_, client)| client).collect()
     }
 
-    /// Checks that every session will be examined no later than it expires. `ends` yields the id
-    /// and actual expiry time of each open session that has its own expiry time. The time stored
-    /// here for that session must not be later. The error describes the violated invariant.
+    /// Checks the bounds against `ends`, the sessions' ids and actual expiry times.
     pub(super) fn check(
         &self,
         mut ends: impl Iterator<Item = (u64, Instant)>,
@@ -83,9 +73,7 @@ impl OwnExpiries {
         Ok(())
     }
 
-    /// Returns the earliest expiry among the sessions whose clients have chosen their own timeouts.
-    /// The stored times may be outdated, so the search corrects them with `end_of`, which returns a
-    /// session's actual expiry.
+    /// The earliest actual expiry. Refreshes stale bounds along the way.
     pub(super) fn next(&mut self, end_of: impl Fn(u64) -> Option<Instant>) -> Option<Instant> {
         loop {
             let &(bound, client) = self.bounds.first()?;
@@ -93,8 +81,11 @@ impl OwnExpiries {
             if end == Some(bound) {
                 return end;
             }
+
             self.bounds.pop_first();
-            self.bounds.extend(end.map(|end| (end, client)));
+            if let Some(end) = end {
+                self.insert(client, end);
+            }
         }
     }
 }
@@ -107,8 +98,10 @@ mod tests {
     fn real_ends_decide_and_bounds_do_not() {
         let at = Instant::from_nanos;
         let mut expiries = OwnExpiries::default();
-        (1..=4).for_each(|client| expiries.insert(client, at(client)));
-        // Session 1 was used again, and session 2 has ended.
+        for client in 1..=4 {
+            expiries.insert(client, at(client));
+        }
+        // Session 1 was used again, and session 2 has closed.
         let end_of = |client| [Some(9), None, Some(8), Some(4)][client as usize - 1].map(at);
         assert_eq!(expiries.clone().next(end_of), Some(at(4)));
         assert_eq!(expiries.take_expired(at(8), end_of), [4, 3]);

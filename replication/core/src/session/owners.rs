@@ -1,15 +1,11 @@
-//! How many sessions each client key has.
+//! Open sessions by client key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The open client sessions, grouped by the id of the authentication key with which each was
-/// opened.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Owners {
-    /// Ids of the open sessions, by the number of the client key with which each was opened.
     sessions: BTreeMap<u32, BTreeSet<u64>>,
-    /// One pair of (number of sessions, key id) for each client authentication key that has open
-    /// sessions, in ascending order.
+    /// Each key with open sessions, ordered by how many it has.
     by_count: BTreeSet<(usize, u32)>,
 }
 
@@ -44,8 +40,6 @@ impl Owners {
             .is_some_and(|sessions| sessions.contains(&session))
     }
 
-    /// Checks that the session counts of all client keys are consistent, and add up to the number
-    /// of `open` sessions. The error names the violated invariant.
     pub(super) fn check(&self, open: usize) -> Result<(), String> {
         let counts: BTreeSet<_> = self
             .sessions
@@ -60,14 +54,12 @@ impl Owners {
         Ok(())
     }
 
-    /// Returns the id of the oldest open session whose client authenticated with the key that has
-    /// the id `owner`.
+    /// The key's oldest session.
     pub(super) fn first(&self, owner: u32) -> Option<u64> {
         self.sessions.get(&owner)?.first().copied()
     }
 
-    /// The largest number of open sessions that one client key has, and the id of that key's oldest
-    /// session.
+    /// The highest session count of any key, and that key's oldest session.
     pub(super) fn most(&self) -> Option<(usize, u64)> {
         let (count, owner) = self.by_count.last()?;
         Some((*count, *self.sessions.get(owner)?.first()?))

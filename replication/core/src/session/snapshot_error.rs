@@ -1,16 +1,16 @@
-//! Errors in the bytes of a snapshot: [`SnapshotError`].
+//! Snapshot decoding errors.
 
 use thiserror::Error;
 
-/// Reason why a snapshot is refused.
+/// Why a snapshot couldn't be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum SnapshotError {
-    /// Another version of the program wrote the snapshot.
-    #[error("the snapshot has format version {found}, this program reads version {expected}")]
+    /// The snapshot has an unsupported format version.
+    #[error("the snapshot has format version {found}, but this build reads version {expected}")]
     Version {
-        /// Format version of the snapshot.
+        /// The snapshot's version.
         found: u16,
-        /// Format version that this program reads.
+        /// The version this build reads.
         expected: u16,
     },
     /// The snapshot is incomplete.

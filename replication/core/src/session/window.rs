@@ -1,19 +1,17 @@
-//! [`Window`]: the recent seqs that a session has executed, with one bit for each.
+//! A sliding bitmap of executed sequence numbers.
 
-/// The sequence numbers (seqs) that a session has executed, within the sliding range [first,
-/// first + width).
+/// The executed seqs in `first..first + width`.
 #[derive(Clone, Debug)]
 pub(super) struct Window {
     first: u64,
     width: u64,
     executed: u64,
-    /// A ring with one bit for each sequence number, set if it was executed. The number of bits is
-    /// a power of two and at least `width`, so a bit's position does not depend on `first`.
+    /// A ring of bits. Its size is a power of two, at least `width`, so a seq's position doesn't
+    /// depend on `first`.
     words: Box<[u64]>,
 }
 
-/// Position of a sequence number relative to the sliding window in which a session records its
-/// executed operations.
+/// Where a seq lies relative to a [`Window`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Place {
     Below,
@@ -55,7 +53,7 @@ impl Window {
         self.place(seq) == Place::Inside && self.words[word] & bit != 0
     }
 
-    /// Adds `seq`, which must lie inside the window and not be in it yet.
+    /// `seq` must be inside the window and not yet present.
     #[inline(always)]
     pub(super) fn insert(&mut self, seq: u64) {
         verify!(
@@ -67,9 +65,7 @@ impl Window {
         self.executed += 1;
     }
 
-    /// Moves the start of a session's window of recent sequence numbers up to `first`, never down.
-    /// Calls `forget` for each sequence number of an executed operation that leaves the window, in
-    /// ascending order.
+    /// Slides the window forward to `first`, passing the seqs that drop out to `forget` in order.
     pub(super) fn advance(&mut self, first: u64, mut forget: impl FnMut(u64)) {
         while self.first < first && self.executed > 0 {
             let (word, bit) = self.bit(self.first);
@@ -83,22 +79,18 @@ impl Window {
         self.first = self.first.max(first);
     }
 
-    /// Returns the sequence numbers of the session's recently executed operations, in ascending
-    /// order.
+    /// The executed seqs, in ascending order.
     pub(super) fn iter(&self) -> impl Iterator<Item = u64> {
         let seqs = (0..self.width).map_while(|offset| self.first.checked_add(offset));
         seqs.filter(|&seq| self.contains(seq))
             .take(self.executed as usize)
     }
 
-    /// Number of operations that the session has executed within this window of recent sequence
-    /// numbers.
     pub(super) const fn len(&self) -> u64 {
         self.executed
     }
 
-    /// Checks that this bitmap of a session's recently executed sequence numbers has no bit left
-    /// over from an older number. Returns the violated invariant.
+    /// Checks that no stale bits are left in the ring.
     pub(super) fn check(&self) -> Result<(), String> {
         let bits: u64 = self
             .words
@@ -134,6 +126,7 @@ mod tests {
             [0, 2, 3].map(|seq| window.place(seq)),
             [Place::Inside, Place::Inside, Place::Above]
         );
+
         window.insert(2);
         window.advance(2, |_| panic!("0 and 1 were not executed"));
         assert_eq!(
@@ -141,6 +134,7 @@ mod tests {
             [Place::Below, Place::Inside, Place::Inside, Place::Above]
         );
         assert!(window.contains(2));
+
         let mut forgotten = Vec::new();
         window.advance(3, |seq| forgotten.push(seq));
         assert_eq!((forgotten, window.len(), window.first()), (vec![2], 0, 3));
@@ -161,12 +155,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn behaves_like_a_set(width in 1u64..200, steps in prop::collection::vec((any::<bool>(), 0u64..300), 0..300)) {
+        fn behaves_like_a_set(
+            width in 1u64..200,
+            steps in prop::collection::vec((any::<bool>(), 0u64..300), 0..300),
+        ) {
             let mut window = Window::new(width);
             let mut model = BTreeSet::new();
             for (advance, by) in steps {
                 if advance {
-                    // Rarely a move by more than the width of the window.
+                    // Occasionally move by more than the window's width.
                     let first = window.first() + by * by / 300;
                     let mut forgotten = Vec::new();
                     window.advance(first, |seq| forgotten.push(seq));

@@ -1,20 +1,19 @@
-//! Executes independent requests at the same time, with the results of one thread
-//! (docs/internals/protocol/services.md#parallel-execution).
+//! Runs independent requests in parallel, with the same results as serial execution.
 //!
-//! The scheduler works like the reorder buffer of a processor:
+//! The scheduler works like a CPU's reorder buffer:
 //!
-//! 1. Work enters a window in log order, and claims partitions.
-//! 2. A request starts when no earlier work has a conflicting claim, and its session is certain to
-//!    admit it. No timer may be due that belongs to its partitions or needs several. Its client is
-//!    answered as soon as it ends.
-//! 3. Work retires in log order, through the same code as without workers. Only this step changes
-//!    sessions, cached replies, the applier's timers, message numbers and the applied index.
+//! 1. Work enters a window in log order and claims partitions.
+//! 2. A request starts once no earlier claim conflicts with it, its session is certain to admit it,
+//!    and no timer is due in its partitions or across partitions. It replies as soon as it
+//!    finishes.
+//! 3. Work retires in log order, through the same code as without workers. Only this step updates
+//!    sessions, cached replies, the applier's timers, event numbers and the applied index.
 //!
-//! A write that has panicked keeps its claim. So every later request that was answered is
-//! independent of it, and gets the same reply when the write is skipped.
+//! A write that panics keeps its claim, so any later request that was already answered is
+//! independent of it and gets the same reply once the write is skipped.
 //!
-//! The scheduler starts no thread and reads no clock. The window is empty while all requests are
-//! short.
+//! The scheduler spawns no threads and reads no clock, and cheap requests bypass it. See
+//! docs/internals/protocol/services.md#parallel-execution.
 
 mod fences;
 mod job;
@@ -38,45 +37,33 @@ use crate::session::SessionTable;
 use fences::Fences;
 use job::Task;
 pub use job::{Job, Ticket};
-use slot::{Claim, Request, Slot, State};
+use slot::{Claim, LogPoint, Request, Slot, State};
 
-/// Maximum number of pieces of work in the scheduler's window, a reorder buffer for requests that
-/// execute in parallel. Further work waits in the caller's queue.
+/// Capacity of the scheduler's window. Further work waits in the caller's queue.
 pub const WINDOW_MAX: usize = 256;
-/// Maximum number of reads that run at the same time on their own copies of the service's state. A
-/// further read gets no copy, so conflicting writes must wait for it.
+/// Maximum concurrent reads on views of the state. Further reads block conflicting writes.
 pub const VIEWS_MAX: usize = 16;
-/// How far execution may advance past a read that is still running on a copy of the service's
-/// state, measured by the log entries' timestamps. Later entries wait until the read ends, because
-/// the copy keeps old data in memory.
+/// How far log time may advance past a read running on a view, which pins old data in memory.
 pub const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
-/// Maximum number of log entries that may be executed while an earlier read is still running on a
-/// copy of the service's state. Further entries wait until the read ends.
+/// Like [`VIEW_AGE_MAX`], in log entries.
 const VIEW_ENTRIES_MAX: u64 = 65_536;
 
-/// Minimum cost of a long request. On the applier's thread it would delay other requests by more
-/// than the hand-over to a worker takes.
+/// Cost at which running a request inline delays others by more than a handoff to a worker.
 const LONG: Duration = Duration::from_micros(50);
-/// Minimum estimated execution time of a request at which running it on a worker thread saves more
-/// time than the dispatch takes.
+/// Cost at which using a worker saves more time than the dispatch takes.
 const MEDIUM: Duration = Duration::from_micros(5);
-/// Minimum number of worker threads at which the scheduler hands them requests that take only
-/// [`MEDIUM`] time to execute. With fewer threads, only longer requests are worth the hand-over.
+/// Workers needed before [`MEDIUM`] requests are worth handing off.
 const SEVERAL_WORKERS: usize = 3;
-/// Minimum length from which a chain of requests runs on the scheduler's own thread, to catch up
-/// without hand-overs to worker threads. A *chain* is a sequence of requests that all conflict with
-/// the first one, and so cannot run in parallel with it.
+/// Length at which a chain (requests that all conflict with the first) runs inline, to catch up
+/// without handoffs.
 const CHAIN_MIN: usize = 32;
-/// Execution time per request at which the overhead of passing it to a worker thread becomes
-/// negligible. Requests that take at least this long run on workers even if they conflict and
-/// cannot run in parallel.
+/// Cost at which the handoff is negligible, so that even chains run on workers.
 const CHAIN_COST_MAX: Duration = Duration::from_millis(5);
 
-/// Returns how long the threads of a node with this number of `workers` poll for jobs and results
-/// before they sleep.
+/// How long threads should poll for jobs and results before sleeping.
 ///
-/// Waking a thread can cost as much as a request of medium length. Without polling, the workers
-/// would fall asleep as fast as the applier's thread wakes them.
+/// A wakeup can cost as much as a medium-sized request. Without polling, workers would fall asleep
+/// as fast as the applier could wake them.
 pub const fn poll_time(workers: usize) -> Duration {
     if workers >= SEVERAL_WORKERS {
         LONG
@@ -85,145 +72,125 @@ pub const fn poll_time(workers: usize) -> Duration {
     }
 }
 
-/// Number of queued work items that the scheduler looks ahead, to find a request that can run in
-/// parallel with the current one.
-const SIGHT: usize = 8;
+/// How many queued items to search for one that can run in parallel with the current request.
+const LOOKAHEAD: usize = 8;
 
-/// Tells the driver (the code that runs the applier) what to do with its oldest pending work.
+/// What the driver should do with its oldest pending work.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Route {
-    /// Execute the pending work at once on the calling thread, by passing it to the applier's
-    /// `handle`, as if there were no worker threads.
+    /// Pass it to `handle`, as if there were no workers.
     Now,
-    /// Pass the work to `schedule`, so that it can run in parallel with other requests. The plan
-    /// says which partitions of the service's state the work needs, and how long it is expected to
-    /// take.
+    /// Pass it to `schedule`, with this plan.
     Schedule(Plan),
-    /// The work is a log entry with several operations. Replace it by its
-    /// [operations](Committed::split), and call `route` again. Worker threads take the operations
-    /// one by one.
+    /// Replace the bundle with its [operations](Committed::split) and call `route` again.
     Split,
-    /// The applier cannot take the pending work yet. Keep it, and call `route` again after the next
-    /// call of `step`, or after a running job has completed.
+    /// Call `route` again after the next `step` or completed job.
     Wait,
 }
 
-/// The partitions of the service's state that a work item reads or writes, and its estimated
-/// execution time.
+/// The partitions that a work item accesses, and its estimated execution time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Plan {
     claim: Claim,
     cost: Duration,
 }
 
-/// Result of one step of the scheduler, which executes independent requests in parallel. For
-/// example, it may have a job for a worker thread.
+/// The result of one scheduler step.
 #[derive(Debug)]
 pub enum Step {
-    /// The caller must hand this job to a worker thread for execution.
+    /// The caller must hand this job to a worker thread.
     Dispatch(Box<Job>),
-    /// The calling thread has executed a scheduled work item itself, instead of a worker thread.
-    /// Holds the item's ticket (its id) and its estimated execution time.
+    /// The work with this ticket and estimated cost ran on the calling thread.
     Executed(Ticket, Duration),
-    /// A request that had started ahead of its turn is now finished: its results were recorded in
-    /// log order.
+    /// The results of a job were recorded in log order.
     Retired,
 }
 
-/// Decides when each request of a parallel service starts, and on which thread.
+/// Decides when, and on which thread, each request of a parallel service runs.
 #[derive(Debug)]
 pub(super) struct Scheduler {
     me: NodeId,
     workers: usize,
-    /// Estimated execution time below which a request is never handed to a worker thread.
+    /// Cheaper requests never go to a worker.
     cost_min: Duration,
     window: VecDeque<Slot>,
-    /// Ticket (serial number) of the oldest item in `window`, the queue of work that the scheduler
-    /// has accepted and not finished.
+    /// Ticket of the front of `window`.
     first: Ticket,
-    /// Index and timestamp of the newest log entry that the scheduler has seen.
-    last: (LogIndex, Instant),
-    /// Running number of the client operation that was scheduled last.
+    /// The newest entry seen.
+    last: LogPoint,
+    /// Number of the last scheduled operation.
     number: u64,
     fences: Fences,
-    /// Finished jobs, kept so that new jobs can reuse their allocations; at most [`WINDOW_MAX`].
-    #[expect(clippy::vec_box, reason = "the boxes are the memory that is kept")]
+    /// Finished jobs whose allocations can be reused.
+    #[expect(clippy::vec_box, reason = "the boxes are the allocations being reused")]
     spare: Vec<Box<Job>>,
-    /// Earliest expiry of the client sessions opened by entries that are scheduled but not applied
-    /// yet. It is in log time, the clock that the leader writes into entries.
+    /// Earliest expiry of the sessions opened by entries that are still in the window.
     expiry_of_new: Instant,
-    /// Number of requests at the front of the scheduler's queue that are known to be unable to
-    /// start, and the partitions of the service's state that they need. The next search for a
-    /// request to start skips them.
-    searched: (usize, Claim),
-    /// Whether finished work has left the scheduler's queue since the last search for a request
-    /// that can start. The requests that `searched` records as blocked may have waited for that
-    /// work, so they must be checked again.
+    searched: Searched,
+    /// Whether work has retired since the last search, possibly unblocking `searched` slots.
     has_retired: bool,
-    /// The running reads that use a frozen copy of the service's state. Each element has the read's
-    /// id in the scheduler, and the index and timestamp of the log entry at which it reads.
-    views: Vec<(Ticket, (LogIndex, Instant))>,
-    /// Number of jobs of [`LONG`] cost that have started and are not complete.
+    views: Vec<ViewRead>,
+    /// Running jobs that cost at least [`LONG`].
     long_jobs: usize,
-    /// Whether all scheduled requests conflict with the first one, so that the scheduler accepts no
-    /// further work until they have all finished.
+    /// Whether new work is held back until a chain has drained from the window.
     is_draining: bool,
-    /// Number of upcoming requests that are known to conflict with an earlier one. They are
-    /// executed without another search for an independent request.
+    /// Upcoming requests already known to conflict with an earlier one, which skip the lookahead.
     known_dependent: usize,
-    /// Whether the next work is already known to be blocked. It waits for room in the scheduler's
-    /// reorder buffer, or for a long-running read on an old copy of the state. The flag makes the
-    /// counters count each such wait only once.
-    is_held_up: bool,
+    /// Whether the next work item is already waiting, so that each wait is counted once.
+    is_stalled: bool,
 }
 
-/// References to the service, the session table and other execution state, which the caller lends
-/// to the scheduler for one call.
+/// The front of the window that is known to be blocked, which the next search skips.
+#[derive(Clone, Copy, Debug, Default)]
+struct Searched {
+    len: usize,
+    claims: Claim,
+}
+
+/// A read that is running on a view of the state.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct ViewRead {
+    ticket: Ticket,
+    at: LogPoint,
+}
+
+/// The applier state that the scheduler borrows for one call.
 pub(super) struct Lender<'a> {
     pub(super) service: &'a mut dyn Partitions,
     pub(super) sessions: &'a mut SessionTable,
     pub(super) counters: &'a mut ApplierCounters,
-    /// Index of the last applied log entry, and the number of the last executed operation. They
-    /// differ because an entry may hold several operations.
-    pub(super) applied: (LogIndex, u64),
+    pub(super) applied: LogIndex,
+    /// Number of the last executed operation.
+    pub(super) number: u64,
     pub(super) health: &'a Health,
     pub(super) reply_max: usize,
     pub(super) origin: Origin,
 }
 
-/// A work item that has been removed from the head of the parallel scheduler's queue. Items may
-/// execute in any order, but are removed and completed in log order.
+/// Work popped from the front of the window.
 pub(super) struct Retired {
     pub(super) ticket: Ticket,
     pub(super) cost: Duration,
     pub(super) work: Work,
-    /// The address at which this node reaches the entry's client, if a NAT makes it differ from the
-    /// address in the entry.
+    /// The client's NAT address, if any.
     pub(super) translated: Option<Address>,
-    /// The state of the request, if a job has executed it or still runs it as a read on a copy of
-    /// the state; otherwise `None`. Only a write carries its result.
+    /// Set if the request was run as a job.
     pub(super) started: Option<Started>,
 }
 
-/// The state of a request that has started as a job, possibly before the preceding log entries were
-/// applied.
 pub(super) enum Started {
-    /// The request is a read that has been answered, or that still runs on a copy of the state
-    /// partitions that it needs.
+    /// A read that has been answered or is still running on a view.
     Read,
-    /// The request is a write that was executed ahead of earlier log entries, or that panicked. The
-    /// job holds the write's reply, and the timers and messages to clients that the write produced.
+    /// A write that finished or panicked. The job holds its reply, timers and events.
     Write(Box<Job>),
 }
 
-/// The next action of the applier's thread.
 pub(super) enum Next {
-    /// Remove the [oldest work](Scheduler::pop) from the scheduler's reorder buffer, and finish it
-    /// in log order.
+    /// [Pop](Scheduler::pop) the oldest work and finish it.
     Retire,
-    /// Run this job on the applier's own thread, and complete it.
+    /// Run and complete this job inline.
     Run(Box<Job>),
-    /// Hand a job to a worker.
+    /// Hand this job to a worker.
     Dispatch(Box<Job>),
 }
 
@@ -239,31 +206,29 @@ impl Scheduler {
             },
             window: VecDeque::new(),
             first: 0,
-            last: (0, Instant::ZERO),
+            last: LogPoint {
+                index: 0,
+                time: Instant::ZERO,
+            },
             number: 0,
             fences: Fences::new(),
             spare: Vec::new(),
             expiry_of_new: Instant::FAR_FUTURE,
-            searched: Default::default(),
+            searched: Searched::default(),
             has_retired: false,
             views: Vec::new(),
             long_jobs: 0,
             is_draining: false,
             known_dependent: 0,
-            is_held_up: false,
+            is_stalled: false,
         }
     }
 
-    /// Number of workers that may get jobs.
     #[inline]
     pub(super) fn workers(&self) -> usize {
         self.workers
     }
 
-    /// Checks the invariants of the parallel scheduler, and returns the violated one as the error.
-    /// Its queues must be within their limits. Scheduled work must be in log order, and must not
-    /// precede the last applied index `applied`. No running request may access a part of the state
-    /// that another running request writes.
     pub(super) fn check(&self, applied: LogIndex) -> Result<(), String> {
         let fits = self.window.len() <= WINDOW_MAX
             && self.views.len() <= VIEWS_MAX
@@ -272,20 +237,22 @@ impl Scheduler {
             fits,
             "the scheduler's window, views and spare jobs are within their limits"
         );
+
         let is_ordered = [applied]
             .into_iter()
-            .chain(self.window.iter().map(|slot| slot.at.0))
+            .chain(self.window.iter().map(|slot| slot.at.index))
             .is_sorted();
         invariant!(
             is_ordered,
             "scheduled work is in log order, and follows the applied entry"
         );
+
         let mut borrowed = Claim::default();
-        for slot in self
+        let running = self
             .window
             .iter()
-            .filter(|slot| matches!(slot.state, State::Running))
-        {
+            .filter(|slot| matches!(slot.state, State::Running));
+        for slot in running {
             let is_free = !slot.claim.conflicts_with(borrowed);
             invariant!(
                 is_free,
@@ -296,44 +263,41 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Whether all scheduled requests have finished. If so, the service's state contains no changes
-    /// beyond the applied index.
+    /// Whether the window is empty, so that the state has no changes beyond the applied index.
     #[inline]
-    pub(super) fn is_settled(&self) -> bool {
+    pub(super) fn is_drained(&self) -> bool {
         self.window.is_empty()
     }
 
-    /// Returns whether all scheduled work has finished, including the reads that run on a copy of
-    /// the service's state.
+    /// Whether all work has finished, including reads on views.
     #[inline]
     pub(super) fn is_idle(&self) -> bool {
-        self.is_settled() && self.views.is_empty()
+        self.is_drained() && self.views.is_empty()
     }
 
-    /// Whether `work` can be executed directly, without scheduling: it is too cheap to be worth a
-    /// worker thread, and no scheduled work is in flight.
+    /// Whether `work` can skip the scheduler, because it is cheap and nothing is in flight.
     #[inline]
     pub(super) fn is_bypassed(&self, service: &dyn Partitions, work: &Work) -> bool {
-        self.is_idle()
-            && match work {
-                Work::Apply(
-                    bundle @ Committed {
-                        entry, body, part, ..
-                    },
-                ) if is_bundle(work) => {
-                    let mut items = Items::new(body, entry.request.operations());
-                    items.by_ref().take(part.position.into()).for_each(drop);
-                    bundle.count_for(self.me) == 0
-                        || catch(|| service.are_shorter(body, items, self.cost_min))
-                            .unwrap_or(false)
-                }
-                _ => Request::of(work, self.me)
-                    .is_none_or(|request| cost(service, request.body) < self.cost_min),
+        if !self.is_idle() {
+            return false;
+        }
+
+        match work {
+            Work::Apply(bundle) if is_bundle(work) => {
+                let body = &bundle.body;
+                let mut items = Items::new(body, bundle.entry.request.operations());
+                items
+                    .by_ref()
+                    .take(bundle.part.position.into())
+                    .for_each(drop);
+                bundle.count_for(self.me) == 0
+                    || catch(|| service.are_shorter(body, items, self.cost_min)).unwrap_or(false)
             }
+            _ => Request::of(work, self.me)
+                .is_none_or(|request| cost(service, request.body) < self.cost_min),
+        }
     }
 
-    /// Decides how `work` proceeds: it enters the scheduler's window of work in progress, waits
-    /// outside, runs at once, or is split into its operations.
     pub(super) fn route(
         &mut self,
         lender: &mut Lender<'_>,
@@ -346,36 +310,46 @@ impl Scheduler {
         if is_bundle(work) {
             return Route::Split;
         }
+
         if self.outlives_view(work) {
-            lender.counters.waits_for_old_views +=
-                u64::from(!std::mem::replace(&mut self.is_held_up, true));
-            return Route::Wait;
+            return self.stall(&mut lender.counters.waits_for_old_views);
         }
         if self.window.len() >= WINDOW_MAX {
-            lender.counters.waits_for_full_window +=
-                u64::from(!std::mem::replace(&mut self.is_held_up, true));
-            return Route::Wait;
+            return self.stall(&mut lender.counters.waits_for_full_window);
         }
-        self.is_held_up = false;
+        self.is_stalled = false;
+
         if !self.window.is_empty() {
-            let plan = if self.is_draining {
-                None
-            } else {
-                self.plan(lender, work)
-            };
-            return plan.map_or(Route::Wait, Route::Schedule);
+            if self.is_draining {
+                return Route::Wait;
+            }
+            return self.plan(lender, work).map_or(Route::Wait, Route::Schedule);
         }
-        (self.last, self.number) = ((lender.applied.0, lender.sessions.time()), lender.applied.1);
-        (self.expiry_of_new, self.is_draining) = (Instant::FAR_FUTURE, false);
+
+        self.last = LogPoint {
+            index: lender.applied,
+            time: lender.sessions.time(),
+        };
+        self.number = lender.number;
+        self.expiry_of_new = Instant::FAR_FUTURE;
+        self.is_draining = false;
         match self.plan(lender, work) {
-            Some(plan) if self.pays(lender.service, plan, upcoming) => Route::Schedule(plan),
+            Some(plan) if self.is_worth_scheduling(lender.service, plan, upcoming) => {
+                Route::Schedule(plan)
+            }
             _ => Route::Now,
         }
     }
 
-    /// Adds work to the scheduler's reorder buffer, and returns its ticket (serial number).
-    /// `translated` is the address at which this node reaches the client of the work's log entry,
-    /// if a NAT makes it differ from the address in the entry.
+    fn stall(&mut self, counter: &mut u64) -> Route {
+        if !self.is_stalled {
+            self.is_stalled = true;
+            *counter += 1;
+        }
+        Route::Wait
+    }
+
+    /// Appends `work` to the window. `translated` is the client's NAT address, if any.
     pub(super) fn push(
         &mut self,
         sessions: &SessionTable,
@@ -386,41 +360,10 @@ impl Scheduler {
             request
                 .head
                 .session
-                .is_none_or(|session| self.leaves_alone(session))
+                .is_none_or(|session| self.is_unfenced(session))
         });
-        if let Work::Apply(Committed {
-            index, entry, body, ..
-        }) = &work
-        {
-            (self.last, self.number) = ((*index, self.last.1.max(entry.time)), self.number + 1);
-            match (entry.kind, entry.request.session) {
-                (EntryKind::Request, Some(session)) => self.fences.push(self.number, session),
-                (EntryKind::SessionOpen, nonce) => {
-                    let own = Some(SessionTerms::of(nonce).expiry).filter(|own| !own.is_zero());
-                    let expiry = sessions
-                        .limits()
-                        .session_expiry
-                        .min(own.unwrap_or(Duration::MAX));
-                    self.expiry_of_new = self.expiry_of_new.min(self.last.1 + expiry);
-                }
-                (EntryKind::Tick, _) => {
-                    let updates = TickEntry::parse(body)
-                        .into_iter()
-                        .flat_map(|tick_entry| tick_entry.updates);
-                    // The end of a session excludes every seq.
-                    for update in updates.filter(|update| update.end.is_some()) {
-                        self.fences.push(
-                            self.number,
-                            Session {
-                                client: update.client,
-                                seq: u64::MAX,
-                                first_unacked: u64::MAX,
-                            },
-                        );
-                    }
-                }
-                _ => {}
-            }
+        if let Work::Apply(committed) = &work {
+            self.track_entry(sessions, committed);
         }
         let state = if may_overtake {
             State::Waiting
@@ -439,29 +382,67 @@ impl Scheduler {
         self.first + self.window.len() as u64 - 1
     }
 
-    /// Returns `false` if an earlier log entry that is still in the scheduler could cause `request`
-    /// to be refused, for example as a duplicate. Returns `true` otherwise.
-    fn leaves_alone(&self, request: Session) -> bool {
+    /// Advances past an entry, recording how it may affect the sessions of later requests.
+    #[inline]
+    fn track_entry(&mut self, sessions: &SessionTable, committed: &Committed) {
+        let entry = &committed.entry;
+        self.last.index = committed.index;
+        self.last.time = self.last.time.max(entry.time);
+        self.number += 1;
+
+        match (entry.kind, entry.request.session) {
+            (EntryKind::Request, Some(session)) => self.fences.push(self.number, session),
+            (EntryKind::SessionOpen, nonce) => {
+                let requested = SessionTerms::of(nonce).expiry;
+                let limit = sessions.limits().session_expiry;
+                let expiry = if requested.is_zero() {
+                    limit
+                } else {
+                    limit.min(requested)
+                };
+                self.expiry_of_new = self.expiry_of_new.min(self.last.time + expiry);
+            }
+            (EntryKind::Tick, _) => {
+                let updates = TickEntry::parse(&committed.body)
+                    .into_iter()
+                    .flat_map(|tick_entry| tick_entry.updates);
+                for update in updates.filter(|update| update.end.is_some()) {
+                    // Closing a session excludes every seq.
+                    let fence = Session {
+                        client: update.client,
+                        seq: u64::MAX,
+                        first_unacked: u64::MAX,
+                    };
+                    self.fences.push(self.number, fence);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether no entry in the window could get `request` refused, for example as a duplicate.
+    fn is_unfenced(&self, request: Session) -> bool {
         !guard!("copy-overtakes-original", self.fences.exclude(request)) || mutated!(CopiesOvertake)
     }
 
-    /// Whether `work` is a log entry that must wait, because its index or time is too far ahead of
-    /// a read that is still running. The oldest read that runs on a view (a frozen copy of the
-    /// state) sets the limit.
+    /// Whether `work` is too far ahead of the oldest read that is running on a view.
     fn outlives_view(&self, work: &Work) -> bool {
-        let (Some((_, (index, time))), Work::Apply(next)) = (self.views.iter().min(), work) else {
+        let Some(ViewRead { at, .. }) = self.views.iter().min() else {
             return false;
         };
-        next.index > index + VIEW_ENTRIES_MAX || next.entry.time > *time + VIEW_AGE_MAX
+        let Work::Apply(next) = work else {
+            return false;
+        };
+        next.index > at.index + VIEW_ENTRIES_MAX || next.entry.time > at.time + VIEW_AGE_MAX
     }
 
-    /// Returns which parts of the service's state `work` reads or writes, and its estimated
-    /// execution time. Returns `None` if `work` must run alone, because it needs the whole state or
-    /// changes how later work is executed.
+    /// Returns `None` if `work` must run alone, because it needs the whole state or affects how
+    /// later work is executed.
     fn plan(&self, lender: &mut Lender<'_>, work: &Work) -> Option<Plan> {
-        if !lender.health.is_sound() {
+        if !lender.health.is_healthy() {
             return None;
         }
+
         let expiry = lender
             .sessions
             .next_expiry()
@@ -482,15 +463,17 @@ impl Scheduler {
             }
             _ => return None,
         };
+
         let may_expire = guard!(
             "job-overtakes-expiry",
-            self.last.1.max(committed.entry.time) >= expiry
+            self.last.time.max(committed.entry.time) >= expiry
         ) && !mutated!(ExpiryOvertaken);
         if may_expire || lender.health.skips(committed.index) {
             return None;
         }
+
         let mut plan = Plan::default();
-        let mut call_back = |client, end| {
+        let mut claim_callback = |client, end| {
             let set = catch(|| lender.service.of_session(ClientId(client), end)).ok()?;
             plan.claim.add(Claim::new(Class::Write, set));
             Some(())
@@ -507,16 +490,14 @@ impl Scheduler {
                 guard!("job-overtakes-eviction");
                 return None;
             }
-            EntryKind::SessionOpen => call_back(committed.index, None)?,
+            EntryKind::SessionOpen => claim_callback(committed.index, None)?,
             EntryKind::Tick => {
                 let tick_entry = TickEntry::parse(&committed.body)
                     .filter(|tick_entry| tick_entry.clock.is_none())?;
-                for update in tick_entry
-                    .updates
-                    .iter()
-                    .filter(|update| update.end.is_some())
-                {
-                    call_back(update.client, update.end)?;
+                for update in tick_entry.updates.iter() {
+                    if update.end.is_some() {
+                        claim_callback(update.client, update.end)?;
+                    }
                 }
             }
         }
@@ -527,7 +508,7 @@ impl Scheduler {
         let Some(request) = Request::of(work, self.me) else {
             return Some(Plan::default());
         };
-        // A panic occurs again when the request is executed, as on a replica without workers.
+        // A panic will recur when the request executes, just as it would without workers.
         let set = catch(|| service.of_request(request.body)).ok()??;
         Some(Plan {
             claim: Claim::new(request.class, set),
@@ -535,10 +516,9 @@ impl Scheduler {
         })
     }
 
-    /// Whether it pays to schedule a request for the worker threads while no other request is
-    /// scheduled. It does if the request takes long, or if it is of medium cost and an upcoming
-    /// request can run in parallel with it.
-    fn pays(
+    /// Whether a request is worth scheduling into an empty window: either it is long, or it is
+    /// medium and an upcoming request can run alongside it.
+    fn is_worth_scheduling(
         &mut self,
         service: &dyn Partitions,
         plan: Plan,
@@ -551,9 +531,10 @@ impl Scheduler {
             self.known_dependent -= 1;
             return false;
         }
+
         let mut dependent = 0;
         let plans = upcoming
-            .take(SIGHT)
+            .take(LOOKAHEAD)
             .take_while(|work| !is_bundle(work))
             .map_while(|work| self.plan_request(service, work));
         for other in plans.filter(|other| other.cost >= self.cost_min) {
@@ -562,47 +543,48 @@ impl Scheduler {
             }
             dependent += 1;
         }
+
         self.known_dependent = dependent;
         false
     }
 
-    /// Returns the scheduler's next action: finish (retire) the oldest pending work in log order,
-    /// or start a request on a worker thread or on this thread.
     pub(super) fn next(&mut self, lender: &mut Lender<'_>) -> Option<Next> {
         let first = self.window.front()?;
-        let retires = match first.state {
+        let should_retire = match first.state {
             State::Running => false,
-            // Workers get their jobs first, so that they are busy while this thread retires.
+            // Dispatch first, to keep the workers busy while this thread retires.
             State::Read | State::Written(_) => return self.search(lender).or(Some(Next::Retire)),
-            // No earlier entry is left that could exclude the request.
+            // No earlier entry remains that could exclude the request.
             State::Waiting | State::InOrder => {
-                !lender.health.is_sound()
+                !lender.health.is_healthy()
                     || !self.suits_worker(first)
                     || !self.may_start(lender, first)
                     || self.leads_chain()
             }
         };
-        if retires {
+        if should_retire {
             return Some(Next::Retire);
         }
+
         if std::mem::take(&mut self.has_retired) {
-            self.searched = Default::default();
+            self.searched = Searched::default();
         }
         self.search(lender)
     }
 
-    /// Finds and starts the oldest waiting request that may run now and conflicts with no earlier
-    /// request in the scheduler.
+    /// Starts the oldest waiting request that is allowed to run and has no earlier conflict.
     fn search(&mut self, lender: &mut Lender<'_>) -> Option<Next> {
-        if !lender.health.is_sound() {
+        if !lender.health.is_healthy() {
             return None;
         }
-        let (mut position, mut earlier) = self.searched;
+
+        let mut position = self.searched.len;
+        let mut earlier = self.searched.claims;
         let mut found = false;
         for slot in self.window.range(position..) {
-            let waits = matches!(slot.state, State::Waiting)
+            let is_waiting = matches!(slot.state, State::Waiting)
                 || position == 0 && matches!(slot.state, State::InOrder);
-            found = waits
+            found = is_waiting
                 && !guard!("job-overtakes-conflict", slot.claim.conflicts_with(earlier))
                 && self.may_start(lender, slot);
             if found {
@@ -611,26 +593,32 @@ impl Scheduler {
             earlier.add(slot.claim);
             position += 1;
         }
-        self.searched = (position, earlier);
-        // If all earlier slots are done, let them retire first. The request may begin a chain,
-        // which `next` checks only for the first slot.
+        self.searched = Searched {
+            len: position,
+            claims: earlier,
+        };
+        // If all earlier slots are done, let them retire first: the request may lead a chain, which
+        // `next` only checks for the first slot.
         let is_next = self
             .window
             .range(..position)
             .all(|slot| matches!(slot.state, State::Read | State::Written(_)));
-        (found && (position == 0 || !is_next)).then(|| self.start(lender, position))
+        if !found || position > 0 && is_next {
+            return None;
+        }
+        Some(self.start(lender, position))
     }
 
-    /// Removes the oldest work from the scheduler's queue, and returns it for the applier to
-    /// finish.
     pub(super) fn pop(&mut self) -> Retired {
         let slot = self
             .window
             .pop_front()
             .expect("only a slot in the window retires");
         self.fences.retire(slot.number);
-        (self.searched.0, self.has_retired) = (self.searched.0.saturating_sub(1), true);
+        self.searched.len = self.searched.len.saturating_sub(1);
+        self.has_retired = true;
         self.first += 1;
+
         let started = match slot.state {
             State::Read => Some(Started::Read),
             State::Written(job) => Some(Started::Write(job)),
@@ -645,17 +633,21 @@ impl Scheduler {
         }
     }
 
-    /// Takes back a request that a worker thread has executed, and returns the state partitions
-    /// that it had borrowed to `service`.
+    /// Takes back a finished job and returns its partitions to `service`.
     pub(super) fn complete(&mut self, service: &mut dyn Partitions, mut job: Box<Job>) {
-        self.long_jobs -= usize::from(job.cost() >= LONG);
+        if job.cost() >= LONG {
+            self.long_jobs -= 1;
+        }
         if job.is_on_view() {
-            return self.views.retain(|(ticket, _)| *ticket != job.ticket());
+            self.views.retain(|read| read.ticket != job.ticket());
+            return;
         }
+
         let position = (job.ticket() - self.first) as usize;
-        if position < self.searched.0 {
-            self.searched = Default::default();
+        if position < self.searched.len {
+            self.searched = Searched::default();
         }
+
         let slot = &mut self.window[position];
         if !job.has_panicked() {
             slot.claim = Claim::default();
@@ -667,21 +659,19 @@ impl Scheduler {
         };
     }
 
-    /// Keeps the job of a finished write, so that a later job can reuse its memory.
     pub(super) fn recycle(&mut self, mut job: Box<Job>) {
         if self.spare.len() < WINDOW_MAX && job.clear() {
             self.spare.push(job);
         }
     }
 
-    /// Whether a request should run on a worker. A long request always does. A request of medium
-    /// cost does only if long requests do not occupy all workers.
+    /// Long requests always use a worker; medium ones only if long ones don't occupy them all.
     fn suits_worker(&self, slot: &Slot) -> bool {
         slot.cost >= LONG || slot.cost >= self.cost_min && self.long_jobs < self.workers
     }
 
-    /// Whether the request in `slot` may start now, because it is certain to get the same result as
-    /// in log order. The caller has checked that the state partitions which it needs are free.
+    /// Whether starting the request now gives the same result as in log order, assuming that its
+    /// partitions are free.
     fn may_start(&self, lender: &Lender<'_>, slot: &Slot) -> bool {
         let is_admitted = match &slot.work {
             Work::Apply(committed) => {
@@ -691,7 +681,7 @@ impl Scheduler {
                     .is_none_or(|session| lender.sessions.would_admit(session, request.key))
             }
             Work::Query(read) => {
-                // In its turn, a read that misses a deadline is postponed.
+                // A read that misses a deadline waits for its turn and is then postponed.
                 let timers = slot
                     .claim
                     .partitions()
@@ -707,7 +697,8 @@ impl Scheduler {
             } => true,
             _ => false,
         };
-        let is_due = |timer: Option<Instant>| timer.is_some_and(|at| at <= slot.at.1);
+
+        let is_due = |timer: Option<Instant>| timer.is_some_and(|at| at <= slot.at.time);
         let has_own_timer = || {
             slot.claim
                 .partitions()
@@ -722,39 +713,40 @@ impl Scheduler {
             )
     }
 
-    /// Whether the oldest scheduled request should run on the calling thread instead of a worker
-    /// thread. It does so only if all other scheduled requests are waiting for it, because a worker
-    /// would then only add delay.
+    /// Whether to run the oldest request inline, because everything else is waiting for it and a
+    /// worker would only add latency.
     ///
-    /// If the request is short and many others are waiting, this method also sets `is_draining`.
-    /// The scheduler then accepts no new work until they have finished.
+    /// Starts draining the window if the request is short and the chain is long.
     fn leads_chain(&mut self) -> bool {
         let Slot { claim, cost, .. } = self.window[0];
         let mut length = 0;
-        for slot in self
+        let followers = self
             .window
             .range(1..)
-            .filter(|slot| slot.claim != Claim::default())
-        {
+            .filter(|slot| slot.claim != Claim::default());
+        for slot in followers {
             if !slot.claim.conflicts_with(claim) {
                 return false;
             }
-            length += usize::from(slot.cost >= self.cost_min);
+            if slot.cost >= self.cost_min {
+                length += 1;
+            }
         }
-        self.is_draining |= cost < LONG && length >= CHAIN_MIN;
-        cost < LONG || claim.is_write() && cost < CHAIN_COST_MAX && length >= CHAIN_MIN
+
+        let is_long_chain = length >= CHAIN_MIN;
+        if cost < LONG && is_long_chain {
+            self.is_draining = true;
+        }
+        cost < LONG || claim.is_write() && cost < CHAIN_COST_MAX && is_long_chain
     }
 
-    /// Starts the request at `position` in the scheduler's queue: borrows the partitions of the
-    /// service's state that it needs, and creates its job. The result says whether a worker thread
-    /// or this thread runs the job.
+    /// Borrows the partitions for the request at `position` and creates its job.
     fn start(&mut self, lender: &mut Lender<'_>, position: usize) -> Next {
         let is_for_worker = self.suits_worker(&self.window[position]);
         let ticket = self.first + position as u64;
         let slot = &mut self.window[position];
         let request = Request::of(&slot.work, self.me).expect("only requests start");
         let partitions = slot.claim.partitions();
-        let (index, time) = slot.at;
         let mut view = None;
         if request.class == Class::Read && slot.cost >= LONG {
             if self.views.len() < VIEWS_MAX {
@@ -762,27 +754,30 @@ impl Scheduler {
                     .ok()
                     .flatten();
             }
-            lender.counters.long_reads_without_view += u64::from(view.is_none());
+            if view.is_none() {
+                lender.counters.long_reads_without_view += 1;
+            }
         }
         let access = match request.class {
             Class::Read if view.is_some() => Access::View,
             Class::Read => Access::Shared,
             Class::Write => Access::Exclusive,
         };
+
         let mut head = *request.head;
-        let local_read = if let Work::LocalRead { id, .. } = slot.work {
-            Some(id)
-        } else {
-            None
-        };
-        let caller = if local_read.is_some() {
-            Caller::NONE
-        } else {
-            lender.sessions.caller(&head)
+        let (local_read, caller) = match slot.work {
+            Work::LocalRead { id, .. } => (Some(id), Caller::NONE),
+            _ => (None, lender.sessions.caller(&head)),
         };
         if let Some(address) = slot.translated {
             head.client = address;
         }
+        let answer_to = if request.is_answered {
+            Some((head, lender.origin.with_timing(slot.work.timing())))
+        } else {
+            None
+        };
+
         let task = Task {
             ticket,
             cost: slot.cost,
@@ -792,28 +787,34 @@ impl Scheduler {
             body: request.body.clone(),
             context: QueryContext {
                 caller,
-                ..QueryContext::at(slot.number).with_time(time)
+                ..QueryContext::at(slot.number).with_time(slot.at.time)
             },
-            index,
-            answer_to: request
-                .is_answered
-                .then_some((head, lender.origin.with_timing(slot.work.timing()))),
-            direct_read: if let Work::Query(read) = &slot.work {
-                Some(read.clone())
-            } else {
-                None
+            index: slot.at.index,
+            answer_to,
+            direct_read: match &slot.work {
+                Work::Query(read) => Some(read.clone()),
+                _ => None,
             },
             local_read,
         };
         let job = Job::new(task, lender.reply_max, self.spare.pop());
-        slot.state = State::Running;
+
         if access == Access::View {
-            (slot.state, slot.claim) = (State::Read, Claim::default());
-            self.views.push((ticket, slot.at));
+            slot.state = State::Read;
+            slot.claim = Claim::default();
+            self.views.push(ViewRead {
+                ticket,
+                at: slot.at,
+            });
+        } else {
+            slot.state = State::Running;
         }
-        self.long_jobs += usize::from(slot.cost >= LONG);
-        lender.counters.requests_on_workers += u64::from(is_for_worker);
+        if slot.cost >= LONG {
+            self.long_jobs += 1;
+        }
+
         if is_for_worker {
+            lender.counters.requests_on_workers += 1;
             Next::Dispatch(job)
         } else {
             Next::Run(job)
@@ -821,14 +822,15 @@ impl Scheduler {
     }
 }
 
-/// Whether `work` is a bundle (an entry with several operations). Only single operations are
-/// scheduled for parallel execution.
 #[inline]
 fn is_bundle(work: &Work) -> bool {
-    matches!(work, Work::Apply(of) if matches!(of.entry.request.bundling, Bundling::Bundle { .. }))
+    let Work::Apply(committed) = work else {
+        return false;
+    };
+    matches!(committed.entry.request.bundling, Bundling::Bundle { .. })
 }
 
-/// The service's estimate of the time for a request; zero if the service panics.
+/// The service's estimate of a request's execution time, or zero if it panics.
 #[inline]
 fn cost(service: &dyn Partitions, request: &[u8]) -> Duration {
     catch(|| service.cost(request)).unwrap_or_default()

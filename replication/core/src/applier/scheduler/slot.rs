@@ -1,4 +1,4 @@
-//! Work in the scheduler's window, and the partitions that it claims.
+//! Entries of the scheduler's window, and their claims on partitions.
 
 use std::time::Duration;
 
@@ -11,49 +11,42 @@ use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{EntryKind, RequestHead};
 use crate::service::{Class, PartitionSet};
 
-/// One work item in the reorder buffer of the scheduler, which executes independent requests in
-/// parallel.
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) work: Work,
     pub(super) state: State,
-    /// The address at which this node reaches the entry's client, if a NAT makes it differ from the
-    /// address in the entry.
+    /// The client's NAT address, if any.
     pub(super) translated: Option<Address>,
-    /// Index and timestamp of this work item's log entry. For work without an entry, those of the
-    /// last entry before it.
-    pub(super) at: (LogIndex, Instant),
-    /// Serial number of this operation among all operations in the log. The service sees it as the
-    /// operation's index. For work without a log entry, the number of the last operation before it.
+    /// The work's entry or, if it has none, the preceding entry.
+    pub(super) at: LogPoint,
+    /// The operation number, likewise.
     pub(super) number: u64,
-    /// The partitions of the service's state that this work item reads or writes. Later items whose
-    /// access conflicts with it must wait.
+    /// Blocks later work that conflicts with it.
     pub(super) claim: Claim,
     pub(super) cost: Duration,
 }
 
-/// Execution progress of one item of work, such as a request, in the queue of the parallel
-/// scheduler.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct LogPoint {
+    pub(super) index: LogIndex,
+    pub(super) time: Instant,
+}
+
 #[derive(Debug)]
 pub(super) enum State {
-    /// The work must not overtake earlier work. It starts only when it is the oldest in the
-    /// scheduler's reorder buffer.
+    /// Must not start until it reaches the front of the window.
     InOrder,
-    /// The request waits until the parts of the service's state that it accesses (its partitions)
-    /// are free, and then starts.
+    /// May start as soon as its partitions are free.
     Waiting,
-    /// A worker thread is executing the request, and holds the partitions of the service's state
-    /// that it accesses.
+    /// A job holds its partitions.
     Running,
-    /// The request is a read. Either it has been answered, or it is still running on a private copy
-    /// of the data that it needs.
+    /// A read that has been answered or is still running on a view.
     Read,
-    /// The request is a write whose execution has finished, either normally or with a panic.
+    /// A write that finished or panicked.
     Written(Box<Job>),
 }
 
-/// The partitions of the service's state that scheduled work reads and writes, as two masks with
-/// one bit for each partition.
+/// Bitmasks of the partitions that work reads and writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Claim {
     reads: u64,
@@ -92,8 +85,7 @@ impl Claim {
     }
 }
 
-/// A client request that this node executes, unless the client's session rules it out, for example
-/// as a duplicate.
+/// A request that this node will execute, provided its session admits it.
 pub(super) struct Request<'a> {
     pub(super) head: &'a RequestHead,
     pub(super) body: &'a Bytes,
@@ -127,12 +119,16 @@ impl<'a> Request<'a> {
                 ..
             }) if entry.kind == EntryKind::Request && !entry.is_refused() => {
                 let is_answered = entry.replier == me && !replayed;
+                if entry.read_only && !is_answered {
+                    return None;
+                }
+
                 let class = if entry.read_only {
                     Class::Read
                 } else {
                     Class::Write
                 };
-                (is_answered || !entry.read_only).then_some(Self {
+                Some(Self {
                     head: &entry.request,
                     body,
                     class,

@@ -1,4 +1,4 @@
-//! Entries with several operations (docs/internals/protocol/bundles.md).
+//! Bundles (docs/internals/protocol/bundles.md).
 
 use prerequisites::sample;
 use r2p2::wire::{BundleWriter, Items};
@@ -8,17 +8,19 @@ use rand::{Rng, SeedableRng};
 use super::*;
 use crate::log::entry::Bundling;
 
-/// The seq, the status and the reply of one operation.
+/// An operation's seq, status and reply.
 type Answered = (u64, Option<ReplyStatus>, String);
 
 impl Group {
-    /// Returns the next entry: a bundle of the session 1, which node 1 answers.
+    /// Builds the next entry: a bundle from session 1, with node 1 as the replier.
     fn bundle(&mut self, first_unacked: u64, operations: &[(u64, &str)]) -> Committed {
         let mut writer = BundleWriter::default();
         for (at, (seq, body)) in operations.iter().enumerate() {
             assert!(writer.push((5 + at as u16, *seq), None, body.as_bytes(), usize::MAX));
         }
-        (self.index, self.time) = (self.index + 1, self.time + TICK);
+
+        self.index += 1;
+        self.time += TICK;
         let (mut entry, _) = self.request(1, Some((1, operations[0].0, first_unacked)), "");
         let body = Bytes::copy_from_slice(writer.as_bytes());
         let is_read = |body: &str| u32::from(Text::classify(body.as_bytes()) == Class::Read);
@@ -27,15 +29,14 @@ impl Group {
             .zip(0..)
             .map(|((_, body), at)| is_read(body) << at)
             .sum();
-        (entry.request.bundling, entry.request.body_len) = (
-            Bundling::Bundle {
-                count: writer.count(),
-                reads,
-                refused: 0,
-            },
-            body.len() as u32,
-        );
+        entry.request.bundling = Bundling::Bundle {
+            count: writer.count(),
+            reads,
+            refused: 0,
+        };
+        entry.request.body_len = body.len() as u32;
         assert_eq!(Entry::parse(&entry.to_bytes()), Some(entry));
+
         Committed {
             index: self.index,
             entry,
@@ -46,7 +47,7 @@ impl Group {
         }
     }
 
-    /// Applies a bundle on all nodes, and returns the replies by packet.
+    /// Applies a bundle on every node and returns the replies, grouped by packet.
     fn apply_bundle(
         &mut self,
         first_unacked: u64,
@@ -72,12 +73,14 @@ fn execute(node: &mut Applier, bundle: &Committed) -> Vec<Vec<Answered>> {
     _ = node.handle(Work::Apply(bundle.clone()), &mut send);
     assert_eq!(node.check(), Ok(()));
     node.flush(&mut send);
-    let replies = |Received {
-                       rid,
-                       extensions,
-                       body,
-                       ..
-                   }: Received| {
+
+    let replies = |packet: Received| {
+        let Received {
+            rid,
+            extensions,
+            body,
+            ..
+        } = packet;
         let first = extensions.session.unwrap().seq;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into();
         let Some(count) = extensions.bundle else {
@@ -123,6 +126,7 @@ fn each_operation_is_executed_once_and_fenced_alone() {
         [[ok(2, "b")], [ok(3, "bc")]],
         "the copy names its first entry"
     );
+
     let (effects, packets) = group.execute(1, Some((1, 3, 2)), "append c");
     assert_eq!(
         (effects[0], &only(packets).body[..]),
@@ -156,12 +160,14 @@ fn a_long_reply_leaves_alone_and_each_has_its_own_limit() {
 fn each_write_has_its_own_index_token_and_seed_also_after_a_snapshot() {
     let mut group = opened();
     group.apply_bundle(1, &[(1, "context"), (2, "context"), (3, "context")]);
+
     let snapshot = group.nodes[0].snapshot();
     group.nodes[1] = group.applier(2);
     group.nodes[1].restore(&mut &snapshot[..]).unwrap();
     group.apply_bundle(1, &[(4, "context"), (5, "context")]);
+
     let [all, restored] = [0, 1].map(|at| group.service(at).contexts.clone());
-    // The callback for the new session has taken one token.
+    // The session callback used up one token.
     assert_eq!(
         all.iter()
             .map(|at| (at.index(), at.token()))
@@ -209,6 +215,7 @@ fn a_decision_skips_only_the_operation_that_has_panicked() {
             (5, "append c"),
         ],
     );
+
     let node = &mut group.nodes[0];
     for (position, answered) in [(1, 1), (3, 3)] {
         assert_eq!(execute(node, &bundle)[0].len(), answered);
@@ -225,6 +232,7 @@ fn a_decision_skips_only_the_operation_that_has_panicked() {
         node.restore(&mut &snapshot[..]).unwrap();
         node.handle(Work::Skip(2, skip), &mut |_, _| ()).unwrap();
     }
+
     let succeeded: Vec<_> = execute(node, &bundle)
         .concat()
         .into_iter()
@@ -245,7 +253,7 @@ fn a_key_without_the_right_to_write_gets_only_its_reads_executed() {
     );
 }
 
-/// Returns a log of two sessions with copies, dissolved bundles, long replies and panics.
+/// Generates a log of two sessions with duplicates, dissolved bundles, large replies and panics.
 fn random_log(group: &mut Group, rng: &mut SmallRng) -> Vec<Committed> {
     let mut log = Vec::new();
     let mut first_unacked = [1_u64, 1];
@@ -265,19 +273,19 @@ fn random_log(group: &mut Group, rng: &mut SmallRng) -> Vec<Committed> {
         ];
         let mut operation = || {
             seq += rng.random_range(1..3);
-            (
-                seq,
-                if seq % 61 == 0 {
-                    "boom"
-                } else {
-                    kinds[(seq * seq / 3) as usize % kinds.len()]
-                },
-            )
+            let body = if seq.is_multiple_of(61) {
+                "boom"
+            } else {
+                kinds[(seq * seq / 3) as usize % kinds.len()]
+            };
+            (seq, body)
         };
         let operations: Vec<_> = (0..2 + log.len() % 9).map(|_| operation()).collect();
+
         let mut entry = group.bundle(1, &operations);
         let named = entry.entry.request.session.as_mut().unwrap();
-        (named.client, named.first_unacked) = (1 + session as u64, first_unacked[session]);
+        named.client = 1 + session as u64;
+        named.first_unacked = first_unacked[session];
         entry.entry.request.only_reads = rng.random_ratio(1, 20);
         if rng.random_ratio(1, 4) {
             let request = RequestHead {
@@ -296,16 +304,18 @@ fn random_log(group: &mut Group, rng: &mut SmallRng) -> Vec<Committed> {
     log
 }
 
-/// Executes the log of a seed with `apply`, and skips what panics. Returns a hash of all packets,
-/// state hashes and snapshots.
+/// Runs a generated log through `apply`, skipping whatever panics, and hashes all packets, state
+/// hashes and session snapshots.
 fn transcript(seed: u64, mut apply: impl FnMut(&mut Applier, Committed, &mut Transmit<'_>)) -> u64 {
     let mut group = Group::with(|config| {
         config.settings.reply_max = 240;
         config.settings.sessions.cache_bytes_max = [300, 2000, 1 << 20][seed as usize % 3];
         config.settings.sessions.seq_window = 24;
     });
-    (0..2).for_each(|_| _ = group.open());
+    group.open();
+    group.open();
     let log = random_log(&mut group, &mut SmallRng::seed_from_u64(seed));
+
     let mut seen = Vec::new();
     let node = &mut group.nodes[0];
     for entry in log {
@@ -322,13 +332,8 @@ fn transcript(seed: u64, mut apply: impl FnMut(&mut Applier, Committed, &mut Tra
             node.handle(Work::Skip(entry.index, skip), send).unwrap();
         }
         assert_eq!(node.check(), Ok(()));
-        seen.extend(
-            node.state_hash()
-                .unwrap()
-                .to_be_bytes()
-                .into_iter()
-                .chain(node.sessions().snapshot()),
-        );
+        seen.extend(node.state_hash().unwrap().to_be_bytes());
+        seen.extend(node.sessions().snapshot());
     }
     mix_bytes(&seen)
 }
@@ -337,9 +342,9 @@ fn transcript(seed: u64, mut apply: impl FnMut(&mut Applier, Committed, &mut Tra
 fn a_bundle_has_the_same_results_whole_with_pauses_and_one_by_one() {
     for seed in sample(0..60, 6) {
         let one_by_one = transcript(seed, |node, entry, send| {
-            entry
-                .split()
-                .for_each(|operation| _ = node.handle(Work::Apply(operation), send));
+            for operation in entry.split() {
+                _ = node.handle(Work::Apply(operation), send);
+            }
         });
         let whole = transcript(seed, |node, entry, send| {
             _ = node.handle(Work::Apply(entry), send)

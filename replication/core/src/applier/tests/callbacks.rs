@@ -1,4 +1,4 @@
-//! Timers, callbacks of sessions, and messages to clients.
+//! Timers, session callbacks and events.
 
 use std::cell::RefCell;
 
@@ -6,8 +6,7 @@ use super::*;
 use crate::service::{BoxError, SessionEnd, Timeline, UnixTime};
 use crate::table::Table;
 
-/// Writes down when it is called. A request `timer ID MS` sets a timer, `tell ID TEXT` sends a
-/// message.
+/// Records its callbacks. `timer ID MS` sets a timer, and `tell ID TEXT` sends an event.
 #[derive(Default)]
 struct Diary(RefCell<String>);
 
@@ -21,11 +20,9 @@ impl StateMachine for Diary {
         let id = words[1].parse().unwrap();
         match words[0] {
             "timer" => {
+                let millis: u64 = words[2].parse().unwrap();
                 context
-                    .set_timer(
-                        id,
-                        Instant::from_nanos(words[2].parse::<u64>().unwrap() * 1_000_000),
-                    )
+                    .set_timer(id, Instant::from_nanos(millis * 1_000_000))
                     .unwrap();
             }
             "tell" => context.send_bytes(ClientId(id), words[2].to_owned()),
@@ -66,7 +63,7 @@ impl StateMachine for Diary {
     }
 }
 
-/// One node, and what it sends.
+/// A single node and the packets it has sent.
 struct Node {
     applier: Applier,
     sent: Vec<Received>,
@@ -82,7 +79,7 @@ impl Node {
         }
     }
 
-    /// Executes an entry at this time. The node answers it if it is node 1.
+    /// Applies an entry at log time `millis`. This node's id is 1.
     fn apply(
         &mut self,
         millis: u64,
@@ -101,6 +98,7 @@ impl Node {
             request,
             ..entry
         };
+
         let index = self.applier.applied() + 1;
         let sent = &mut self.sent;
         let work = Work::Apply(Committed {
@@ -134,17 +132,12 @@ impl Node {
             session,
             ..RequestHead::NONE
         };
-        self.apply(
-            millis,
-            2,
-            Entry {
-                kind: EntryKind::SessionOpen,
-                request,
-                ..Entry::term_start()
-            },
-            Bytes::new(),
-        )
-        .unwrap();
+        let entry = Entry {
+            kind: EntryKind::SessionOpen,
+            request,
+            ..Entry::term_start()
+        };
+        self.apply(millis, 2, entry, Bytes::new()).unwrap();
         self.applier.applied()
     }
 
@@ -163,19 +156,14 @@ impl Node {
             ..TickEntry::default()
         }
         .emit();
-        self.apply(
-            millis,
-            replier,
-            Entry {
-                kind: EntryKind::Tick,
-                ..Entry::term_start()
-            },
-            body,
-        )
-        .unwrap();
+        let entry = Entry {
+            kind: EntryKind::Tick,
+            ..Entry::term_start()
+        };
+        self.apply(millis, replier, entry, body).unwrap();
     }
 
-    /// Takes the calls of the service that it has written down.
+    /// Takes the callbacks recorded so far.
     fn diary(&mut self) -> String {
         self.applier.service().downcast::<Diary>().0.take()
     }
@@ -191,6 +179,7 @@ fn timers_that_are_due_fire_before_the_next_entry() {
         node.applier.apply_report().due,
         Instant::from_nanos(10_000_000)
     );
+
     node.write(20, "timer 7 50").unwrap();
     assert_eq!(node.diary(), "6@5 5@5 ");
     node.tick_entry(40, 1, &[]);
@@ -209,13 +198,15 @@ fn a_timer_in_the_past_fires_once_with_a_later_entry() {
         (node.diary(), node.applier.apply_report().due),
         (String::new(), Instant::from_nanos(10_000_001))
     );
+
     // This entry was ordered in the same batch.
     node.tick_entry(10, 1, &[]);
     assert_eq!(node.diary(), "");
     node.tick_entry(11, 1, &[]);
     node.tick_entry(12, 1, &[]);
     assert_eq!(node.diary(), "5@3 ");
-    // A timer that sets itself again in the past fires once with each entry.
+
+    // A timer that keeps rearming itself in the past fires once per entry.
     node.write(13, "timer 9 1").unwrap();
     node.tick_entry(14, 1, &[]);
     node.tick_entry(15, 1, &[]);
@@ -252,16 +243,20 @@ fn the_service_learns_why_sessions_end() {
     node.tick_entry(300, 1, &[(short, 0, false)]);
     node.tick_entry(799, 1, &[]);
     assert_eq!(node.diary(), "+1@1 +2@2 ");
+
     node.write(800, "timer 5 900").unwrap();
     assert_eq!(node.diary(), "Expired1@5 ");
+
     let third = node.open(900, 0);
     node.open(901, 0);
     assert_eq!(
         (node.diary(), long),
         ("5@6 +6@6 Evicted2@7 +7@7 ".into(), 2)
     );
+
     node.tick_entry(902, 1, &[(long, 0, false), (third, 0, true)]);
     assert_eq!(node.diary(), "Closed6@8 ");
+
     let status = |received: &Received| {
         (
             received.extensions.session.unwrap().client,
@@ -285,6 +280,7 @@ fn the_replier_sends_the_messages_of_its_entry() {
     let session = node.open(0, 0);
     node.write(1, "tell 1 elsewhere").unwrap();
     assert_eq!(node.sent, [], "node 2 sends it");
+
     let entry = Entry {
         kind: EntryKind::Request,
         ..Entry::term_start()
@@ -293,13 +289,14 @@ fn the_replier_sends_the_messages_of_its_entry() {
         .unwrap();
     node.apply(2, 1, entry, Bytes::from_static(b"tell 4 nobody"))
         .unwrap();
+
     let messages = |sent: &mut Vec<Received>| -> Vec<(u64, u64, Vec<u8>)> {
         let events = sent
             .drain(..)
             .filter(|received| received.kind == MessageType::Event);
         events
             .map(|event| (event.extensions.session.unwrap(), event.body))
-            .map(|(s, body)| (s.seq, s.first_unacked, body))
+            .map(|(session, body)| (session.seq, session.first_unacked, body))
             .collect()
     };
     assert_eq!(messages(&mut node.sent), [(2, 1, b"here".to_vec())]);
@@ -308,7 +305,8 @@ fn the_replier_sends_the_messages_of_its_entry() {
         (counters.messages_sent, counters.messages_without_session),
         (1, 1)
     );
-    // The leader retransmits no message that is acknowledged, and none for another key.
+
+    // Events aren't retransmitted once acknowledged, or to another key.
     let repeat = |node: &mut Node, key| {
         let sent = &mut node.sent;
         let gap = 1..3;
@@ -329,6 +327,7 @@ fn the_replier_sends_the_messages_of_its_entry() {
             .unwrap();
         messages(&mut node.sent)
     };
+
     node.tick_entry(3, 2, &[(session, 1, false)]);
     assert_eq!(
         [5, 0].map(|key| repeat(&mut node, key)),
@@ -343,6 +342,7 @@ fn a_timer_that_panics_can_be_skipped_with_its_entry() {
     let mut node = Node::new();
     node.write(1, "timer 13 5").unwrap();
     let snapshot = node.applier.snapshot();
+
     let panic = node.write(6, "timer 5 100").unwrap_err();
     assert!(
         panic
@@ -351,6 +351,7 @@ fn a_timer_that_panics_can_be_skipped_with_its_entry() {
         "{panic}"
     );
     assert_eq!(node.applier.halted(), Some(2));
+
     node.applier.restore(&mut &snapshot[..]).unwrap();
     node.applier
         .handle(Work::Skip(2, Skip::FIRST), &mut |_, _| ())
@@ -363,7 +364,7 @@ fn a_timer_that_panics_can_be_skipped_with_its_entry() {
     );
 }
 
-/// Takes two ids in each call. Each write sets two timers, which fire before the next entry.
+/// Generates two ids per call. Each write sets two timers, which fire before the next entry.
 #[derive(Default)]
 struct IdTaker(Vec<u128>);
 
@@ -394,8 +395,8 @@ impl StateMachine for IdTaker {
     }
 }
 
-/// Returns the ids of a write, two timers and another write, in a cluster whose timeline starts at
-/// the Unix time `start_s`.
+/// Returns the ids from a write, two timers and another write, in a timeline that starts at Unix
+/// time `start_s`.
 fn ids_in_cluster(cluster: u64, start_s: u64) -> Vec<u128> {
     let date = UnixTime::EPOCH + Duration::from_secs(start_s);
     let mut config = config(1);
@@ -425,7 +426,7 @@ fn new_ids_differ_between_uses_timers_and_clusters_and_are_keys_of_a_table() {
     assert_eq!(table.iter().map(|(id, _)| id).collect::<Vec<_>>(), rising);
     assert_eq!(table.get(&rising[5]), Some(5));
 
-    // A wrong clock makes this cluster repeat the tokens of the first.
+    // With a wrong clock, this cluster repeats the first one's tokens.
     for id in ids_in_cluster(3, start_s) {
         table.put(&id, &0);
     }

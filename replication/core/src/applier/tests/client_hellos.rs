@@ -1,4 +1,4 @@
-//! Clients that introduce themselves, and their sessions when the version changes.
+//! Client compatibility, at session start and across upgrades.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::reasons::ONLY_READS;
 use crate::service::{ClientHello, Migration, Service, SessionEnd, Typed, decode, encode};
 
-/// Declares a version of a service that notes its sessions. `Tell` sends a message to each of them,
+/// Declares a version of a service that records its sessions. `Tell` sends each of them an event,
 /// and `Sessions` is the only read.
 macro_rules! version {
     ($module:ident, $version:expr, [$($variant:ident),*], $migration:expr) => {
@@ -30,11 +30,16 @@ macro_rules! version {
                 const VERSION: u32 = $version;
 
                 fn classify(request: &Request) -> Class {
-                    if matches!(request, Request::Sessions) { Class::Read } else { Class::Write }
+                    match request {
+                        Request::Sessions => Class::Read,
+                        _ => Class::Write,
+                    }
                 }
 
                 fn apply(&mut self, _: Request, context: &mut Context<'_, u8>) -> Self::Reply {
-                    self.0.iter().for_each(|(client, _)| context.send(ClientId(*client), &7));
+                    for (client, _) in &self.0 {
+                        context.send(ClientId(*client), &7);
+                    }
                     self.0.clone()
                 }
 
@@ -46,7 +51,12 @@ macro_rules! version {
                     self.0.push((client.0, true));
                 }
 
-                fn session_closed(&mut self, client: ClientId, _: SessionEnd, _: &mut Context<'_, u8>) {
+                fn session_closed(
+                    &mut self,
+                    client: ClientId,
+                    _: SessionEnd,
+                    _: &mut Context<'_, u8>,
+                ) {
                     self.0.push((client.0, false));
                 }
 
@@ -81,7 +91,7 @@ fn named(name: &str) -> Bytes {
 }
 
 impl Group {
-    /// Two nodes with the program `S`, while the version `first` is in force.
+    /// Two nodes built from `S`, with version `first` active.
     fn running<S: Service + Default>() -> Self {
         let nodes = [1, 2]
             .map(|node| Applier::new(Typed::<S>::default(), config(node)))
@@ -105,7 +115,7 @@ impl Group {
         self.apply((Entry::settings(settings.len(), self.time), settings));
     }
 
-    /// Opens a session, and returns its id and the body of the reply.
+    /// Opens a session, returning its id and the reply body.
     fn introduce(&mut self, client_hello: Bytes) -> (u64, String) {
         let (mut entry, _) = self.open_entry(1, self.index);
         entry.request.body_len = client_hello.len() as u32;
@@ -113,7 +123,7 @@ impl Group {
         (self.index, String::from_utf8(reply.body).unwrap())
     }
 
-    /// An operation with a body of one byte, as the leader has classified it.
+    /// A one-byte operation that the leader classified as `class`.
     fn operation(
         &self,
         (session, seq): (u64, u64),
@@ -121,16 +131,11 @@ impl Group {
         request: &impl Serialize,
     ) -> (Entry, Bytes) {
         let (entry, _) = self.request(1, Some((session, seq, 1)), "?");
-        (
-            Entry {
-                read_only: class == Class::Read,
-                ..entry
-            },
-            encode(request),
-        )
+        let read_only = class == Class::Read;
+        (Entry { read_only, ..entry }, encode(request))
     }
 
-    /// Returns the status with which a write of this session is answered.
+    /// Sends a write and returns the status of its reply.
     fn status_of(&mut self, session: u64) -> Option<ReplyStatus> {
         let (_, packets) = self.apply(self.operation((session, self.index), Class::Write, &0_u8));
         packets
@@ -141,23 +146,15 @@ impl Group {
             .status
     }
 
-    /// The openings and ends of sessions that the service has seen.
+    /// The session callbacks that the service has seen.
     fn seen(&mut self, request: &impl Serialize) -> Vec<(u64, bool)> {
         let (entry, _) = self.request(1, None, "?");
-        decode(
-            &only(
-                self.apply((
-                    Entry {
-                        read_only: true,
-                        ..entry
-                    },
-                    encode(request),
-                ))
-                .1,
-            )
-            .body,
-        )
-        .unwrap()
+        let entry = Entry {
+            read_only: true,
+            ..entry
+        };
+        let (_, packets) = self.apply((entry, encode(request)));
+        decode(&only(packets).body).unwrap()
     }
 }
 
@@ -186,6 +183,7 @@ fn a_client_that_does_not_fit_is_refused_and_told_the_difference() {
             "{rejection}"
         );
     }
+
     for client_hello in [
         Bytes::new(),
         named(NAME),
@@ -195,28 +193,24 @@ fn a_client_that_does_not_fit_is_refused_and_told_the_difference() {
         let (session, rejection) = group.introduce(client_hello);
         assert_eq!((rejection.as_str(), group.status_of(session)), ("", None));
     }
+
     let counters = group.nodes[1].counters();
-    assert_eq!(
-        (
-            counters.sessions_of_other_services,
-            counters.requests_refused
-        ),
-        (3, 3)
-    );
+    assert_eq!(counters.sessions_of_other_services, 3);
+    assert_eq!(counters.requests_refused, 3);
 }
 
 #[test]
 fn the_reply_to_a_client_hello_is_not_much_longer_than_it() {
     let mut group = Group::running::<first::Greeter>();
-    let in_force = &group.nodes[0].settings().service;
+    let active = &group.nodes[0].settings().service;
     assert_eq!(
-        refusal::of_client_hello(4, &"d".repeat(999), in_force).len(),
+        refusal::of_client_hello(4, &"d".repeat(999), active).len(),
         260
     );
     assert!(
         [4, 5]
             .iter()
-            .all(|len| refusal::of_client_hello(*len, &"ä".repeat(999), in_force).ends_with('ä'))
+            .all(|len| refusal::of_client_hello(*len, &"ä".repeat(999), active).ends_with('ä'))
     );
     assert!(group.introduce(named("kv")).1.ends_with("`kv`"));
 }
@@ -224,15 +218,16 @@ fn the_reply_to_a_client_hello_is_not_much_longer_than_it() {
 #[test]
 fn the_service_sees_a_session_only_once_its_client_fits() {
     let mut group = Group::running::<swapped::Greeter>();
-    let [new, stranger] =
+    let [new, foreign] =
         [of::<swapped::Greeter>(), named("kv")].map(|client| group.introduce(client).0);
     assert_eq!(group.seen(&first::Request::Sessions), []);
-    // The version in force takes these bytes for a read.
+
+    // The active version decodes these bytes as a read.
     let write =
         |group: &Group, seq, class| group.operation((new, seq), class, &swapped::Request::Tell);
     let refusal = only(group.apply(write(&group, 1, Class::Read)).1);
 
-    // A node that restores a snapshot knows the verdicts too.
+    // The verdicts survive a snapshot.
     let snapshot = group.nodes[0].snapshot();
     group.nodes[1] = Applier::new(Typed::<swapped::Greeter>::default(), config(2));
     group.nodes[1].restore(&mut &snapshot[..]).unwrap();
@@ -248,7 +243,7 @@ fn the_service_sees_a_session_only_once_its_client_fits() {
         group.apply(write(&group, 2, Class::Write)).0,
         [Effect::Wrote; 2]
     );
-    assert_eq!(group.status_of(stranger), Some(ReplyStatus::Refused));
+    assert_eq!(group.status_of(foreign), Some(ReplyStatus::Refused));
     assert_eq!(
         group.nodes[0].replicated.digest(),
         group.nodes[1].replicated.digest()
@@ -283,15 +278,22 @@ fn an_outdated_client_misses_messages_and_ends_as_usual() {
         [of::<first::Greeter>(), of::<swapped::Greeter>()].map(|client| group.introduce(client).0);
     group.change_to::<swapped::Greeter>();
     assert_eq!(group.status_of(old), Some(ReplyStatus::Refused));
+
     let (_, packets) =
         group.apply(group.operation((new, 1), Class::Write, &swapped::Request::Tell));
     let messages = packets
         .iter()
         .filter(|packet| packet.kind == MessageType::Event);
     let messages: Vec<_> = messages
-        .map(|it| (it.extensions.session.unwrap().client, it.extensions.status))
+        .map(|event| {
+            (
+                event.extensions.session.unwrap().client,
+                event.extensions.status,
+            )
+        })
         .collect();
     assert_eq!(messages, [(old, Some(ReplyStatus::ReplyGone)), (new, None)]);
+
     group.time += group.config.settings.sessions.session_expiry;
     assert_eq!(
         group.seen(&swapped::Request::Sessions),
@@ -302,7 +304,7 @@ fn an_outdated_client_misses_messages_and_ends_as_usual() {
 #[test]
 fn a_refusal_for_lack_of_the_right_is_kept_as_the_reply() {
     let mut group = Group::running::<extended::Greeter>();
-    // The write of the first reader is one in every version. The second one may have a newer read.
+    // The first client's request is a write in every version. The second's could be a newer read.
     for (client, is_certain) in [
         (of::<first::Greeter>(), true),
         (of::<extended::Greeter>(), false),
@@ -322,7 +324,8 @@ fn a_refusal_for_lack_of_the_right_is_kept_as_the_reply() {
             (effects, reason.starts_with(ONLY_READS.as_bytes())),
             (vec![Effect::Refused; 2], is_certain)
         );
-        // The client has meanwhile got a key of the same name that may write.
+
+        // The key has since been granted write permission.
         let reply = only(group.apply((write, body)).1);
         assert_eq!(
             (reply.extensions.status, reply.body),

@@ -6,16 +6,16 @@ fn a_panic_in_apply_names_index_and_request() {
     let session = group.open();
     let (entry, body) = group.request(1, Some((session, 1, 1)), "panic \"now\"\n");
     let index = group.index + 1;
-    let time = entry.time;
     let mut sent = 0;
     let work = Work::Apply(Committed {
         index,
-        entry: Entry { time, ..entry },
+        entry,
         body,
         received: Instant::ZERO,
         replayed: false,
         part: Part::WHOLE,
     });
+
     let failure = group.nodes[0]
         .handle(work, &mut |_, _| sent += 1)
         .unwrap_err();
@@ -26,6 +26,7 @@ fn a_panic_in_apply_names_index_and_request() {
     );
     assert_eq!(&*failure.message, "asked for: panic \"now\"\n");
     assert_eq!(group.nodes[0].applied(), index - 1);
+
     let text = failure.to_string();
     let identity = entry.request.identity.to_string();
     for part in [
@@ -51,12 +52,14 @@ fn after_a_panic_in_apply_the_applier_ignores_work_until_it_is_reset() {
         replayed: false,
         part: Part::WHOLE,
     });
+
     let node = &mut group.nodes[0];
     assert!(node.handle(work.clone(), &mut |_, _| ()).is_err());
     assert_eq!(
         (node.handle(work, &mut |_, _| ()), node.halted()),
         (Ok(Effect::Halted), Some(2))
     );
+
     assert_eq!(
         node.handle(Work::Reset, &mut |_, _| ()),
         Ok(Effect::Settings)
@@ -79,12 +82,14 @@ fn a_panic_in_query_is_an_error_reply() {
         reply.body,
         b"the service panicked in a query: asked for: read panic"
     );
+
     let (_, packets) = group.execute(2, None, "read panic");
     assert!(
         packets.is_empty(),
         "the format of the C implementation has no status"
     );
-    // The node continues.
+
+    // The node keeps running.
     assert_eq!(only(group.execute(2, None, "read").1).body, b"");
     assert_eq!(group.nodes[1].counters().reads_panicked, 2);
 }
@@ -103,11 +108,13 @@ fn an_entry_can_be_skipped() {
         reply.body,
         b"the request was skipped by decision of the operator"
     );
-    // The write is not executed at another index either.
+
+    // The write isn't executed at a later index either.
     let (effects, packets) = group.apply(group.for_replier(write, 2));
     assert_eq!(effects, [Effect::Duplicate; 2]);
     assert_eq!(only(packets).raw, reply.raw);
     assert_eq!(group.service(0).text, "");
+
     group.execute(1, Some((session, 2, 2)), "append x");
     let (effects, packets) = group.execute(1, None, "append y");
     assert_eq!(effects, [Effect::Skipped; 2]);
@@ -143,6 +150,7 @@ fn the_context_is_the_same_on_all_nodes() {
     let [first, second] = group.service(0).contexts[..] else {
         panic!()
     };
+
     assert_eq!(
         group.service(1).contexts,
         [first, second],
@@ -157,6 +165,7 @@ fn the_context_is_the_same_on_all_nodes() {
         (2, Instant::from_nanos(123) + TICK + TICK)
     );
     assert_ne!(first.seed(), second.seed());
+
     let mut other = Group::with(|config| config.settings.seed = 8);
     other.execute(1, None, "context");
     assert_ne!(

@@ -24,7 +24,7 @@ use crate::log::tick_entry::SessionUpdate;
 use crate::mixing::mix_bytes;
 use crate::service::{BoxError, Class, ClientId, Context, StateMachine};
 
-/// A service that appends to a text, and panics or fails on demand.
+/// Appends to a string, and panics or fails on demand.
 #[derive(Debug, Default)]
 struct Text {
     text: String,
@@ -49,7 +49,7 @@ impl StateMachine for Text {
             ("context", _) => self.contexts.push(**context),
             _ => panic!("asked for: {request}"),
         }
-        // Only the end of the text, so that the reply fits a packet.
+        // Only the tail, so that the reply fits in a packet.
         reply.write(&self.text.as_bytes()[self.text.len().saturating_sub(8)..]);
     }
 
@@ -89,11 +89,11 @@ struct Group {
     index: LogIndex,
     time: Instant,
     config: ApplierConfig,
-    /// Entries that the nodes are told to skip.
+    /// Entries to skip.
     skipped: Vec<LogIndex>,
 }
 
-/// A packet that a client has received.
+/// A packet received by a client.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Received {
     from: u16,
@@ -107,17 +107,13 @@ struct Received {
 }
 
 impl Received {
-    /// Everything but the timing, which a reply from the cache does not have.
+    /// Everything but the timing, which cached replies don't carry.
     fn contents(&self) -> (MessageType, u16, Extensions, &[u8]) {
-        (
-            self.kind,
-            self.rid,
-            Extensions {
-                timing: None,
-                ..self.extensions
-            },
-            &self.body,
-        )
+        let extensions = Extensions {
+            timing: None,
+            ..self.extensions
+        };
+        (self.kind, self.rid, extensions, &self.body)
     }
 }
 
@@ -146,7 +142,7 @@ impl Group {
         Self::with(|_| ())
     }
 
-    /// Creates two nodes with a changed configuration.
+    /// Creates two nodes with an adjusted configuration.
     fn with(adjust: impl FnOnce(&mut ApplierConfig)) -> Self {
         let mut config = config(0);
         adjust(&mut config);
@@ -162,16 +158,14 @@ impl Group {
     }
 
     fn applier(&self, node: u16) -> Applier {
-        Applier::new(
-            Text::default(),
-            ApplierConfig {
-                me: NodeId(node),
-                ..self.config.clone()
-            },
-        )
+        let config = ApplierConfig {
+            me: NodeId(node),
+            ..self.config.clone()
+        };
+        Applier::new(Text::default(), config)
     }
 
-    /// Passes the next entry to all nodes. Returns the effect on each node, and all packets.
+    /// Applies the next entry on every node, returning their effects and all packets sent.
     fn apply(&mut self, (entry, body): (Entry, Bytes)) -> (Vec<Effect>, Vec<Received>) {
         self.index += 1;
         self.time += TICK;
@@ -188,6 +182,7 @@ impl Group {
             replayed: false,
             part: Part::WHOLE,
         };
+
         let mut packets = Vec::new();
         let mut effects = Vec::new();
         for node in &mut self.nodes {
@@ -216,12 +211,11 @@ impl Group {
         self.apply(self.request(replier, session, body))
     }
 
-    /// The service of `nodes[at]`.
     fn service(&self, at: usize) -> &Text {
         self.nodes[at].service().downcast()
     }
 
-    fn answer_again(&mut self, node: u16, request: &RequestHead) -> (Effect, Vec<Received>) {
+    fn resend_reply(&mut self, node: u16, request: &RequestHead) -> (Effect, Vec<Received>) {
         let mut packets = Vec::new();
         let mut send = |to, packet: Bytes| packets.push(receive(node, to, &packet));
         let applier = &mut self.nodes[usize::from(node) - 1];
@@ -254,16 +248,14 @@ impl Group {
 
     fn open_entry(&self, replier: u16, nonce: u64) -> (Entry, Bytes) {
         let (entry, _) = self.request(replier, Some((0, nonce, 0)), "");
-        (
-            Entry {
-                kind: EntryKind::SessionOpen,
-                ..entry
-            },
-            Bytes::new(),
-        )
+        let entry = Entry {
+            kind: EntryKind::SessionOpen,
+            ..entry
+        };
+        (entry, Bytes::new())
     }
 
-    /// `session` consists of the session's id, the seq and the first unacknowledged seq.
+    /// `session` is the session id, seq and first unacknowledged seq.
     fn request(
         &self,
         replier: u16,
@@ -292,6 +284,7 @@ impl Group {
             body_len: body.len() as u32,
             ..RequestHead::NONE
         };
+
         let read_only = Text::classify(&body) == Class::Read;
         let entry = Entry {
             kind: EntryKind::Request,
@@ -304,15 +297,10 @@ impl Group {
         (entry, body)
     }
 
-    /// The same request in another entry with another replier.
+    /// The same request with a different replier.
     fn for_replier(&self, (entry, body): (Entry, Bytes), replier: u16) -> (Entry, Bytes) {
-        (
-            Entry {
-                replier: NodeId(replier),
-                ..entry
-            },
-            body,
-        )
+        let replier = NodeId(replier);
+        (Entry { replier, ..entry }, body)
     }
 }
 

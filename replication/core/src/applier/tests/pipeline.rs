@@ -15,23 +15,17 @@ fn requests_in_flight_change_neither_state_nor_answers() {
     for seed in sample(0..200, 20) {
         let mut rng = SmallRng::seed_from_u64(seed);
         let log = random_log(&mut rng);
-        let [plain, pipelined] = [1, 20].map(|sight| {
+        let [plain, pipelined] = [1, 20].map(|lookahead| {
             let mut config = config(1);
             config.settings.sessions.seq_window = 16;
             config.settings.sessions.session_expiry = 30 * TICK;
             let mut applier = Applier::new(Remote::default(), config);
             let mut packets = Vec::new();
             for (at, work) in log.iter().enumerate() {
-                applier.look_ahead(log[at..].iter().take(rng.random_range(0..sight)));
+                applier.look_ahead(log[at..].iter().take(rng.random_range(0..lookahead)));
                 assert_eq!(applier.check(), Ok(()));
-                deepest = deepest.max(
-                    applier
-                        .service()
-                        .downcast::<Remote>()
-                        .in_flight
-                        .borrow()
-                        .len(),
-                );
+                let remote = applier.service().downcast::<Remote>();
+                deepest = deepest.max(remote.in_flight.borrow().len());
                 applier
                     .handle(work.clone(), &mut |_, packet| packets.push(packet))
                     .unwrap();
@@ -46,7 +40,7 @@ fn requests_in_flight_change_neither_state_nor_answers() {
     }
 }
 
-/// Returns a log with copies, fenced requests, seqs above the window, skipped entries and timers.
+/// Generates a log with duplicates, fenced requests, seqs above the window, skips and timers.
 fn random_log(rng: &mut SmallRng) -> Vec<Work> {
     let mut group = Group::new();
     let mut log = Vec::new();
@@ -67,10 +61,10 @@ fn random_log(rng: &mut SmallRng) -> Vec<Work> {
             1 | 2 => group.open_entry(1, index),
             _ => group.request(rng.random_range(1..=2), Some(session), body),
         };
-        log.extend(
-            rng.random_ratio(1, 30)
-                .then_some(Work::Skip(index, Skip::FIRST)),
-        );
+
+        if rng.random_ratio(1, 30) {
+            log.push(Work::Skip(index, Skip::FIRST));
+        }
         log.push(Work::Apply(Committed {
             part: Part::WHOLE,
             index,
@@ -83,7 +77,7 @@ fn random_log(rng: &mut SmallRng) -> Vec<Work> {
     log
 }
 
-/// A service that executes a request as soon as it begins, like another process would.
+/// Executes each request as soon as it begins, like an out-of-process service.
 #[derive(Default)]
 struct Remote {
     history: u64,
@@ -117,9 +111,10 @@ impl StateMachine for Remote {
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         if request == "timer" {
-            return context
+            context
                 .set_timer(context.index(), context.now() + 4 * TICK)
                 .unwrap();
+            return;
         }
         if self.in_flight.get_mut().is_empty() {
             self.begin(request, context, Class::Write);
@@ -128,14 +123,9 @@ impl StateMachine for Remote {
     }
 
     fn query(&self, _: &Bytes, context: &QueryContext, reply: &mut Reply) {
-        reply.write(
-            &self
-                .in_flight
-                .borrow_mut()
-                .pop_front()
-                .unwrap_or_else(|| self.after(context))
-                .to_be_bytes(),
-        );
+        let begun = self.in_flight.borrow_mut().pop_front();
+        let result = begun.unwrap_or_else(|| self.after(context));
+        reply.write(&result.to_be_bytes());
     }
 
     fn timer(&mut self, _: u64, context: &mut Context<'_>) {

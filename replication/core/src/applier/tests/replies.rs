@@ -6,6 +6,7 @@ fn a_session_id_is_the_index_of_its_entry() {
     group.term_start();
     let (effects, packets) = group.apply(group.open_entry(1, 77));
     assert_eq!(effects, [Effect::SessionOpened; 2]);
+
     let reply = only(packets);
     assert_eq!(
         (reply.to, reply.rid, reply.kind),
@@ -15,7 +16,7 @@ fn a_session_id_is_the_index_of_its_entry() {
     assert_eq!(
         (session.client, session.seq),
         (2, 77),
-        "the session's id, and the nonce that names the request"
+        "the session id, and the request's nonce"
     );
     assert_eq!(
         (reply.extensions.entry_index, reply.extensions.status),
@@ -99,7 +100,8 @@ fn a_sessionless_request_is_answered_in_the_format_of_the_c_implementation() {
     assert_eq!(only(packets).raw, b"\xcc\x08\x11\xc0\x00\x05\x00\x01x");
     let (_, packets) = group.execute(2, None, "read");
     assert_eq!(only(packets).raw, b"\xcc\x08\x11\xc0\x00\x05\x00\x01x");
-    // Sessionless requests are not deduplicated by the applier.
+
+    // The applier doesn't deduplicate sessionless requests.
     group.execute(1, None, "append x");
     assert_eq!(group.service(0).text, "xx");
 }
@@ -133,6 +135,7 @@ fn answers_name_the_epoch_of_the_membership() {
     let session = group.open();
     let write = group.request(1, Some((session, 1, 1)), "append x");
     assert_eq!(only(group.apply(write.clone()).1).extensions.epoch, Some(1));
+
     let before = group.nodes[0].state_hash();
     group.nodes[0]
         .handle(Work::Epoch(3), &mut |_, _| ())
@@ -145,17 +148,20 @@ fn answers_name_the_epoch_of_the_membership() {
         before,
         "the epoch is not part of the state"
     );
-    let again = only(group.answer_again(1, &write.0.request).1);
+
+    let again = only(group.resend_reply(1, &write.0.request).1);
     assert_eq!(
         again.extensions.epoch,
         Some(3),
-        "the present epoch, not that of the execution"
+        "the current epoch, not the one at execution"
     );
+
     let expired = only(group.execute(1, Some((session + 90, 1, 1)), "append x").1);
     assert_eq!(
         (expired.extensions.status, expired.extensions.epoch),
         (Some(ReplyStatus::Expired), Some(3))
     );
+
     let long = group.execute(1, Some((session, 2, 1)), "long 1000").1;
     let epochs: Vec<_> = long.iter().map(|packet| packet.extensions.epoch).collect();
     assert_eq!(
@@ -171,6 +177,7 @@ fn reply_length_at_the_limit_and_one_past_it() {
     let session = group.open();
     let (_, packets) = group.execute(1, Some((session, 1, 1)), "long 100");
     assert_eq!(only(packets).body, vec![b'L'; 100]);
+
     let write = group.request(1, Some((session, 2, 1)), "long 101");
     let (effects, packets) = group.apply(write.clone());
     assert_eq!(effects, [Effect::Wrote; 2], "the write was executed");
@@ -181,14 +188,16 @@ fn reply_length_at_the_limit_and_one_past_it() {
         b"executed, but the reply is longer than the limit of 100 bytes"
     );
     assert_eq!(
-        only(group.answer_again(2, &write.0.request).1).contents(),
+        only(group.resend_reply(2, &write.0.request).1).contents(),
         reply.contents()
     );
+
     let (_, packets) = group.execute(1, Some((session, 3, 1)), "read long 101");
     assert_eq!(
         only(packets).extensions.status,
         Some(ReplyStatus::ServiceError)
     );
+
     let (_, packets) = group.execute(1, None, "long 101");
     assert!(
         packets.is_empty(),
@@ -236,6 +245,7 @@ fn the_longest_reply_fits_a_message() {
     let (entry, body) = group.request(1, Some((session, 1, 1)), "long 65535");
     let (_, mut packets) = group.apply((entry, body));
     assert_eq!(packets.len(), 32);
+
     for first in (32..1000).step_by(64) {
         let pull = r2p2::wire::Pull::of(first..u16::MAX).unwrap();
         let work = Work::Pull {

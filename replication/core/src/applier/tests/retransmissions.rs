@@ -8,6 +8,7 @@ fn every_node_answers_a_duplicate_with_the_first_reply() {
     let write = group.request(1, Some((session, 1, 1)), "append x");
     let first = only(group.apply(write.clone()).1);
     group.execute(1, Some((session, 2, 1)), "append y");
+
     let (effects, packets) = group.apply(group.for_replier(write.clone(), 2));
     assert_eq!(effects, [Effect::Duplicate; 2]);
     let second = only(packets);
@@ -16,9 +17,10 @@ fn every_node_answers_a_duplicate_with_the_first_reply() {
         second.extensions, first.extensions,
         "the reply names the entry that executed the write"
     );
+
     // These retransmissions have no log entry.
     for node in [1, 2] {
-        let (effect, packets) = group.answer_again(node, &write.0.request);
+        let (effect, packets) = group.resend_reply(node, &write.0.request);
         assert_eq!(
             (effect, only(packets).contents()),
             (Effect::ReplyRetransmitted, first.contents())
@@ -39,7 +41,7 @@ fn a_retransmission_is_answered_at_its_present_address() {
         rid: 6,
         ..write.0.request
     };
-    let reply = only(group.answer_again(1, &retransmission).1);
+    let reply = only(group.resend_reply(1, &retransmission).1);
     assert_eq!((reply.to, reply.rid), (moved, 6));
 }
 
@@ -50,19 +52,21 @@ fn an_evicted_reply_is_answered_with_reply_gone() {
     let write = group.request(1, Some((session, 1, 1)), "append x");
     group.apply(write.clone());
     group.execute(1, Some((session, 2, 1)), "append y");
+
     let gone = |reply: Received| {
         assert_eq!(
             (reply.extensions.status, reply.body.as_slice()),
             (Some(ReplyStatus::ReplyGone), &b""[..])
         );
         assert_eq!(reply.extensions.session, write.0.request.session);
-        // The write is the entry after the one that has opened the session.
+        // The write directly follows the entry that opened the session.
         assert!(
             reply.extensions.entry_index > Some(session),
             "the client's position must cover the write"
         );
     };
-    gone(only(group.answer_again(2, &write.0.request).1));
+
+    gone(only(group.resend_reply(2, &write.0.request).1));
     let (effects, packets) = group.apply(group.for_replier(write.clone(), 2));
     assert_eq!(effects, [Effect::Duplicate; 2]);
     gone(only(packets));
@@ -84,7 +88,7 @@ fn retransmissions_without_a_reply() {
     ] {
         let (entry, _) = group.request(1, key, "append x");
         assert_eq!(
-            group.answer_again(1, &entry.request),
+            group.resend_reply(1, &entry.request),
             (Effect::NoCachedReply, vec![]),
             "{what}"
         );
@@ -94,12 +98,13 @@ fn retransmissions_without_a_reply() {
         before,
         "a retransmission changes nothing"
     );
+
     group.execute(1, Some((session, 2, 2)), "read");
     let (entry, _) = group.request(1, Some((session, 1, 1)), "append x");
     assert_eq!(
-        group.answer_again(1, &entry.request),
+        group.resend_reply(1, &entry.request),
         (Effect::NoCachedReply, vec![]),
-        "the client has given up"
+        "the client has abandoned it"
     );
 }
 
@@ -109,6 +114,7 @@ fn a_write_of_an_expired_session_is_not_executed() {
     let session = group.open();
     let write = group.request(1, Some((session, 1, 1)), "append x");
     group.apply(write.clone());
+
     group.time += SessionLimits::default().session_expiry;
     let (effects, packets) = group.apply(group.for_replier(write.clone(), 2));
     assert_eq!(effects, [Effect::Expired; 2]);
@@ -119,7 +125,8 @@ fn a_write_of_an_expired_session_is_not_executed() {
     );
     assert_eq!(reply.extensions.session, write.0.request.session);
     assert_eq!(group.service(0).text, "x");
-    let (effect, packets) = group.answer_again(1, &write.0.request);
+
+    let (effect, packets) = group.resend_reply(1, &write.0.request);
     assert_eq!(effect, Effect::ReplyRetransmitted);
     assert_eq!(only(packets).extensions.status, Some(ReplyStatus::Expired));
 }
@@ -173,6 +180,7 @@ fn a_seq_above_the_window_is_dropped() {
     let window = SessionLimits::default().seq_window;
     let (effects, _) = group.execute(1, Some((session, window, 1)), "append x");
     assert_eq!(effects, [Effect::Wrote; 2]);
+
     let (effects, packets) = group.execute(2, Some((session, window + 1, 1)), "append y");
     assert_eq!(effects, [Effect::AboveWindow; 2]);
     let reply = only(packets);

@@ -12,6 +12,7 @@ fn a_snapshot_is_the_whole_state() {
     assert_eq!(restored.state_hash(), group.nodes[0].state_hash());
     assert_eq!(restored.applied(), 2);
     assert_eq!(restored.snapshot(), bytes);
+
     group.nodes[1] = restored;
     let (effects, packets) = group.execute(2, Some((session, 1, 1)), "append x");
     assert_eq!(
@@ -27,6 +28,7 @@ fn snapshots_of_other_versions_are_refused_and_change_nothing() {
     let bytes = group.nodes[0].snapshot();
     let mut node = Applier::new(Text::default(), config(1));
     let before = node.state_hash();
+
     let mut newer = bytes.clone();
     newer[..2].copy_from_slice(&u16::to_be_bytes(9));
     let refused = node.restore(&mut &newer[..]);
@@ -38,6 +40,7 @@ fn snapshots_of_other_versions_are_refused_and_change_nothing() {
         }
         .into())
     );
+
     // The format is known, but the snapshot needs a newer version of the service.
     let mut newer = Group::with(|config| {
         config.settings = config.settings.with_service_version(Text::VERSION + 1)
@@ -56,7 +59,8 @@ fn snapshots_of_other_versions_are_refused_and_change_nothing() {
             .contains("version 2 of the service, but this program has only version 1"),
         "{refused}"
     );
-    // The layout is the same, but a later format is in force.
+
+    // The layout is the same, but a later format is active.
     let has = crate::Format::NEWEST;
     let needed = crate::Format::NEWEST.next();
     let mut newer = Group::with(|config| {
@@ -75,6 +79,7 @@ fn snapshots_of_other_versions_are_refused_and_change_nothing() {
         refused,
         Err(crate::service::Incompatibility::UnknownFormat { has, needed }.into())
     );
+
     let mut later = Applier::new(
         Text::default(),
         ApplierConfig {
@@ -95,6 +100,7 @@ fn damaged_and_stale_snapshots_are_refused() {
     group.execute(1, Some((session, 1, 1)), "append x");
     let bytes = group.nodes[0].snapshot();
     let restore = |bytes: &[u8]| Applier::new(Text::default(), config(1)).restore(&mut &*bytes);
+
     for len in 0..bytes.len() {
         assert_eq!(
             restore(&bytes[..len]),
@@ -106,19 +112,21 @@ fn damaged_and_stale_snapshots_are_refused() {
         restore(&[&bytes[..], &[0]].concat()),
         Err(RestoreError::Snapshot(SnapshotError::Damaged(_)))
     ));
+
     for at in 0..bytes.len() {
         let mut bytes = bytes.clone();
         bytes[at] ^= 0x10;
         assert!(restore(&bytes).is_err(), "byte {at}");
     }
-    // The settings of the snapshot replace those of the configuration.
+
+    // The snapshot's settings override the configuration.
     let mut other = config(1);
     other.settings.sessions.sessions_max = 1;
     let mut restored = Applier::new(Text::default(), other);
     assert_eq!(restored.restore(&mut &bytes[..]), Ok(()));
     assert_eq!(restored.settings(), group.nodes[0].settings());
-    // A snapshot older than the state is refused and changes nothing. One at the same index is
-    // accepted.
+
+    // An older snapshot is refused and changes nothing, but one at the same index is accepted.
     group.execute(1, Some((session, 2, 1)), "append y");
     let stale = Err(RestoreError::Stale {
         found: 3,
@@ -140,6 +148,7 @@ fn errors_of_the_service_while_restoring_are_reported() {
         restored.restore(&mut &bytes[..]),
         Err(RestoreError::Service("the state is invalid".into()))
     );
+
     let mut group = Group::new();
     group.execute(1, None, "append unspeakable");
     let bytes = group.nodes[0].snapshot();
@@ -148,6 +157,7 @@ fn errors_of_the_service_while_restoring_are_reported() {
         restored.restore(&mut &bytes[..]),
         Err(RestoreError::Service("it panicked: (no message)".into()))
     );
+
     let mut group = Group::new();
     group.execute(1, None, "append forgettable");
     let bytes = group.nodes[0].snapshot();

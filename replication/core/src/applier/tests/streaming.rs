@@ -20,9 +20,8 @@ fn a_frozen_state_does_not_change_and_any_reader_can_restore_it() {
             body_len: u32::try_from(body.len()).unwrap(),
             ..RequestHead::NONE
         };
-        let kind = EntryKind::Request;
         let entry = Entry {
-            kind,
+            kind: EntryKind::Request,
             read_only: false,
             mark: Default::default(),
             replier: NodeId(9),
@@ -45,6 +44,7 @@ fn a_frozen_state_does_not_change_and_any_reader_can_restore_it() {
         });
         applier.handle(work, &mut |_, _| ()).unwrap();
     };
+
     let state: Vec<u8> = (0..len).map(|at| (at / 7) as u8).collect();
     apply(&mut applier, state.clone());
     let frozen = applier.freeze();
@@ -67,7 +67,8 @@ fn a_frozen_state_does_not_change_and_any_reader_can_restore_it() {
     let (result, restored) = restore(&bytes, false, 1000);
     assert_eq!((result, restored.applied()), (Ok(()), 1));
     assert_eq!(restored.service().downcast::<Piecewise>().state, state);
-    // The error of the reader is reported, whatever the service returns.
+
+    // The reader's error is reported, whatever the service returns.
     assert_eq!(
         restore(&bytes[..bytes.len() - 5], false, 1000).0,
         Err(SnapshotError::Truncated.into())
@@ -89,7 +90,7 @@ fn a_frozen_state_does_not_change_and_any_reader_can_restore_it() {
     ));
 }
 
-/// Writes and reads its state in pieces. `reads` limits how many pieces it reads.
+/// Streams its state in pieces, reading at most `reads` of them.
 #[derive(Default)]
 struct Piecewise {
     state: Vec<u8>,
@@ -123,7 +124,7 @@ impl StateMachine for Piecewise {
         self.state.clear();
         let mut piece = [0; 999];
         for _ in 0..self.reads {
-            // This service treats an error like the end.
+            // Treat errors as EOF.
             let len = from.read(&mut piece).unwrap_or(0);
             self.state.extend_from_slice(&piece[..len]);
         }
@@ -143,7 +144,7 @@ impl SnapshotView for Pieces {
     }
 }
 
-/// Returns a few bytes at a time, and then fails or ends.
+/// Yields a few bytes at a time, then an error or EOF.
 struct Slow<'a> {
     bytes: &'a [u8],
     fails: bool,

@@ -23,8 +23,8 @@ proptest! {
         });
         group.nodes.push(group.applier(3));
         let mut sessions = vec![group.open(), group.open()];
-        // The operations in the order in which the clients send them. Each seq is used for one
-        // operation only.
+
+        // Operations in the order the clients send them, each with a unique seq.
         let mut operations = Vec::new();
         let mut next = BTreeMap::new();
         for Sent { session, read, behind, open } in sent {
@@ -36,21 +36,29 @@ proptest! {
             let body = if read { "read".to_owned() } else { format!("append {session}.{seq},") };
             operations.push(((session, *seq, seq.saturating_sub(behind).max(1)), body));
         }
-        // The log: the operations in any order, with any number of copies and any repliers.
+
+        // The log has them in any order, with any number of duplicates and any replier.
         let restore_at = restore_at.index(order.len());
         let mut replies: BTreeMap<(u64, u64), BTreeSet<Vec<u8>>> = BTreeMap::new();
         for (at, (which, replier, pause)) in order.into_iter().enumerate() {
             let (key, body) = &operations[which.index(operations.len())];
             group.time += TICK * (pause * pause) as u32;
             let (_, packets) = group.execute(replier, Some(*key), body);
-            prop_assert!(packets.iter().all(|packet| packet.from == replier), "only the replier answers");
+            prop_assert!(
+                packets.iter().all(|packet| packet.from == replier),
+                "only the replier answers"
+            );
             prop_assert!(packets.len() <= 1);
             for packet in packets {
-                if body != "read" && packet.kind == MessageType::Response && packet.extensions.status.is_none() {
+                let is_success =
+                    packet.kind == MessageType::Response && packet.extensions.status.is_none();
+                if body != "read" && is_success {
                     let index = packet.extensions.entry_index.unwrap().to_be_bytes();
-                    replies.entry((key.0, key.1)).or_default().insert([&index, &packet.body[..]].concat());
+                    let reply = [&index, &packet.body[..]].concat();
+                    replies.entry((key.0, key.1)).or_default().insert(reply);
                 }
             }
+
             if at == restore_at {
                 let bytes = group.nodes[0].snapshot();
                 let mut restored = group.applier(2);
@@ -59,19 +67,26 @@ proptest! {
             }
             for node in &group.nodes {
                 prop_assert_eq!(node.state_hash(), group.nodes[0].state_hash());
-                prop_assert!(node.sessions().cached_bytes() <= node.sessions().limits().cache_bytes_max);
-                prop_assert!(node.sessions().len() <= 3);
+                let sessions = node.sessions();
+                prop_assert!(sessions.cached_bytes() <= sessions.limits().cache_bytes_max);
+                prop_assert!(sessions.len() <= 3);
             }
-            // A retransmission gets the reply that was given before, or none.
+
+            // A retransmission gets the original reply or none.
             let (entry, _) = group.request(1, Some(*key), body);
-            let (_, packets) = group.answer_again(3, &entry.request);
+            let (_, packets) = group.resend_reply(3, &entry.request);
             for packet in packets.iter().filter(|packet| packet.extensions.status.is_none()) {
                 let index = packet.extensions.entry_index.unwrap().to_be_bytes();
                 prop_assert!(body != "read");
-                replies.entry((key.0, key.1)).or_default().insert([&index, &packet.body[..]].concat());
+                let reply = [&index, &packet.body[..]].concat();
+                replies.entry((key.0, key.1)).or_default().insert(reply);
             }
         }
-        prop_assert!(replies.values().all(|replies| replies.len() == 1), "all replies to one write are equal");
+
+        prop_assert!(
+            replies.values().all(|replies| replies.len() == 1),
+            "all replies to one write are equal"
+        );
         let text = &group.service(0).text;
         let executed: Vec<&str> = text.split_terminator(',').collect();
         let once: BTreeSet<&str> = executed.iter().copied().collect();
@@ -86,7 +101,7 @@ proptest! {
 struct Sent {
     session: prop::sample::Index,
     read: bool,
-    /// Number of earlier seqs that the client still waits for.
+    /// How many earlier seqs the client is still waiting for.
     behind: u64,
     open: bool,
 }

@@ -1,9 +1,9 @@
-//! Which work overtakes a long request, and the limits. The simulator compares the results.
+//! What may overtake a long request, and the scheduler's limits. The simulator checks the results.
 
 use super::*;
 use crate::service::{Bytewise, Needs, Parallel, ParallelMachine};
 
-/// The length of a request names its partition. `read` and `set` are long.
+/// A request's length selects its partition. `read` and `set` are long.
 impl ParallelMachine for Text {
     const PARTITIONS: usize = 2;
 
@@ -87,7 +87,7 @@ fn the_window_at_the_limit_and_one_past_it() {
     assert!(node.offer("append xy"));
 }
 
-/// An applier whose jobs end when the test says so.
+/// An applier whose jobs finish only when the test says so.
 struct Driven {
     applier: Applier,
     group: Group,
@@ -112,7 +112,7 @@ impl Driven {
         }
     }
 
-    /// Returns false if the request has to wait outside.
+    /// Returns `false` if the scheduler can't accept the request yet.
     fn offer(&mut self, body: &str) -> bool {
         let (entry, body) = self.group.request(1, None, body);
         let work = Work::Apply(Committed {
@@ -135,7 +135,7 @@ impl Driven {
             }
         }
         self.group.index += 1;
-        self.settle();
+        self.run_until_blocked();
         true
     }
 
@@ -143,10 +143,10 @@ impl Driven {
         let mut job = self.jobs.remove(position).unwrap();
         job.run();
         self.applier.complete(job, &mut collect(&mut self.answers));
-        self.settle();
+        self.run_until_blocked();
     }
 
-    fn settle(&mut self) {
+    fn run_until_blocked(&mut self) {
         while let Some(step) = self.applier.step(&mut collect(&mut self.answers)).unwrap() {
             if let Step::Dispatch(job) = step {
                 self.jobs.push_back(job);

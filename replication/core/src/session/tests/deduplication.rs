@@ -6,10 +6,12 @@ fn a_write_of_an_expired_session_is_refused() {
     let client = log.open();
     assert_eq!(log.write(client, 1, 1), Admission::Execute);
     log.record(client, 1, b"1");
-    // The reply is lost, and the session is not used until it expires.
+
+    // The reply is lost, and the session sits idle until it expires.
     log.pass(EXPIRY);
     assert_eq!(log.write(client, 1, 1), Admission::Expired);
-    // Neither time, nor later sessions, nor another seq bring the session back.
+
+    // Nothing revives the session: not time, later sessions or another seq.
     for _ in 0..10 {
         assert_ne!(log.open(), client);
         assert_eq!(log.write(client, 1, 1), Admission::Expired);
@@ -22,12 +24,13 @@ fn a_write_of_an_expired_session_is_refused() {
 fn a_late_copy_of_an_abandoned_write_is_refused() {
     let mut log = Log::new(limits());
     let client = log.open();
-    // SET 1 has seq 1. Its client gives up and sends SET 2, which acknowledges seq 1. Then a late
-    // copy of SET 1 is ordered.
+    // The client abandons seq 1 and sends seq 2, which acknowledges it. A delayed copy of seq 1 is
+    // ordered afterwards.
     assert_eq!(log.write(client, 2, 2), Admission::Execute);
     assert_eq!(log.write(client, 1, 1), Admission::BelowWindow);
     assert_eq!(log.table.lookup(client, OWNER, 1), Lookup::BelowWindow);
-    // The seq stays refused, also for reads.
+
+    // The seq stays refused, even for reads.
     assert_eq!(log.read(client, 1, 1), Admission::BelowWindow);
     log.pass(EXPIRY - 2 * TICK);
     assert_eq!(log.write(client, 1, 1), Admission::BelowWindow);
@@ -72,8 +75,9 @@ fn log_time_does_not_decrease_with_a_leader_whose_clock_is_behind() {
     log.time = Instant::ZERO;
     assert_eq!(log.write(other, 1, 1), Admission::Execute);
     assert_eq!(log.table.time(), Instant::ZERO + EXPIRY);
-    // `client` expires when it would have expired without the change of leader. The last use of
-    // `other` counts at log time, not at the new leader's earlier time.
+
+    // `client` expires on schedule despite the leader change, and the last use of `other` counts at
+    // log time rather than at the new leader's earlier time.
     log.time = Instant::ZERO + EXPIRY;
     assert_eq!(log.write(client, 1, 1), Admission::Expired);
     assert_eq!(log.write(other, 2, 1), Admission::Execute);
@@ -102,6 +106,7 @@ fn a_duplicate_gets_the_first_reply_with_its_index() {
             Lookup::Executed(expected.clone())
         );
     }
+
     assert_eq!(log.write(client, 2, 2), Admission::Execute);
     assert_eq!(
         log.write(client, 1, 1),
@@ -185,13 +190,14 @@ fn opening_a_session_at_an_earlier_index_panics() {
     table.open(5, Instant::ZERO, CLIENT, OWNER);
 }
 
-/// Ids of sessions are log indexes, so anyone can guess them.
+/// Session ids are log indices, so anyone can guess them.
 #[test]
 fn a_session_is_unknown_to_clients_with_another_key() {
     let mut log = Log::new(limits());
     let client = log.open();
     assert_eq!(log.write(client, 1, 1), Admission::Execute);
     log.record(client, 1, b"secret");
+
     for other in [0, OWNER + 1] {
         assert_eq!(log.table.lookup(client, other, 1), Lookup::NoSession);
         let before = log.table.hash();

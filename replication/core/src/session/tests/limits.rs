@@ -12,12 +12,14 @@ fn seqs_at_the_end_of_the_window_and_one_past_it() {
         Lookup::NotExecuted
     );
     assert_eq!(log.write(client, 10, 10), Admission::Execute);
-    // The refused request was not executed. It may be executed later, once.
+
+    // The rejected request can still be executed later, once.
     assert_eq!(log.write(client, 10 + WINDOW, 11), Admission::Execute);
     assert_eq!(
         log.write(client, 10 + WINDOW, 11),
         Admission::Duplicate(Remembered::Gone)
     );
+
     // The largest possible seqs.
     assert_eq!(log.write(client, u64::MAX, 11), Admission::AboveWindow);
     assert_eq!(log.write(client, u64::MAX, u64::MAX), Admission::Execute);
@@ -73,13 +75,15 @@ fn sessions_max_ends_the_least_recently_used() {
     });
     let clients = [log.open(), log.open(), log.open()];
     assert_eq!((log.table.len(), log.table.counters().evicted), (3, 0));
-    // A read and a duplicate count as use too.
+
+    // Reads and duplicates count as use too.
     assert_eq!(log.write(clients[1], 1, 1), Admission::Execute);
     assert_eq!(log.read(clients[0], 1, 1), Admission::Execute);
     assert_eq!(
         log.write(clients[1], 1, 1),
         Admission::Duplicate(Remembered::Gone)
     );
+
     let newest = log.open();
     assert_eq!((log.table.len(), log.table.counters().evicted), (3, 1));
     assert_eq!(log.write(clients[2], 1, 1), Admission::Expired);
@@ -102,13 +106,14 @@ fn a_limit_of_one_session_works() {
 
 #[test]
 fn replies_are_evicted_in_log_order() {
-    let room = 3 * (REPLY_COST + 10);
+    let capacity = 3 * (REPLY_COST + 10);
     let mut log = Log::new(SessionLimits {
-        cache_bytes_max: room,
+        cache_bytes_max: capacity,
         ..limits()
     });
     let a = log.open();
     let b = log.open();
+
     // The log order is b1, a2, a1. It differs from the order of seqs and from the age of the
     // sessions.
     for (client, seq) in [(b, 1), (a, 2), (a, 1)] {
@@ -120,8 +125,9 @@ fn replies_are_evicted_in_log_order() {
             log.table.cached_bytes(),
             log.table.counters().replies_evicted
         ),
-        (room, 0)
+        (capacity, 0)
     );
+
     assert_eq!(log.write(a, 3, 1), Admission::Execute);
     log.record(a, 3, &[]);
     assert_eq!(
@@ -138,27 +144,28 @@ fn replies_are_evicted_in_log_order() {
             Admission::Duplicate(Remembered::Reply(_))
         ));
     }
+
     // A long reply replaces several others.
     assert_eq!(log.write(b, 2, 1), Admission::Execute);
-    log.record(b, 2, &vec![0; room - REPLY_COST]);
+    log.record(b, 2, &vec![0; capacity - REPLY_COST]);
     assert_eq!(
         (log.table.cached_replies(), log.table.cached_bytes()),
-        (1, room)
+        (1, capacity)
     );
 }
 
 #[test]
 fn a_reply_longer_than_the_cache_evicts_nothing() {
-    let room = 2 * REPLY_COST;
+    let capacity = 2 * REPLY_COST;
     let mut log = Log::new(SessionLimits {
-        cache_bytes_max: room,
+        cache_bytes_max: capacity,
         ..limits()
     });
     let client = log.open();
     assert_eq!(log.write(client, 1, 1), Admission::Execute);
     log.record(client, 1, b"short");
     assert_eq!(log.write(client, 2, 1), Admission::Execute);
-    log.record(client, 2, &vec![0; room - REPLY_COST + 1]);
+    log.record(client, 2, &vec![0; capacity - REPLY_COST + 1]);
     assert_eq!(body(log.write(client, 1, 1)), b"short"[..]);
     assert_eq!(
         log.write(client, 2, 1),
@@ -201,8 +208,7 @@ fn the_end_of_a_session_frees_its_replies() {
     );
 }
 
-/// docs/internals/protocol/keys.md: a client that only opens sessions ends its own ones, not those
-/// of others.
+/// A client that keeps opening sessions only evicts its own (docs/internals/protocol/keys.md).
 #[test]
 fn a_full_table_ends_sessions_of_the_key_that_has_the_most() {
     let mut log = Log::new(SessionLimits {
@@ -221,7 +227,8 @@ fn a_full_table_ends_sessions_of_the_key_that_has_the_most() {
         assert_eq!(log.write(client, 1, 1), Admission::Execute);
     }
     assert_ne!(log.table.lookup(other, 8, 1), Lookup::NoSession);
-    // A newcomer ends a session of the greedy client too.
+
+    // A newcomer also evicts one of the greedy client's sessions.
     let newcomer = open(&mut log, 10);
     assert_ne!(log.table.lookup(newcomer, 10, 1), Lookup::NoSession);
     assert_ne!(log.table.lookup(other, 8, 1), Lookup::NoSession);
@@ -230,7 +237,8 @@ fn a_full_table_ends_sessions_of_the_key_that_has_the_most() {
         .filter(|client| log.table.lookup(**client, 9, 1) != Lookup::NoSession)
         .count();
     assert_eq!(left, 200 - 5);
-    // A restored table decides the same.
+
+    // A restored table makes the same choices.
     let mut restored = SessionTable::restore(*log.table.limits(), &log.table.snapshot()).unwrap();
     for _ in 0..3 {
         let (index, time) = log.next();
@@ -253,17 +261,12 @@ fn a_full_cache_evicts_replies_of_the_key_that_has_the_most() {
         for (owner, count) in [(2, modest), (3, 1000)] {
             let client = table.open(indexes.next().unwrap(), Instant::ZERO, address, owner);
             for (seq, index) in (1..=count).zip(&mut indexes) {
-                table.admit(
-                    Session {
-                        client,
-                        seq,
-                        first_unacked: 1,
-                    },
-                    index,
-                    Instant::ZERO,
-                    false,
-                    (address, owner),
-                );
+                let request = Session {
+                    client,
+                    seq,
+                    first_unacked: 1,
+                };
+                table.admit(request, index, Instant::ZERO, false, (address, owner));
                 table.record(client, seq, index, None, b"");
             }
         }
@@ -286,6 +289,7 @@ fn a_refusal_that_leaves_the_cache_stays_a_refusal() {
         log.write(client, seq, 1);
         log.table.record(client, seq, log.index, status, b"x");
     }
+
     log.table = SessionTable::restore(*log.table.limits(), &log.table.snapshot()).unwrap();
     assert_eq!(
         log.write(client, 1, 1),
@@ -295,7 +299,8 @@ fn a_refusal_that_leaves_the_cache_stays_a_refusal() {
         log.write(client, 2, 1),
         Admission::Duplicate(Remembered::Gone)
     );
-    // The seq that takes the refused one's bit in the ring is not refused.
+
+    // A seq that reuses the refused one's bit in the ring isn't refused.
     log.write(client, 65, 60);
     assert_eq!(
         log.write(client, 65, 60),

@@ -24,7 +24,7 @@ fn sample() -> SessionTable {
     log.table
 }
 
-/// A table, and the position in the log that updates it.
+/// A table and its position in the log.
 struct Log {
     table: SessionTable,
     index: LogIndex,
@@ -33,7 +33,7 @@ struct Log {
 
 const CLIENT: Address = Address::v4(Ipv4Addr::LOCALHOST, 4000);
 
-/// Number of the key of all clients.
+/// The client key used throughout.
 const OWNER: u32 = 7;
 
 const TICK: Duration = Duration::from_millis(1);
@@ -78,32 +78,24 @@ impl Log {
 
     fn write(&mut self, client: u64, seq: u64, first_unacked: u64) -> Admission {
         let (index, time) = self.next();
-        self.table.admit(
-            Session {
-                client,
-                seq,
-                first_unacked,
-            },
-            index,
-            time,
-            false,
-            (CLIENT, OWNER),
-        )
+        let request = Session {
+            client,
+            seq,
+            first_unacked,
+        };
+        self.table
+            .admit(request, index, time, false, (CLIENT, OWNER))
     }
 
     fn read(&mut self, client: u64, seq: u64, first_unacked: u64) -> Admission {
         let (index, time) = self.next();
-        self.table.admit(
-            Session {
-                client,
-                seq,
-                first_unacked,
-            },
-            index,
-            time,
-            true,
-            (CLIENT, OWNER),
-        )
+        let request = Session {
+            client,
+            seq,
+            first_unacked,
+        };
+        self.table
+            .admit(request, index, time, true, (CLIENT, OWNER))
     }
 
     fn record(&mut self, client: u64, seq: u64, body: &[u8]) {

@@ -23,13 +23,16 @@ proptest! {
         let mut executed = BTreeSet::new();
         let mut fences: BTreeMap<u64, u64> = BTreeMap::new();
         let restore_at = restore_at.index(steps.len());
+
         for (at, step) in steps.into_iter().enumerate() {
             let index = at as u64 + 1;
             time += step.pass;
             match step.event {
                 Event::WithoutSession => {
                     model.advance(time);
-                    tables.iter_mut().for_each(|table| { table.advance(time); });
+                    for table in &mut tables {
+                        table.advance(time);
+                    }
                 }
                 Event::Open => {
                     model.open(index, time);
@@ -47,13 +50,15 @@ proptest! {
                     let request = Session { client, seq, first_unacked };
                     let expected = model.admit(request, index, time, read_only);
                     for table in &mut tables {
-                        prop_assert_eq!(table.admit(request, index, time, read_only, (CLIENT, OWNER)), expected.clone());
+                        let actual = table.admit(request, index, time, read_only, (CLIENT, OWNER));
+                        prop_assert_eq!(actual, expected.clone());
                     }
+
                     if expected != Admission::Expired {
                         let fence = fences.entry(client).or_default();
                         *fence = first_unacked.max(*fence);
-                        // Below the first unacknowledged seq nothing is executed. Within the window
-                        // every write is executed once.
+                        // Nothing below the window is executed, and each write within it exactly
+                        // once.
                         let inside = (*fence..*fence + seq_window).contains(&seq);
                         let new = read_only || !executed.contains(&(client, seq));
                         if !executed.contains(&(client, seq)) {
@@ -65,11 +70,14 @@ proptest! {
                         if let Some(len) = reply {
                             let body = vec![index as u8; len];
                             model.record(client, seq, index, &body);
-                            tables.iter_mut().for_each(|table| _ = table.record(client, seq, index, None, &body));
+                            for table in &mut tables {
+                                table.record(client, seq, index, None, &body);
+                            }
                         }
                     }
                 }
             }
+
             if at == restore_at {
                 let restored = SessionTable::restore(limits, &tables[0].snapshot());
                 tables.push(restored.map_err(|error| TestCaseError::fail(error.to_string()))?);
@@ -79,7 +87,9 @@ proptest! {
                 prop_assert_eq!(table.check(), Ok(()));
                 prop_assert!(table.len() <= sessions_max);
                 prop_assert!(table.cached_bytes() <= cache_bytes_max);
-                prop_assert!(table.sessions.iter().all(|session| session.window.len() <= seq_window));
+                prop_assert!(
+                    table.sessions.iter().all(|session| session.window.len() <= seq_window)
+                );
                 prop_assert_eq!(table.len(), model.sessions.len());
                 prop_assert_eq!(table.cached_replies(), model.replies.len());
             }
@@ -90,7 +100,10 @@ proptest! {
     }
 
     #[test]
-    fn different_histories_have_different_hashes(len in 1usize..20, change in any::<prop::sample::Index>()) {
+    fn different_histories_have_different_hashes(
+        len in 1usize..20,
+        change in any::<prop::sample::Index>(),
+    ) {
         let run = |changed: Option<usize>| {
             let mut log = Log::new(limits());
             let client = log.open();
@@ -144,29 +157,37 @@ enum Event {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let event = prop_oneof![
-        1 => Just(Event::WithoutSession),
-        2 => Just(Event::Open),
-        20 => (0usize..6, 0u64..14, 0u64..4, any::<bool>(), prop::option::of(0usize..REPLY_COST)).prop_map(
+    let request = (
+        0usize..6,
+        0u64..14,
+        0u64..4,
+        any::<bool>(),
+        prop::option::of(0usize..REPLY_COST),
+    )
+        .prop_map(
             |(client, seq, first_unacked, read_only, reply)| Event::Request {
                 client,
                 seq,
                 first_unacked,
                 read_only,
-                reply
-            }
-        ),
+                reply,
+            },
+        );
+    let event = prop_oneof![
+        1 => Just(Event::WithoutSession),
+        2 => Just(Event::Open),
+        20 => request,
     ];
     let pass = prop_oneof![10 => Just(Duration::ZERO), 10 => Just(TICK), 1 => Just(EXPIRY - TICK)];
     (pass, event).prop_map(|(pass, event)| Step { pass, event })
 }
 
-/// The expected behaviour of a table, implemented without regard to cost.
+/// A naive reference implementation.
 #[derive(Default)]
 struct Model {
     limits: SessionLimits,
     time: Instant,
-    /// The sessions, least recently used first.
+    /// Least recently used first.
     sessions: Vec<ModelSession>,
     /// Client id, seq and reply, in log order.
     replies: Vec<(u64, u64, CachedReply)>,
@@ -265,7 +286,7 @@ impl Model {
         }
     }
 
-    /// Drops the replies that no client can request any longer.
+    /// Drops the replies that no client can ask for anymore.
     fn forget(&mut self) {
         let sessions = &self.sessions;
         self.replies.retain(|&(client, seq, _)| {

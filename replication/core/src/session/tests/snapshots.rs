@@ -12,6 +12,7 @@ fn lower_limits_end_what_exceeds_them() {
         assert_eq!(restored.hash(), table.hash());
         (table.len(), table.cached_replies())
     };
+
     let whole = sample();
     assert_eq!(lowered(|_| ()), (whole.len(), whole.cached_replies()));
     assert_eq!(lowered(|limits| limits.sessions_max = 1).0, 1);
@@ -27,7 +28,7 @@ fn lower_limits_end_what_exceeds_them() {
     assert_eq!(
         lowered(|limits| limits.session_expiry = TICK).0,
         1,
-        "the last use of the other is too long ago"
+        "the other session has been idle too long"
     );
 }
 
@@ -40,7 +41,7 @@ fn a_snapshot_of_another_version_is_refused() {
         assert_eq!(error, SnapshotError::Version { found, expected: 3 });
         assert!(
             error.to_string().contains(&format!(
-                "format version {found}, this program reads version 3"
+                "format version {found}, but this build reads version 3"
             )),
             "{error}"
         );
@@ -58,11 +59,13 @@ fn a_damaged_snapshot_is_refused() {
             "{len}"
         );
     }
+
     let longer = [&bytes[..], &[0]].concat();
     assert!(matches!(
         SessionTable::restore(limits(), &longer),
         Err(SnapshotError::Damaged(_))
     ));
+
     for at in 0..bytes.len() {
         for bit in 0..8 {
             let mut bytes = bytes.clone();
