@@ -1,16 +1,17 @@
-//! The state machine of a [`Service`]: [`Typed`]
-//! (docs/internals/protocol/upgrades.md#rolling-upgrade).
+//! [`Typed`] adapts a [`Service`] to a state machine.
 //!
-//! It decodes requests and encodes replies, and lets the service behave as the version in force:
+//! Besides decoding requests and encoding replies, it makes the service behave like the active
+//! version:
 //!
-//! | in force | executed by | requests | snapshots |
+//! | Active version | Executed by | Accepted requests | Snapshot layout |
 //! |---|---|---|---|
-//! | the service's own version | the service | all that can be decoded | its own layout |
-//! | an older one that it extends | the service | only those without new variants | without the new fields |
-//! | one before its migration | the previous service | as that one decides | as that one writes them |
+//! | The service's own | The service | All that decode | Its own |
+//! | Older, but compatible | The service | Those without new variants | Omits new fields |
+//! | Before the migration | The previous service | Delegated | Delegated |
 //!
-//! So until the version changes, the old program and the new one give the same replies, refuse the
-//! same requests, and read each other's snapshots.
+//! Until the version changes, old and new binaries therefore give the same replies, refuse the same
+//! requests and can read each other's snapshots. See
+//! docs/internals/protocol/upgrades.md#rolling-upgrade.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use bytes::Bytes;
 
 use super::BoxError;
 use super::codec::{
-    DecodeError, decode, decode_first, decode_request, encode, encode_behind, encode_into,
+    DecodeError, decode, decode_first, decode_request, encode, encode_append, encode_into,
 };
 use super::idempotency::{FrozenKeys, IdempotencyTable};
 use super::parallel::Filter;
@@ -32,126 +33,119 @@ use super::{
 use crate::reasons::{LOST_IN_UPGRADE, MISCLASSIFIED};
 use crate::service::table::{self, Entered, Summary, scope};
 
-/// The state machine of a [`Service`]: decodes requests and encodes replies.
+/// Adapts a [`Service`] to a [`StateMachine`] by decoding requests and encoding replies.
 ///
-/// A request is [refused](Reply::refuse) if the service version that the cluster currently runs
-/// does not know it. A write with an [idempotency key](super::with_key) is executed once, even if
-/// several clients with the same credential (client key) send it.
+/// Requests unknown to the active version are [refused](Reply::refuse). A write with an
+/// [idempotency key](super::with_key) runs only once, even if several clients with the same client
+/// key send it.
 #[derive(Debug, Default)]
-pub struct Typed<S>(pub S, IdempotencyTable, InForce);
+pub struct Typed<S>(pub S, IdempotencyTable, Active);
 
-/// How the service version that the cluster currently runs relates to the version that this
-/// executable implements.
+/// How the active version relates to the one this binary implements.
 #[derive(Debug, Default)]
-enum InForce {
-    /// No log entry has set the cluster's service version. The service still has its initial state,
-    /// or runs without a log.
+enum Active {
+    /// Not set yet: the service is in its initial state, or runs without a log.
     #[default]
     None,
     Own,
-    /// The cluster runs an older version of the service, which this program's version extends
-    /// compatibly.
+    /// An older version that ours extends compatibly.
     Older(Arc<Older>),
-    /// The cluster still runs the previous service, whose state has not yet been migrated to this
-    /// program's service. The field is that previous service, which holds the state and the
-    /// idempotency keys until the migration.
+    /// A version before the migration. The previous service owns the state and the idempotency keys
+    /// until then.
     Previous(Box<dyn Machine>),
 }
 
-/// The differences between this program's service and an older, compatible version of it, in the
-/// schemas of the requests, the state and the tables.
+/// Maps our schemas to those of an older, compatible version.
 #[derive(Debug, Default)]
 struct Older {
     requests: Mapping,
     state: Mapping,
-    tables: Arc<table::InForce>,
+    tables: Arc<table::ActiveLayouts>,
 }
 
-const FITS: &str = "the caller has checked that this program fits the version";
+const COMPATIBLE: &str = "the caller checked that this build is compatible with the version";
 
 impl<S: Service> Typed<S> {
     pub(super) fn new(service: S) -> Self {
-        Self(service, IdempotencyTable::default(), InForce::None)
+        Self(service, IdempotencyTable::default(), Active::None)
     }
 
     /// Decodes a [snapshot](StateMachine::snapshot) of the service's own version.
     ///
     /// # Errors
-    /// If the bytes are no such snapshot.
+    /// Fails if the bytes are not such a snapshot.
     pub fn from_snapshot(snapshot: &[u8]) -> Result<Self, DecodeError> {
-        decode(snapshot).map(|(keys, service)| Self(service, keys, InForce::Own))
+        decode(snapshot).map(|(keys, service)| Self(service, keys, Active::Own))
     }
 
-    /// Returns the wrapped service. `None` while the state still belongs to the previous version of
-    /// the service, before the [migration](Service::migration) has run.
+    /// Returns the wrapped service, or `None` if its [migration](Service::migration) hasn't run
+    /// yet.
     pub fn current(&self) -> Option<&S> {
-        (!matches!(self.2, InForce::Previous(_))).then_some(&self.0)
+        match self.2 {
+            Active::Previous(_) => None,
+            _ => Some(&self.0),
+        }
     }
 
     pub(super) fn into_parts(self) -> (S, IdempotencyTable) {
         (self.0, self.1)
     }
 
-    /// Decodes a request and its idempotency key. Returns `None` if the request is malformed, or
-    /// unknown to the service version that the cluster currently runs.
+    /// Decodes a request and its idempotency key, unless it is malformed or unknown to the active
+    /// version.
     #[inline]
-    fn known<'a>(&self, request: &'a [u8]) -> Option<(S::Request, Option<&'a str>)> {
+    fn decode_known<'a>(&self, request: &'a [u8]) -> Option<(S::Request, Option<&'a str>)> {
         match &self.2 {
-            InForce::Older(older) if !older.knows::<S>(request) => None,
+            Active::Older(older) if !older.knows::<S>(request) => None,
             _ => decode_request(request),
         }
     }
 
-    /// Compares `in_force`, the service version that the cluster currently runs, with this
-    /// program's version. There are three results: the cluster has no version yet, runs this
-    /// program's version, or runs an older one.
-    fn compare_with(in_force: &Descriptor) -> InForce {
-        match in_force.version() {
-            0 => InForce::None,
-            version if version >= S::VERSION => InForce::Own,
+    fn compare_with(active: &Descriptor) -> Active {
+        match active.version() {
+            0 => Active::None,
+            version if version >= S::VERSION => Active::Own,
             _ => {
-                if let Some(doubt) = Descriptor::of::<S>(in_force.name())
-                    .expect(FITS)
-                    .doubt(in_force)
-                {
+                let own = Descriptor::of::<S>(active.name()).expect(COMPATIBLE);
+                if let Some(doubt) = own.doubt(active) {
                     tracing::warn!("{doubt}");
                 }
-                InForce::Older(Arc::new(Older::of::<S>(in_force)))
+                Active::Older(Arc::new(Older::of::<S>(active)))
             }
         }
     }
 
-    /// Prevents worker threads from executing requests that are unknown to the service version that
-    /// the cluster currently runs. That version may be older than this program's.
+    /// Keeps worker threads from executing requests that the active version doesn't know.
     fn restrict_workers(&mut self) {
-        let older = if let InForce::Older(older) = &self.2 {
-            Some(Arc::clone(older))
-        } else {
-            None
+        let Some(partitions) = self.0.partitions() else {
+            return;
         };
-        if let Some(partitions) = self.0.partitions() {
-            partitions.restrict(older.map(|older| {
-                let tables = Arc::clone(&older.tables);
-                Filter::new(Arc::new(move |request| older.knows::<S>(request)), &tables)
-            }));
-        }
+        let Active::Older(older) = &self.2 else {
+            partitions.restrict(None);
+            return;
+        };
+
+        let tables = &older.tables;
+        let older = Arc::clone(older);
+        let is_known = Arc::new(move |request: &[u8]| older.knows::<S>(request));
+        partitions.restrict(Some(Filter::new(is_known, tables)));
     }
 
-    /// Performs the upgrade from an earlier service implementation: converts the state of
-    /// `previous` with the migration that `S` defines, and makes the result this service's state.
     fn migrate(
         &mut self,
         mut previous: Box<dyn Machine>,
         name: &str,
         context: &QueryContext,
     ) -> Result<(), String> {
-        let migration =
-            S::migration().ok_or("`migration` has returned a migration before, and none now")?;
+        let migration = S::migration()
+            .ok_or("`migration` returned `None` after previously returning `Some`")?;
         let versions = previous.versions(name)?;
-        // The previous service may itself extend the version that was in force.
+
+        // The previous service may itself be newer than the active version.
         previous.upgrade(versions.own(), context)?;
         let _layouts = self.2.enter();
         (self.0, self.1) = migration.run(previous, context);
+
         let old = versions
             .own()
             .schemas()
@@ -166,24 +160,24 @@ impl<S: Service> Typed<S> {
         Ok(())
     }
 
-    /// Appends the service's own state to `to`, in the layout of the version in force.
+    /// Appends the service's state to `to`, in the active version's layout.
     fn encode_state(&self, mut to: Vec<u8>) -> Result<Vec<u8>, String> {
-        let InForce::Older(older) = &self.2 else {
-            encode_behind(&mut to, &self.0);
+        let Active::Older(older) = &self.2 else {
+            encode_append(&mut to, &self.0);
             return Ok(to);
         };
         encode_older(&self.0, &older.state, NewVariants::Refused, to).map_err(|why| {
             format!(
-                "the previous program could not read this state: {why}. The service must store \
+                "the previous binary could not read this state: {why}. The service must store \
                  new variants only when `Context::version` is its own"
             )
         })
     }
 }
 
-impl InForce {
-    /// If the cluster runs an older version of the service, makes the tables on this thread encode
-    /// rows as that version does. This lasts until the returned guard is dropped.
+impl Active {
+    /// Makes tables on this thread encode rows in the active version's layout, until the guard is
+    /// dropped.
     #[inline]
     fn enter(&self) -> Option<Entered> {
         if let Self::Older(older) = self {
@@ -199,24 +193,22 @@ impl Older {
         let Some(old) = version.schemas() else {
             return Self::default();
         };
-        let (new, tables) = Schemas::with_tables::<S>().expect(FITS);
-        let requests = compare(old.request(), new.request(), Rules::Message).expect(FITS);
-        let state = compare(old.state(), new.state(), Rules::State).expect(FITS);
+
+        let (new, tables) = Schemas::with_tables::<S>().expect(COMPATIBLE);
+        let requests = compare(old.request(), new.request(), Rules::Message).expect(COMPATIBLE);
+        let state = compare(old.state(), new.state(), Rules::State).expect(COMPATIBLE);
+
+        let layouts = table::ActiveLayouts::new([old.state(), new.state()], &state, &tables);
         Self {
-            tables: Arc::new(table::InForce::new(
-                [old.state(), new.state()],
-                &state,
-                &tables,
-            )),
+            tables: Arc::new(layouts),
             requests,
             state,
         }
     }
 
-    /// Whether `request` is also valid in the older version of the service, because it uses no enum
-    /// variant that was added later.
+    /// Whether `request` uses only enum variants that exist in the older version.
     fn knows<S: Service>(&self, request: &[u8]) -> bool {
-        // `is_older` has no limit on nesting.
+        // Decode first, because `is_older` doesn't limit nesting.
         self.requests.added().is_none()
             || decode_request::<S::Request>(request).is_some()
                 && is_older::<S::Request>(request, &self.requests)
@@ -227,24 +219,24 @@ impl Older {
 impl<S: Service> StateMachine for Typed<S> {
     const VERSION: u32 = S::VERSION;
 
-    /// Classifies an encoded request as a read or a write. A request that cannot be decoded counts
-    /// as a write, so that every replica refuses it and caches the refusal in the session. A
-    /// retransmission is then not executed, even if a later version of the service can decode it.
+    /// Treats an undecodable request as a write, so that every replica caches its refusal in the
+    /// session. A retransmission is then never executed, even by a later version that can decode
+    /// it.
     fn classify(request: &[u8]) -> Class {
         decode_request(request).map_or(Class::Write, |(request, _)| S::classify(&request))
     }
 
     fn classify_in(version: u32, request: &[u8]) -> Class {
         if (1..S::VERSION).contains(&version)
-            && let Some(migration) =
-                S::migration().filter(|migration| version <= migration.version())
+            && let Some(migration) = S::migration()
+            && version <= migration.version()
         {
             return migration.classify(version, request);
         }
         Self::classify(request)
     }
 
-    /// Allows a request that cannot be decoded, so that its refusal names that cause instead.
+    /// Allows undecodable requests, so that they are refused for the right reason.
     fn allow_over_quota(request: &[u8]) -> bool {
         decode_request(request).is_none_or(|(request, _)| S::allow_over_quota(&request))
     }
@@ -259,28 +251,32 @@ impl<S: Service> StateMachine for Typed<S> {
     }
 
     fn repeat_reply(&self, request: &[u8], context: &QueryContext, reply: &mut Reply) -> bool {
-        if let InForce::Previous(previous) = &self.2 {
+        if let Active::Previous(previous) = &self.2 {
             return previous.repeat_reply(request, context, reply);
         }
-        let Some((_, Some(key))) = self.known(request) else {
+        let Some((_, Some(key))) = self.decode_known(request) else {
             return false;
         };
         self.1.repeat(context, key, request, reply)
     }
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
-        if let InForce::Previous(previous) = &mut self.2 {
-            return previous.apply(request, context, reply);
+        if let Active::Previous(previous) = &mut self.2 {
+            previous.apply(request, context, reply);
+            return;
         }
-        let Some((value, key)) = self.known(request) else {
-            return refuse_unknown(context, reply);
+        let Some((value, key)) = self.decode_known(request) else {
+            refuse_unknown(context, reply);
+            return;
         };
+
         if let Some(key) = key {
             self.1.expire(context.now());
             if self.1.repeat(context, key, request, reply) {
                 return;
             }
         }
+
         let _layouts = self.2.enter();
         encode_into(&self.0.apply(value, &mut context.with_events()), reply);
         if let Some(key) = key {
@@ -289,19 +285,20 @@ impl<S: Service> StateMachine for Typed<S> {
     }
 
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
-        if let InForce::Previous(previous) = &self.2 {
-            return previous.query(request, context, reply);
+        if let Active::Previous(previous) = &self.2 {
+            previous.query(request, context, reply);
+            return;
         }
-        match self.known(request) {
+        match self.decode_known(request) {
             Some((request, _)) => read(&self.0, request, context, reply),
             None => refuse_unknown(context, reply),
         }
     }
 
     fn prefetch(&self, request: &Bytes) {
-        if let InForce::Previous(previous) = &self.2 {
+        if let Active::Previous(previous) = &self.2 {
             previous.prefetch(request);
-        } else if let Some((request, _)) = self.known(request) {
+        } else if let Some((request, _)) = self.decode_known(request) {
             self.0.prefetch(&request);
         }
     }
@@ -309,7 +306,7 @@ impl<S: Service> StateMachine for Typed<S> {
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
         let _layouts = self.2.enter();
         match &mut self.2 {
-            InForce::Previous(previous) => previous.timer(id, context),
+            Active::Previous(previous) => previous.timer(id, context),
             _ => self.0.timer(id, &mut context.with_events()),
         }
     }
@@ -317,7 +314,7 @@ impl<S: Service> StateMachine for Typed<S> {
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
         let _layouts = self.2.enter();
         match &mut self.2 {
-            InForce::Previous(previous) => previous.session_opened(client, context),
+            Active::Previous(previous) => previous.session_opened(client, context),
             _ => self.0.session_opened(client, &mut context.with_events()),
         }
     }
@@ -325,28 +322,27 @@ impl<S: Service> StateMachine for Typed<S> {
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
         let _layouts = self.2.enter();
         match &mut self.2 {
-            InForce::Previous(previous) => previous.session_closed(client, reason, context),
+            Active::Previous(previous) => previous.session_closed(client, reason, context),
             _ => self
                 .0
                 .session_closed(client, reason, &mut context.with_events()),
         }
     }
 
-    /// Returns the hash of the service's state, if it has one. `None` while the cluster still runs
-    /// an older version of the service than this program's. Until the upgrade, fields that the new
-    /// version adds differ between replicas.
+    /// Returns `None` while an older version is active, because the new fields differ between
+    /// replicas until the upgrade.
     fn state_hash(&self) -> Option<u64> {
-        let is_own = matches!(self.2, InForce::None | InForce::Own);
-        is_own.then(|| {
-            self.0
-                .state_hash()
-                .or_else(|| Some(self.tables(true)?.hash))
-        })?
+        if !matches!(self.2, Active::None | Active::Own) {
+            return None;
+        }
+        self.0
+            .state_hash()
+            .or_else(|| Some(self.tables(true)?.hash))
     }
 
     fn metrics(&self, metrics: &mut Metrics) {
         match &self.2 {
-            InForce::Previous(previous) => previous.metrics(metrics),
+            Active::Previous(previous) => previous.metrics(metrics),
             _ => self.0.metrics(metrics),
         }
     }
@@ -354,12 +350,12 @@ impl<S: Service> StateMachine for Typed<S> {
     fn tables(&self, is_needed: bool) -> Option<Summary> {
         let has_tables = || Schemas::of::<S>().is_ok_and(|schemas| schemas.state().has_tables());
         match &self.2 {
-            InForce::Previous(previous) => previous.tables(is_needed),
+            Active::Previous(previous) => previous.tables(is_needed),
             _ if !has_tables() || !is_needed && self.0.state_hash().is_some() => None,
-            InForce::Older(older) => scope::inspect(|| {
+            Active::Older(older) => scope::inspect(|| {
                 encode_older(&self.0, &older.state, NewVariants::Kept, Vec::new())
             }),
-            InForce::None | InForce::Own => {
+            Active::None | Active::Own => {
                 scope::inspect(|| postcard::experimental::serialized_size(&self.0))
             }
         }
@@ -367,7 +363,7 @@ impl<S: Service> StateMachine for Typed<S> {
 
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         match &mut self.2 {
-            InForce::Previous(previous) => previous.partitions(),
+            Active::Previous(previous) => previous.partitions(),
             _ => self.0.partitions(),
         }
     }
@@ -375,18 +371,17 @@ impl<S: Service> StateMachine for Typed<S> {
     /// Encodes the service's state.
     ///
     /// # Panics
-    /// If the state cannot be written in the layout of the service version that the cluster
-    /// currently executes.
+    /// Panics if the state can't be represented in the active version's layout.
     fn snapshot(&self) -> Vec<u8> {
         let mut snapshot = Vec::new();
-        let written = if let InForce::Previous(previous) = &self.2 {
+        let written = if let Active::Previous(previous) = &self.2 {
             previous
                 .view()
                 .write(&mut snapshot)
                 .map(|()| snapshot)
                 .map_err(|error| error.to_string())
         } else {
-            encode_behind(&mut snapshot, &self.1);
+            encode_append(&mut snapshot, &self.1);
             self.encode_state(snapshot)
         };
         written.unwrap_or_else(|why| panic!("{why}"))
@@ -394,7 +389,7 @@ impl<S: Service> StateMachine for Typed<S> {
 
     fn view(&self) -> Box<dyn SnapshotView> {
         match &self.2 {
-            InForce::Previous(previous) => previous.view(),
+            Active::Previous(previous) => previous.view(),
             _ => Box::new(TypedView {
                 keys: self.1.freeze(),
                 state: self.encode_state(Vec::new()),
@@ -403,15 +398,17 @@ impl<S: Service> StateMachine for Typed<S> {
     }
 
     fn restore(&mut self, mut snapshot: &[u8]) -> Result<(), BoxError> {
-        if let InForce::Previous(previous) = &mut self.2 {
+        if let Active::Previous(previous) = &mut self.2 {
             return Ok(previous.restore_from(&mut snapshot)?);
         }
+
         let (keys, state) = decode_first(snapshot)?;
         let _layouts = self.2.enter();
         let restored = match &self.2 {
-            InForce::Older(older) => decode_older(state, &older.state),
+            Active::Older(older) => decode_older(state, &older.state),
             _ => decode(state).map_err(String::from),
         };
+
         self.0 = restored.map_err(scope::explain)?;
         self.1 = keys;
         self.restrict_workers();
@@ -422,42 +419,39 @@ impl<S: Service> StateMachine for Typed<S> {
         Versions::of::<S>(name)
     }
 
-    fn follow(&mut self, in_force: &Descriptor) {
-        match S::migration()
-            .filter(|migration| (1..=migration.version()).contains(&in_force.version()))
+    fn follow(&mut self, active: &Descriptor) {
+        if let Some(migration) = S::migration()
+            && (1..=migration.version()).contains(&active.version())
         {
-            Some(migration) => {
-                let mut previous = migration.initial();
-                previous.follow(in_force);
-                self.2 = InForce::Previous(previous);
-            }
-            None => {
-                let is_initial = matches!(
-                    std::mem::replace(&mut self.2, Self::compare_with(in_force)),
-                    InForce::None
-                );
-                // The rows of the initial state were written before the version in force was known.
-                if is_initial && matches!(&self.2, InForce::Older(older) if older.tables.differs())
-                {
-                    let _layouts = self.2.enter();
-                    self.0 = decode(&encode(&self.0))
-                        .expect("a service can read the state that it has written");
-                }
-                self.restrict_workers();
-            }
+            let mut previous = migration.initial();
+            previous.follow(active);
+            self.2 = Active::Previous(previous);
+            return;
         }
+
+        let is_initial = matches!(self.2, Active::None);
+        self.2 = Self::compare_with(active);
+
+        // Re-encode the initial rows, which were written before the active version was known.
+        if is_initial && matches!(&self.2, Active::Older(older) if older.tables.differs()) {
+            let _layouts = self.2.enter();
+            self.0 = decode(&encode(&self.0)).expect("a service can decode its own state");
+        }
+        self.restrict_workers();
     }
 
     fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), BoxError> {
-        if let InForce::Previous(previous) = &mut self.2
+        if let Active::Previous(previous) = &mut self.2
             && to.version() <= previous.version()
         {
             return Ok(previous.upgrade(to, context)?);
         }
+
         match std::mem::replace(&mut self.2, Self::compare_with(to)) {
-            InForce::Previous(previous) => self.migrate(previous, to.name(), context)?,
-            // Each replica has written to the new fields since its own restart.
-            InForce::Older(older) if older.state.added().is_some() && !mutated!(NewFieldsKept) => {
+            Active::Previous(previous) => self.migrate(previous, to.name(), context)?,
+            // Reset the new fields. They differ between replicas, because each has been writing to
+            // them since its own restart.
+            Active::Older(older) if older.state.added().is_some() && !mutated!(NewFieldsKept) => {
                 let (state, tables) = scope::collect(|| {
                     encode_older(&self.0, &older.state, NewVariants::Kept, Vec::new())
                 });
@@ -465,16 +459,16 @@ impl<S: Service> StateMachine for Typed<S> {
                 self.0 = scope::provide(tables, || decode_older(&state?, &older.state))
                     .map_err(scope::explain)?;
             }
-            InForce::None | InForce::Own | InForce::Older(_) => {}
+            Active::None | Active::Own | Active::Older(_) => {}
         }
+
         self.restrict_workers();
         Ok(())
     }
 }
 
-/// Refuses a request that the cluster's active service version does not know. The refusal text is
-/// replicated state, so it must be the same on all nodes during an upgrade. It therefore omits the
-/// cause: the old program cannot decode the request, while the new one finds it too new.
+/// The refusal text is replicated state, so it must be identical on old and new binaries. That's
+/// why it doesn't say whether the request is undecodable or just too new.
 #[cold]
 pub(super) fn refuse_unknown(context: &QueryContext, reply: &mut Reply) {
     reply.refuse(&format!(
@@ -484,11 +478,10 @@ pub(super) fn refuse_unknown(context: &QueryContext, reply: &mut Reply) {
     ));
 }
 
-/// Executes a request that the leader has classified as a read. If this node's version of the
-/// service classifies it as a write, replies with an error instead.
+/// Executes a request that the leader classified as a read, or fails it if this binary considers it
+/// a write.
 ///
-/// That error does not promise the client that the request will never be executed. A different
-/// leader may still append a retransmission of it to the log as a write.
+/// This can't be a refusal, because another leader may still log a retransmission as a write.
 #[inline]
 pub(super) fn read<S: Service>(
     service: &S,
@@ -502,10 +495,10 @@ pub(super) fn read<S: Service>(
     }
 }
 
-/// The state of a [`Typed`] at one moment.
+/// A point-in-time view of a [`Typed`].
 struct TypedView {
     keys: FrozenKeys,
-    /// The encoded state of the service, or the reason why it cannot be encoded.
+    /// The encoded service, or why encoding failed.
     state: Result<Vec<u8>, String>,
 }
 
@@ -605,17 +598,20 @@ mod tests {
         for _ in 0..2 {
             assert_eq!(decode(apply(&mut stock, &request).as_bytes()), Ok(300u32));
         }
+
         let mut restarted = Typed::<Stock>::default();
         restarted.restore(&stock.snapshot()).unwrap();
         assert_eq!(
             decode(apply(&mut restarted, &request).as_bytes()),
             Ok(300u32)
         );
+
         let another = with_key(&encode(&Request::Add("bolt".into(), 300)), "order 8");
         assert_eq!(
             decode(apply(&mut restarted, &another).as_bytes()),
             Ok(600u32)
         );
+
         let reused = apply(
             &mut restarted,
             &with_key(&encode(&Request::Add("nut".into(), 1)), "order 8"),
@@ -633,10 +629,10 @@ mod tests {
             assert!(apply(&mut stock, malformed).refused());
         }
         assert!(stock.0.0.is_empty());
-        assert!(copy_of_garbage().is_err());
+        assert!(Typed::<Stock>::default().restore(&[1, 255]).is_err());
     }
 
-    /// Keeps its last request within one more level, and returns and sends that.
+    /// Wraps each request in one more level, then stores, sends and returns it.
     #[derive(Default, Serialize, Deserialize)]
     struct Nest(Option<Box<Self>>);
 
@@ -678,6 +674,7 @@ mod tests {
                 &mut Context::new(QueryContext::at(1), &mut effects),
                 &mut reply,
             );
+
             assert_eq!(
                 (reply.refused(), reply.failed()),
                 (is_refused, is_too_deep),
@@ -701,9 +698,5 @@ mod tests {
             reply.failed() && !reply.refused(),
             "another copy may be ordered as a write"
         );
-    }
-
-    fn copy_of_garbage() -> Result<(), BoxError> {
-        Typed::<Stock>::default().restore(&[1, 255])
     }
 }

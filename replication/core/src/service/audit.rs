@@ -1,5 +1,5 @@
-//! Checks of a service that are too slow for a real node. The simulator turns them on while it
-//! executes a call a second time.
+//! Service checks that are too slow for production. The simulator enables them when it re-executes
+//! a call.
 
 use std::cell::{Cell, RefCell};
 
@@ -8,29 +8,27 @@ thread_local! {
     static FOUND: RefCell<Option<Mistake>> = const { RefCell::new(None) };
 }
 
-/// A bug in a service that affects all replicas in the same way, so that comparing replicas cannot
-/// reveal it.
+/// A service bug that affects all replicas alike, so comparing them can't reveal it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Mistake {
-    /// A table was given a key whose encoded form sorts differently from its `Ord`. The text names
-    /// the type and a remedy.
+    /// A table key's encoding sorts differently from its `Ord`. The message names the type and a
+    /// fix.
     KeyOrder(String),
-    /// A [transaction](super::Context::transaction) has failed after changing state that cannot be
-    /// rolled back. Only changes to the key-value pairs in tables are rolled back.
+    /// A [transaction](super::Context::transaction) failed after changing state other than table
+    /// rows, which can't be rolled back.
     NotUndone,
 }
 
-/// Runs `call`, a call of a service, with the slow checks turned on. Returns its result, and the
-/// first mistake that the checks found.
+/// Runs `call` with the checks enabled, and returns its result and the first bug found.
 pub fn audited<R>(call: impl FnOnce() -> R) -> (R, Option<Mistake>) {
-    /// Guard that turns the slow checks of the service off when it is dropped, also after a panic
-    /// of the service.
+    /// Disables the checks on drop, even if the service panics.
     struct On;
     impl Drop for On {
         fn drop(&mut self) {
             IS_ON.set(false);
         }
     }
+
     FOUND.set(None);
     IS_ON.set(true);
     let _on = On;

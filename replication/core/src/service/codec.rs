@@ -1,6 +1,5 @@
-//! The encoding of typed requests, replies, events and states:
-//! [postcard](https://postcard.jamesmunns.com), a compact binary format with a stable
-//! specification.
+//! Encodes requests, replies, events and state with [postcard](https://postcard.jamesmunns.com), a
+//! compact binary format with a stable specification.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -10,11 +9,11 @@ use super::nesting::{self, NESTING_MAX, TOO_DEEP};
 use super::{KEY_OF_SESSION, Reply};
 use crate::reasons::REPLY_TOO_LARGE;
 
-/// Longest idempotency key in bytes.
+/// The maximum length of an idempotency key, in bytes.
 pub const KEY_LEN_MAX: usize = 255;
 
-/// A value that clients and services exchange. Every type with serde's `Serialize` and
-/// `Deserialize` is one.
+/// A value exchanged between clients and services. Implemented for every type that is `Serialize`
+/// and `DeserializeOwned`.
 pub trait Message: Serialize + DeserializeOwned + 'static {}
 
 impl<T: Serialize + DeserializeOwned + 'static> Message for T {}
@@ -22,27 +21,27 @@ impl<T: Serialize + DeserializeOwned + 'static> Message for T {}
 /// Encodes a value.
 ///
 /// # Panics
-/// If the type's own `Serialize` implementation returns an error. Derived implementations never do.
+/// Panics if the type's `Serialize` implementation fails. Derived implementations never do.
 pub fn encode<T: Serialize>(value: &T) -> Bytes {
     postcard::to_allocvec(value).expect(SERIALIZES).into()
 }
 
-/// Returns the size in bytes of the encoding of a value, without allocating.
+/// Returns the encoded size of a value in bytes, without allocating.
 ///
-/// A service compares it with [`reply_max`](super::QueryContext::reply_max) to fill a reply.
+/// Use it to keep a reply within [`reply_max`](super::QueryContext::reply_max).
 ///
 /// # Panics
-/// Like [`encode`].
+/// Same as [`encode`].
 pub fn encoded_len<T: Serialize + ?Sized>(value: &T) -> usize {
     postcard::experimental::serialized_size(value).expect(SERIALIZES)
 }
 
 const SERIALIZES: &str = "the Serialize implementation of this type returned an error";
 
-/// Appends an encoded value to `bytes`. It panics like [`encode`].
-pub(crate) fn encode_behind<T: Serialize>(bytes: &mut Vec<u8>, value: &T) {
-    struct Behind<'a>(&'a mut Vec<u8>);
-    impl postcard::ser_flavors::Flavor for Behind<'_> {
+/// Like [`encode`], but appends to `bytes`.
+pub(crate) fn encode_append<T: Serialize>(bytes: &mut Vec<u8>, value: &T) {
+    struct Append<'a>(&'a mut Vec<u8>);
+    impl postcard::ser_flavors::Flavor for Append<'_> {
         type Output = ();
 
         #[inline]
@@ -60,14 +59,14 @@ pub(crate) fn encode_behind<T: Serialize>(bytes: &mut Vec<u8>, value: &T) {
             Ok(())
         }
     }
-    postcard::serialize_with_flavor(value, Behind(bytes)).expect(SERIALIZES)
+    postcard::serialize_with_flavor(value, Append(bytes)).expect(SERIALIZES)
 }
 
-/// Encodes a value as a reply. Short values need no allocation.
+/// Encodes a reply, without allocating if it is small.
 pub(super) fn encode_into<T: Serialize>(value: &T, reply: &mut Reply) {
-    // Each level takes a byte, so a value that fits here is not too deep.
+    // Every level takes at least a byte, so a value that fits here can't be too deep.
     match postcard::to_slice(value, &mut [0; NESTING_MAX]) {
-        Ok(short) => reply.write(short),
+        Ok(encoded) => reply.write(encoded),
         Err(_) if nesting::is_too_deep(value) => reply.fail(&format!(
             "{REPLY_TOO_LARGE}is nested deeper than {NESTING_MAX} levels"
         )),
@@ -75,7 +74,8 @@ pub(super) fn encode_into<T: Serialize>(value: &T, reply: &mut Reply) {
     }
 }
 
-/// Encodes an event. One that is nested too deeply becomes empty, so that no client can decode it.
+/// Encodes an event. If it is nested too deeply, the result is empty so that no client can decode
+/// it.
 pub(super) fn encode_event<T: Serialize>(event: &T) -> Bytes {
     if nesting::is_too_deep(event) {
         Bytes::new()
@@ -84,7 +84,7 @@ pub(super) fn encode_event<T: Serialize>(event: &T) -> Bytes {
     }
 }
 
-/// The error of [`decode`]. Its text names the type, and says what is wrong with the bytes.
+/// The error returned by [`decode`], naming the expected type and what is wrong with the bytes.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct DecodeError(String);
@@ -96,11 +96,12 @@ impl From<DecodeError> for String {
     }
 }
 
-/// Decodes a stored value, which must take up all bytes. It may be nested to any depth, so use
-/// [`decode_message`] for bytes from a client.
+/// Decodes a stored value.
+///
+/// Nesting is not limited, so use [`decode_message`] for untrusted input.
 ///
 /// # Errors
-/// If the bytes are no value of the type, or if further bytes follow it.
+/// Fails if the bytes are not a valid `T`, or if there are trailing bytes.
 ///
 /// ```
 /// # use hovercraft_core as hovercraft;
@@ -110,18 +111,20 @@ impl From<DecodeError> for String {
 /// assert!(decode::<u8>(&[1, 2]).is_err());
 /// ```
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    whole(decode_first(bytes))
+    reject_trailing(decode_first(bytes))
 }
 
-/// Decodes a request, a reply or an event, which must take up all bytes.
+/// Decodes a request, reply or event.
 ///
 /// # Errors
-/// As [`decode`], and if the value is nested deeper than [`NESTING_MAX`] levels.
+/// Same as [`decode`], but also fails if the value is nested deeper than [`NESTING_MAX`] levels.
 pub fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    whole(nesting::take(bytes).map_err(|error| explain(error, bytes, std::any::type_name::<T>())))
+    let first =
+        nesting::take(bytes).map_err(|error| explain(error, bytes, std::any::type_name::<T>()));
+    reject_trailing(first)
 }
 
-fn whole<T>(first: Result<(T, &[u8]), String>) -> Result<T, DecodeError> {
+fn reject_trailing<T>(first: Result<(T, &[u8]), String>) -> Result<T, DecodeError> {
     match first.map_err(DecodeError)? {
         (value, []) => Ok(value),
         (_, rest) => Err(DecodeError(format!(
@@ -132,25 +135,25 @@ fn whole<T>(first: Result<(T, &[u8]), String>) -> Result<T, DecodeError> {
     }
 }
 
-/// Decodes a request, and the idempotency key that follows it if there is one. `None` if the bytes
-/// are malformed.
+/// Decodes a request and its optional trailing idempotency key, or returns `None` if it is
+/// malformed.
 pub fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Option<&str>)> {
     let (request, rest) = nesting::take(bytes).ok()?;
     if rest.is_empty() {
         return Some((request, None));
     }
-    match postcard::take_from_bytes::<&str>(rest) {
-        Ok((key, []))
-            if (1..=KEY_LEN_MAX)
-                .contains(&key.strip_prefix(KEY_OF_SESSION).unwrap_or(key).len()) =>
-        {
-            Some((request, Some(key)))
-        }
-        _ => None,
+
+    let Ok((key, [])) = postcard::take_from_bytes::<&str>(rest) else {
+        return None;
+    };
+    let key_len = key.strip_prefix(KEY_OF_SESSION).unwrap_or(key).len();
+    if !(1..=KEY_LEN_MAX).contains(&key_len) {
+        return None;
     }
+    Some((request, Some(key)))
 }
 
-/// Decodes a value from the start of `bytes`, and also returns the remaining bytes.
+/// Decodes a value from the start of `bytes`, and returns it with the remainder.
 pub(super) fn decode_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), String> {
     postcard::take_from_bytes(bytes)
         .map_err(|error| explain(error, bytes, std::any::type_name::<T>()))
@@ -159,7 +162,7 @@ pub(super) fn decode_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8
 #[cold]
 fn explain(error: postcard::Error, bytes: &[u8], name: &str) -> String {
     let why = match error {
-        // Postcard drops the text of such an error.
+        // Postcard discards the messages of custom errors.
         postcard::Error::SerdeDeCustom => {
             "they have an unknown variant, or a value that a type refuses".to_owned()
         }
@@ -173,12 +176,11 @@ fn explain(error: postcard::Error, bytes: &[u8], name: &str) -> String {
     )
 }
 
-/// The name of a type as its user would write it.
 pub(crate) fn type_name<T: ?Sized>() -> String {
     without_paths(std::any::type_name::<T>())
 }
 
-/// Removes the modules from all names in a type.
+/// Strips all module paths from a type name.
 pub(crate) fn without_paths(name: &str) -> String {
     let paths = name.split_inclusive(|c: char| !c.is_alphanumeric() && c != '_' && c != ':');
     paths.filter_map(|path| path.rsplit("::").next()).collect()

@@ -1,4 +1,4 @@
-//! Inputs and effects of a service beside its state and the request.
+//! What a service can observe and do, apart from its state and the request.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -20,10 +20,10 @@ use super::wall_clock::{AgreedClock, UnixTime};
 use crate::mixing::mix;
 use crate::service::table::{ByteTable, UndoLog, scope};
 
-/// A client, as a service sees it: one session of one client process.
+/// Identifies one session of a client process.
 ///
-/// The id stays the same when the client retransmits, when it moves to another address, and when
-/// the group gets another leader. A client whose session has expired comes back with another id.
+/// The id is stable across retransmissions, address changes and leader changes. A client whose
+/// session has expired comes back with a new one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct ClientId(pub u64);
 
@@ -36,29 +36,25 @@ impl fmt::Display for ClientId {
 /// The sender of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Caller {
-    /// Id of the client session that sent the request. `None` if the request has no session, or if
-    /// the client has asked to hide its session from the service (an anonymous session).
+    /// `None` if the request has no session or an anonymous one.
     pub(crate) client: Option<ClientId>,
-    /// Number of the client key with which the sender has authenticated, or 0 without one.
+    /// The client key the sender authenticated with, or 0 if none.
     pub(crate) key: u32,
-    /// Whether the sender has operator privileges.
     pub(crate) is_operator: bool,
 }
 
-/// The value from which [`QueryContext::seed`] computes the random seed of a service call. The seed
-/// is computed on demand, because most calls never ask for it.
+/// The input to [`QueryContext::seed`], which is computed lazily because few calls use it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Seed {
     Fixed(u64),
-    /// A hash of the cluster id and the `seed` setting, which is mixed with what identifies the
-    /// call.
+    /// A hash of the cluster id and the `seed` setting, to be mixed with the call's identity.
     OfCluster(u64),
 }
 
-/// Distinguishes a call on partitions of a parallel service from others of the same operation.
+/// Distinguishes the calls that one operation makes on different partitions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct PartitionScope {
-    /// One more than the number of the call's first partition, or 0 outside of any partition.
+    /// The call's first partition plus one, or 0 outside any partition.
     ordinal: u8,
     /// See [`PartitionTokens`].
     token_offset: u64,
@@ -79,21 +75,20 @@ impl PartitionScope {
 }
 
 impl Caller {
-    /// The value for calls of the service that no client has requested, such as timers and
-    /// callbacks.
+    /// The caller of timers and callbacks.
     pub(crate) const NONE: Self = Self {
         client: None,
         key: 0,
         is_operator: false,
     };
-    /// An operator without a session or a key, who reads a backup.
+    /// An operator reading a backup, without a session or key.
     pub(crate) const OPERATOR: Self = Self {
         is_operator: true,
         ..Self::NONE
     };
 }
 
-/// Everything that a read may know beside the state and the request.
+/// Information about the request being executed, such as its sender and the log time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct QueryContext {
     pub(crate) index: u64,
@@ -103,22 +98,21 @@ pub struct QueryContext {
     pub(crate) caller: Caller,
     pub(crate) clock: AgreedClock,
     pub(crate) timeline: Timeline,
-    /// Number of tokens that earlier calls of the whole service have taken without being
-    /// operations.
+    /// Tokens consumed by earlier service-wide calls that weren't operations.
     pub(crate) token_offset: u64,
     pub(crate) partition: PartitionScope,
     pub(crate) quota: u64,
     pub(crate) reply_max: u32,
 }
 
-/// A whole [`QueryContext`] in serializable form, so that another process can repeat a call.
+/// A serializable [`QueryContext`], so that another process can replay a call.
 ///
-/// The context itself is not serializable, because its layout must not end up in a service's state.
+/// The context itself isn't serializable, to keep its layout out of services' state.
 #[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RecordedContext(#[serde(with = "ContextFields")] pub QueryContext);
 
-/// The compiler checks that this has every field, so a replay cannot lose a new one.
+/// `remote` makes the compiler check that no field is missing.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "QueryContext")]
 struct ContextFields {
@@ -149,9 +143,8 @@ impl RecordedContext {
 }
 
 impl QueryContext {
-    /// Creates the context of a request at this index of the log, for replays and internal tests.
-    /// The time and the seed are 0, the version is 1, a reply may have 64 KiB, and there is no
-    /// client.
+    /// Creates a context at `index` for replays and internal tests: time and seed 0, version 1, a
+    /// 64 KiB reply limit and no client.
     #[doc(hidden)]
     pub const fn at(index: u64) -> Self {
         Self {
@@ -172,7 +165,7 @@ impl QueryContext {
         }
     }
 
-    /// Replaces the client that has sent the request.
+    /// Sets the [`client`](Self::client).
     #[must_use]
     #[doc(hidden)]
     pub const fn with_client(self, client: ClientId) -> Self {
@@ -185,8 +178,7 @@ impl QueryContext {
         }
     }
 
-    /// Returns this context with another client key number, which identifies the credential that
-    /// has authenticated the request.
+    /// Sets the [`client_key`](Self::client_key).
     #[must_use]
     #[doc(hidden)]
     pub const fn with_client_key(self, number: u32) -> Self {
@@ -199,7 +191,7 @@ impl QueryContext {
         }
     }
 
-    /// Returns this context with [`is_operator`](Self::is_operator) set.
+    /// Sets [`is_operator`](Self::is_operator).
     #[must_use]
     #[doc(hidden)]
     pub const fn with_operator_rights(self) -> Self {
@@ -212,51 +204,46 @@ impl QueryContext {
         }
     }
 
-    /// Returns this context with another value for [`now`](Self::now), the monotonic time that the
-    /// leader stamps on log entries.
+    /// Sets the [log time](Self::now).
     #[must_use]
     #[doc(hidden)]
     pub const fn with_time(self, now: Instant) -> Self {
         Self { now, ..self }
     }
 
-    /// Returns this context with `version` as the cluster's active version of the service.
+    /// Sets the active [`version`](Self::version).
     #[must_use]
     #[doc(hidden)]
     pub const fn with_version(self, version: u32) -> Self {
         Self { version, ..self }
     }
 
-    /// Returns this context with `clock` as its wall clock, which gives the same time of day on all
-    /// replicas.
+    /// Sets the [`clock`](Self::clock).
     #[must_use]
     #[doc(hidden)]
     pub const fn with_clock(self, clock: AgreedClock) -> Self {
         Self { clock, ..self }
     }
 
-    /// Returns this context with its timeline replaced by `timeline`. A timeline is the stretch of
-    /// the log since a cluster started empty, or was restored or recovered. Fencing tokens are
-    /// derived from it.
+    /// Sets the [`timeline`](Self::timeline).
     #[must_use]
     #[doc(hidden)]
     pub const fn with_timeline(self, timeline: Timeline) -> Self {
         Self { timeline, ..self }
     }
 
-    /// Replaces the [token](Self::token). Call it after [`with_timeline`](Self::with_timeline).
+    /// Sets the [`token`](Self::token). Call this after [`with_timeline`](Self::with_timeline).
     #[must_use]
     #[doc(hidden)]
     pub const fn with_token(self, token: u64) -> Self {
+        let delta = token.wrapping_sub(self.token());
         Self {
-            token_offset: self
-                .token_offset
-                .wrapping_add(token.wrapping_sub(self.token())),
+            token_offset: self.token_offset.wrapping_add(delta),
             ..self
         }
     }
 
-    /// Returns the context in which partition `number` of a parallel service is upgraded.
+    /// Returns the context for upgrading partition `number`.
     pub(super) const fn for_upgrade_of(self, number: u64) -> Self {
         Self {
             partition: PartitionScope::new(PartitionSet(1 << number), 0),
@@ -264,7 +251,7 @@ impl QueryContext {
         }
     }
 
-    /// Replaces the seed for random numbers.
+    /// Sets the [`seed`](Self::seed).
     #[must_use]
     #[doc(hidden)]
     pub const fn with_seed(self, seed: u64) -> Self {
@@ -274,8 +261,7 @@ impl QueryContext {
         }
     }
 
-    /// Returns this context with another value for [`reply_max`](Self::reply_max), up to
-    /// `u32::MAX`.
+    /// Sets [`reply_max`](Self::reply_max), saturating at `u32::MAX`.
     #[must_use]
     #[doc(hidden)]
     pub fn with_reply_max(self, bytes: usize) -> Self {
@@ -285,11 +271,11 @@ impl QueryContext {
         }
     }
 
-    /// Maximum size in bytes of an encoded reply or event: the cluster's `limits.reply_max`.
+    /// Returns the maximum size of an encoded reply or event in bytes, as set by
+    /// `limits.reply_max`.
     ///
-    /// The limit is a setting in the log, so it is the same on every replica, and a write may
-    /// depend on it. Use it with [`encoded_len`](super::encoded_len) to end a page of results in
-    /// time:
+    /// The limit is replicated through the log, so writes may depend on it. Combine it with
+    /// [`encoded_len`](super::encoded_len) to paginate results:
     ///
     /// ```
     /// # use hovercraft_core as hovercraft;
@@ -297,7 +283,7 @@ impl QueryContext {
     /// # let names = ["a name with 20 bytes"; 10];
     /// use hovercraft::service::encoded_len;
     ///
-    /// // Leave 16 bytes for the length of the list and the variant of the reply.
+    /// // Reserve 16 bytes for the list's length and the reply's variant.
     /// let mut len = 16;
     /// let fits = |name: &&str| {
     ///     len += encoded_len(name);
@@ -310,70 +296,73 @@ impl QueryContext {
         self.reply_max as usize
     }
 
-    /// Position of the operation in the order of execution. Each write has its own index, and later
-    /// writes have greater ones. A read that has no log entry gets the index of the last executed
-    /// operation.
+    /// Returns the operation's position in the execution order.
     ///
-    /// It exceeds the index of the log entry once several operations have shared an entry
-    /// (docs/internals/protocol/bundles.md).
+    /// Each write has a higher index than the one before. A read without a log entry gets the index
+    /// of the last executed operation. This runs ahead of the log index once several operations
+    /// have shared an entry (docs/internals/protocol/bundles.md).
     ///
-    /// A cluster that has lost the end of its log uses the same indices again. For numbers that
-    /// leave the cluster, use [`token`](Self::token) or [`Context::new_id`].
+    /// A cluster that loses the tail of its log reuses indices, so use [`token`](Self::token) or
+    /// [`Context::new_id`] for numbers that leave the cluster.
     pub const fn index(&self) -> u64 {
         self.index
     }
 
-    /// Returns a number that is greater than that of every earlier write, timer, session callback
-    /// and upgrade, even after the cluster is restored, recovered or started empty. Use it for
-    /// fencing tokens and versions.
+    /// Returns a strictly increasing number, for use as a fencing token or version.
     ///
-    /// In a [parallel service](super::Parallel), tokens only rise among calls that share a
-    /// partition, and two partitions may see the same one. For ids, use [`Context::new_id`]. In a
-    /// read, the token promises nothing.
+    /// It exceeds the token of every earlier write, timer, session callback and upgrade, even after
+    /// the cluster is restored, recovered or restarted empty. There is no such guarantee in a read.
     ///
-    /// Tokens stay below 2^53 until the year 2255, so JSON represents them exactly. Each
-    /// [`Timeline`] starts from the time of day in microseconds. So its clocks must be roughly
-    /// correct, and the previous one must have averaged less than a million operations and
-    /// callbacks per second (docs/internals/protocol/clusters.md#timelines).
+    /// In a [parallel service](super::Parallel), tokens increase only among calls that share a
+    /// partition, and two partitions may see the same token. Use [`Context::new_id`] for unique
+    /// ids.
+    ///
+    /// Each [`Timeline`] starts counting from the wall-clock time in microseconds. This assumes
+    /// that the clocks are roughly right, and that the previous timeline averaged under a million
+    /// operations and callbacks per second (docs/internals/protocol/clusters.md#timelines). Tokens
+    /// stay below 2^53 until the year 2255, so they are exact as JSON numbers.
     pub const fn token(&self) -> u64 {
-        self.token_of_service()
-            .wrapping_add(self.partition.token_offset)
+        self.base_token().wrapping_add(self.partition.token_offset)
     }
 
-    const fn token_of_service(&self) -> u64 {
+    const fn base_token(&self) -> u64 {
         self.timeline
             .token(self.index)
             .wrapping_add(self.token_offset)
     }
 
-    /// Returns the current timeline: the part of the log since the cluster was last initialised,
-    /// restored from a backup, or recovered from one node. Clients may still hold leases from
-    /// before that event. A service can use the timeline to tell when those leases have expired.
+    /// Returns the current [`Timeline`], which began when the cluster was last initialised,
+    /// restored or recovered.
+    ///
+    /// Clients may still hold leases from before then. Use the timeline to tell when those have
+    /// expired.
     pub const fn timeline(&self) -> Timeline {
         self.timeline
     }
 
-    /// The cluster's quota in bytes, for a read that reports it. A write must not depend on it,
-    /// because recorded histories do not contain it.
+    /// Returns the cluster's quota in bytes, for reporting only. Recorded histories omit it, so
+    /// writes must not depend on it.
     #[doc(hidden)]
     pub const fn quota(&self) -> u64 {
         self.quota
     }
 
-    /// Log time: when the leader ordered the request, in nanoseconds since the group was founded.
+    /// Returns the log time: when the leader ordered the request, in nanoseconds since the group
+    /// was founded.
     ///
-    /// It is measured by the monotonic clocks of the group's leaders and has no relation to the
-    /// time of day. It never decreases along the log, and it advances while the group is idle or
-    /// has no leader (docs/internals/protocol/sessions.md). Use it for durations, such as leases.
+    /// Use it for durations such as leases. It follows the leaders' monotonic clocks and is
+    /// unrelated to wall-clock time. It never decreases along the log, and keeps advancing while
+    /// the group is idle or leaderless (docs/internals/protocol/sessions.md).
     ///
-    /// It stands still while the whole cluster is down. Idle time before that counts only while a
-    /// timer is pending or a session is open. So set a timer for each deadline that matters.
+    /// Log time pauses while the whole cluster is down. Idle time just before such an outage counts
+    /// only while a timer is pending or a session is open, so set a timer for every deadline that
+    /// matters.
     ///
     /// # Cost in a read
-    /// Only log entries advance this time. A read that asks for it is therefore executed a second
-    /// time, after a new entry, which syncs the disks of a durable cluster. So prefer
-    /// [`has_passed`](Self::has_passed), and ask on the thread that called `query`. The same holds
-    /// for [`wall_clock`](Self::wall_clock) and [`seed`](Self::seed).
+    /// Only log entries advance the time, so a read that calls this is executed again after a new
+    /// entry, which costs a disk sync on a durable cluster. Prefer
+    /// [`has_passed`](Self::has_passed), and call either method only on the thread that runs
+    /// `query`. The same applies to [`wall_clock`](Self::wall_clock) and [`seed`](Self::seed).
     #[inline]
     pub fn now(&self) -> Instant {
         time_use::expire_at(Instant::ZERO);
@@ -382,8 +371,8 @@ impl QueryContext {
 
     /// Returns whether the [log time](Self::now) has reached `deadline`.
     ///
-    /// Unlike a comparison with `now`, this costs a read a log entry only if the deadline has
-    /// passed since the last entry.
+    /// In a read, this is cheaper than comparing with `now`: it needs a new log entry only if the
+    /// deadline has passed since the last one.
     ///
     /// ```
     /// # use hovercraft_core::{Instant, QueryContext};
@@ -393,7 +382,7 @@ impl QueryContext {
     /// ```
     #[inline]
     pub fn has_passed(&self, deadline: Instant) -> bool {
-        // The log time never goes backwards, so only the answer "not yet" can expire.
+        // Log time never goes backwards, so only a "not yet" can become stale.
         let has_passed = deadline <= self.now;
         if !has_passed {
             time_use::expire_at(deadline);
@@ -401,68 +390,71 @@ impl QueryContext {
         has_passed
     }
 
-    /// Returns the wall-clock time on which the members have agreed. It never goes backwards along
-    /// the log, unless an operator corrects a wrong time with `hovercraft cluster accept-time`.
+    /// Returns the wall-clock time agreed by the members.
     ///
-    /// It is within 0.2 s of the median of the members' clocks, unless those clocks have jumped
-    /// (docs/internals/protocol/clusters.md#time-of-day). Use it for dates. For durations,
-    /// [`now`](Self::now) is more exact.
+    /// Use it for dates; [`now`](Self::now) is more accurate for durations. It stays within 0.2 s
+    /// of the median of the members' clocks unless those jump
+    /// (docs/internals/protocol/clusters.md#time-of-day). It never goes backwards along the log,
+    /// except when an operator corrects it with `hovercraft cluster accept-time`.
     pub fn wall_clock(&self) -> UnixTime {
         self.clock.at(self.now())
     }
 
-    /// Returns the mapping from the timestamps of log entries to the time of day on which the
-    /// cluster has agreed.
+    /// Returns the agreed mapping from log time to wall-clock time.
     pub const fn clock(&self) -> AgreedClock {
         self.clock
     }
 
-    /// Version of the service's behaviour that is in force, at most the `VERSION` of the program.
+    /// Returns the active version, which is at most this binary's `VERSION`.
     pub const fn version(&self) -> u32 {
         self.version
     }
 
-    /// Returns a seed for random numbers. Each write, timer, session callback and upgrade has its
-    /// own, in each partition and in each cluster, so seeds do not repeat after a restore.
+    /// Returns a seed for a deterministic random number generator.
     ///
-    /// Seeds are predictable for anyone who knows the cluster id and the `seed` setting. Do not
-    /// derive secrets from them.
+    /// Every write, timer, session callback and upgrade gets its own seed. Seeds also differ
+    /// between partitions and clusters, so they don't repeat after a restore.
+    ///
+    /// Don't derive secrets from them: anyone who knows the cluster id and the `seed` setting can
+    /// predict them.
     pub fn seed(&self) -> u64 {
-        let of_service = match self.seed {
+        let base = match self.seed {
             Seed::Fixed(seed) => seed,
             Seed::OfCluster(_) if mutated!(SeedWithoutCluster) => {
                 mix(&[self.index, self.token_offset])
             }
-            // A node that continues alone may execute entries that the lost majority had replaced.
-            // Only their times tell those apart.
+            // After a recovery, a node may execute entries that the lost majority had overwritten.
+            // Only the timestamp tells them apart.
             Seed::OfCluster(seed) => {
                 mix(&[seed, self.index, self.token_offset, self.now().as_nanos()])
             }
         };
         match self.partition {
-            PartitionScope { ordinal: 0, .. } => of_service,
+            PartitionScope { ordinal: 0, .. } => base,
             PartitionScope {
                 ordinal,
                 token_offset,
-            } => mix(&[of_service, ordinal as u64, token_offset]),
+            } => mix(&[base, ordinal as u64, token_offset]),
         }
     }
 
-    /// The client that sent the request, or `None` if the caller has no session of its own. That
-    /// applies to HTTP calls outside a session, clients with an anonymous session, and plain R2P2
-    /// clients. Do not grant such a caller anything that needs an owner, such as a lock.
+    /// Returns the client that sent the request.
+    ///
+    /// This is `None` for callers without a session of their own: HTTP calls outside a session,
+    /// anonymous sessions and plain R2P2 clients. Don't grant them anything that needs an owner,
+    /// such as a lock.
     pub const fn client(&self) -> Option<ClientId> {
         self.caller.client
     }
 
-    /// Returns the id of the credential (client key) with which the sender has authenticated this
-    /// request. It is the number that `hovercraft key client` printed when it created the key. Use
-    /// it for access control and audits.
+    /// Returns the id of the client key that authenticated the request, for access control and
+    /// auditing.
     ///
-    /// Keys issued for the same client name have the same id, until the secret from which client
-    /// keys derive is rotated. A request that came through a proxy, such as the Redis front end,
-    /// has the id of the proxy's key. The result is `None` in timers and callbacks, and in a
-    /// cluster without keys.
+    /// This is the number that `hovercraft key client` printed when it created the key. Keys issued
+    /// for the same client name share an id until the secret they derive from is rotated. Requests
+    /// through a proxy, such as the Redis front end, carry the proxy's id.
+    ///
+    /// Returns `None` in timers and callbacks, and in a cluster without keys.
     pub const fn client_key(&self) -> Option<u32> {
         if self.caller.key == 0 {
             None
@@ -471,53 +463,49 @@ impl QueryContext {
         }
     }
 
-    /// Whether the client has authenticated with an operator's rights. That takes the cluster's own
-    /// key, or a key from `hovercraft key client --operate`. In a cluster without authentication,
-    /// every client session has these rights.
+    /// Returns whether the client has operator permissions.
+    ///
+    /// These require the cluster's own key, or one from `hovercraft key client --operate`. In a
+    /// cluster without authentication, every session has them.
     pub const fn is_operator(&self) -> bool {
         self.caller.is_operator
     }
 }
 
-/// The information and actions available to the service while it handles a write, a timer or a
-/// session callback. All values are the same on every node.
+/// The context of a write, timer or session callback, which is identical on every node.
 ///
-/// The context offers all that a [`QueryContext`] does. `E` is the type of messages to clients
-/// ([`Service::Event`](super::Service::Event)).
+/// It dereferences to a [`QueryContext`], and adds timers, events and transactions. `E` is the
+/// [event type](super::Service::Event).
 ///
 /// # Side effects
-/// Every node executes every write, and executes the newest ones again after a restart. So a
-/// service must not open connections, write files or send mail. It pushes an event to a
-/// `hovercraft::Feed` instead, and a consumer of that feed carries out the side effect
-/// (docs/guide/feeds.md). Do not [send](Self::send) a message for that: it ends with its session,
-/// so a client that crashes loses it.
+/// Every node executes every write, and replays recent ones after a restart, so a service must not
+/// open connections, write files or send mail. Instead, push an event to a `hovercraft::Feed` and
+/// let its consumer perform the side effect (docs/guide/feeds.md). Don't use [`send`](Self::send)
+/// for this: those events end with the session, so a client that crashes loses them.
 #[derive(Debug)]
 pub struct Context<'a, E = ()> {
     at: QueryContext,
     effects: &'a mut Effects,
-    /// During a transaction, the earlier state of each changed timer, so that the changes can be
-    /// undone. `None` outside a transaction.
+    /// The previous state of each timer changed in the current transaction, if there is one.
     saved_timers: Option<&'a mut Vec<SavedTimer>>,
     event: PhantomData<fn(E)>,
 }
 
-/// What a service has asked for through its [`Context`]: the timers that are pending, and the
-/// messages to clients from the current call of the service.
+/// The timers and events that a service has requested through its [`Context`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Effects {
     /// The pending timers.
     pub timers: Timers,
-    /// The messages to clients, in order. The caller takes them after each call.
+    /// The events sent by the current call, in order. The caller drains them after each call.
     pub messages: Vec<(ClientId, Bytes)>,
     #[doc(hidden)]
     pub tokens: PartitionTokens,
-    /// Number of ids that the current call has taken.
+    /// Number of ids generated by the current call.
     ids: u32,
 }
 
 impl<'a, E> Context<'a, E> {
-    /// Creates the context for a call of the service. Side effects of the call, such as timers and
-    /// messages to clients, are collected in `effects`.
+    /// Creates the context for one call, which records its timers and events in `effects`.
     #[doc(hidden)]
     pub fn new(at: QueryContext, effects: &'a mut Effects) -> Self {
         effects.ids = 0;
@@ -529,12 +517,11 @@ impl<'a, E> Context<'a, E> {
         }
     }
 
-    /// Returns an id that no other use of this method returns, in any partition, and also after a
-    /// restore or recovery. A call may take any number of ids.
+    /// Returns a new id that is unique across calls, partitions, restores and recoveries.
     ///
-    /// Ids rise with the [token](QueryContext::token), which keeps inserts into a table cheap. They
-    /// are easy to guess, and too large for a JSON number, so show them as text or convert them
-    /// with `Uuid::from_u128`.
+    /// A call may generate any number of ids. They increase with the [token](QueryContext::token),
+    /// which keeps table inserts cheap but makes them easy to guess. They are too large for JSON
+    /// numbers, so format them as strings or convert them with `Uuid::from_u128`.
     ///
     /// ```
     /// # use hovercraft_core::service::{Context, Effects, QueryContext};
@@ -551,16 +538,15 @@ impl<'a, E> Context<'a, E> {
         let number = self.effects.ids;
         self.effects.ids = number.wrapping_add(1);
 
-        // 53, 7 and 32 bits make the id unique. The other 36 still tell ids apart if a wrong clock
-        // makes tokens repeat.
+        // The top 53 + 7 + 32 bits make the id unique. The 36 random bits are a fallback in case a
+        // wrong clock makes tokens repeat.
         u128::from(self.token()) << 75
             | u128::from(self.at.partition.ordinal) << 68
             | u128::from(number) << 36
             | u128::from(self.seed() >> 28)
     }
 
-    /// Lowers [`reply_max`](QueryContext::reply_max), for a wrapper that needs a part of the reply
-    /// itself.
+    /// Lowers [`reply_max`](QueryContext::reply_max), for wrappers that add to the reply.
     #[doc(hidden)]
     pub fn set_reply_max(&mut self, bytes: usize) {
         self.at = self.at.with_reply_max(bytes);
@@ -570,13 +556,11 @@ impl<'a, E> Context<'a, E> {
         &mut self.effects.tokens
     }
 
-    /// Moves this context into or out of partitions, and returns where it was.
     pub(super) const fn replace_scope(&mut self, scope: PartitionScope) -> PartitionScope {
         std::mem::replace(&mut self.at.partition, scope)
     }
 
-    /// Reborrows this context with another event type, for example to call a service that is
-    /// embedded in this one.
+    /// Reborrows the context with a different event type, for example to call an embedded service.
     pub fn with_events<F>(&mut self) -> Context<'_, F> {
         Context {
             at: self.at,
@@ -586,13 +570,15 @@ impl<'a, E> Context<'a, E> {
         }
     }
 
-    /// Runs `write` on `state`, which is usually the service. If that returns an error, **all its
-    /// changes of [tables](crate::table::Table), timers and messages are undone.**
+    /// Runs `write` on `state`, and rolls back its changes to [tables](crate::table::Table), timers
+    /// and events if it fails.
     ///
-    /// **Other fields are not undone,** and neither is the replacement of a whole table. So change
-    /// them after the last step that can fail, or keep them in a table. The simulator reports a
-    /// failed transaction that has changed one. Transactions may be nested, and no other operation
-    /// is affected.
+    /// `state` is usually the service itself. Transactions may be nested, and a rollback never
+    /// affects other operations.
+    ///
+    /// **Other fields are not rolled back,** and neither is replacing a whole table. Change them
+    /// after the last fallible step, or move them into a table. The simulator reports failed
+    /// transactions that break this rule.
     ///
     /// ```
     /// # use hovercraft_core::service::{Context, Effects, QueryContext};
@@ -608,50 +594,51 @@ impl<'a, E> Context<'a, E> {
     /// ```
     ///
     /// # Errors
-    /// The error of `write`.
+    /// Returns the error from `write`.
     pub fn transaction<S: Serialize + ?Sized, T, Error>(
         &mut self,
         state: &mut S,
         write: impl FnOnce(&mut S, &mut Context<'_, E>) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let fields = |state: &S| scope::collect(|| postcard::to_allocvec(state));
-        let before = audit::is_on().then(|| fields(state));
-        let messages = self.effects.messages.len();
-        let tables = UndoLog::begin();
+        let capture = |state: &S| scope::collect(|| postcard::to_allocvec(state));
+        let before = if audit::is_on() {
+            Some(capture(state))
+        } else {
+            None
+        };
+        let message_count = self.effects.messages.len();
+        let undo_log = UndoLog::begin();
         let mut timers = Vec::new();
-        let result = write(
-            state,
-            &mut Context {
-                saved_timers: Some(&mut timers),
-                ..self.with_events()
-            },
-        );
+
+        let mut inner = Context {
+            saved_timers: Some(&mut timers),
+            ..self.with_events()
+        };
+        let result = write(state, &mut inner);
         if result.is_ok() {
-            self.saved_timers
-                .iter_mut()
-                .for_each(|outer| outer.append(&mut timers));
+            if let Some(outer) = &mut self.saved_timers {
+                outer.append(&mut timers);
+            }
             return result;
         }
-        tables.undo();
-        timers
-            .into_iter()
-            .rev()
-            .for_each(|timer| self.effects.timers.restore(timer));
-        self.effects.messages.truncate(messages);
-        if let Some(((bytes, tables), after)) = before.map(|before| (before, fields(state)))
-            && (bytes != after.0
-                || !tables
-                    .iter()
-                    .zip(&after.1)
-                    .all(|(one, other)| ByteTable::is(one, other)))
-        {
-            audit::report(Mistake::NotUndone);
+
+        undo_log.undo();
+        for timer in timers.into_iter().rev() {
+            self.effects.timers.restore(timer);
+        }
+        self.effects.messages.truncate(message_count);
+
+        if let Some((old_fields, old_tables)) = before {
+            let (fields, tables) = capture(state);
+            let mut pairs = old_tables.iter().zip(&tables);
+            if fields != old_fields || !pairs.all(|(old, new)| ByteTable::is(old, new)) {
+                audit::report(Mistake::NotUndone);
+            }
         }
         result
     }
 
-    /// The service's pending timers, and the messages to clients that the current call has sent so
-    /// far. This is for code that observes a service.
+    /// Returns the pending timers and the events sent so far in this call.
     #[doc(hidden)]
     pub const fn effects(&self) -> &Effects {
         self.effects
@@ -661,16 +648,15 @@ impl<'a, E> Context<'a, E> {
         &mut self.effects.timers
     }
 
-    /// Sets a timer. Every node calls the service's `timer` with this id once the time that the
-    /// leader writes into log entries has reached `at`, never earlier. If a timer with this id is
-    /// pending, it is moved to `at`.
+    /// Schedules timer `id` for the log time `at`, or reschedules it if it is already pending.
     ///
-    /// If `at` has already passed, the timer fires once, before the next log entry. It never fires
-    /// during the current call, nor together with the timers that are firing now.
+    /// Every node calls the service's `timer` method once the log time reaches `at`, never earlier.
+    /// If `at` has already passed, the timer fires once before the next log entry, and never during
+    /// this call or along with timers that are already firing.
     ///
     /// # Errors
-    /// [`TooManyTimers`] if [`TIMERS_MAX`](super::TIMERS_MAX) other timers are pending, or if `id`
-    /// is the reserved [`MIGRATION_TIMER`].
+    /// Returns [`TooManyTimers`] if [`TIMERS_MAX`](super::TIMERS_MAX) other timers are pending, or
+    /// if `id` is the reserved [`MIGRATION_TIMER`].
     pub fn set_timer(&mut self, id: u64, at: Instant) -> Result<(), TooManyTimers> {
         if id == MIGRATION_TIMER {
             Err(TooManyTimers)
@@ -681,37 +667,36 @@ impl<'a, E> Context<'a, E> {
 
     pub(crate) fn set_any_timer(&mut self, id: u64, at: Instant) -> Result<(), TooManyTimers> {
         self.save_timer(id);
-        self.effects
-            .timers
-            .set(id, at.max(self.at.now + Duration::from_nanos(1)))
+        let earliest = self.at.now + Duration::from_nanos(1);
+        self.effects.timers.set(id, at.max(earliest))
     }
 
-    /// Cancels a timer. Returns whether it was pending.
+    /// Cancels a timer, and returns whether it was pending.
     pub fn cancel_timer(&mut self, id: u64) -> bool {
         self.save_timer(id);
         id != MIGRATION_TIMER && self.effects.timers.cancel(id)
     }
 
     fn save_timer(&mut self, id: u64) {
-        self.saved_timers
-            .iter_mut()
-            .for_each(|saved| saved.push(self.effects.timers.save(id)));
+        if let Some(saved) = &mut self.saved_timers {
+            saved.push(self.effects.timers.save(id));
+        }
     }
 
-    /// Sends a message that is already encoded to a client. This is the method for a
-    /// [`StateMachine`](super::StateMachine), which works on bytes.
+    /// Sends an already encoded event to a client, for use in a
+    /// [`StateMachine`](super::StateMachine).
     ///
-    /// The client receives the messages of its session once and in order, or learns how many it has
-    /// missed. If it has too many unacknowledged messages, it misses the oldest ones. It also
-    /// misses any message that is longer than `limits.reply_max`. A message to a session that has
-    /// ended has no effect.
+    /// The client receives each event once and in order, or is told how many it missed. It misses
+    /// the oldest events if too many are unacknowledged, and any event larger than
+    /// `limits.reply_max`. Sending to a closed session is a no-op.
     pub fn send_bytes(&mut self, client: ClientId, message: impl Into<Bytes>) {
         self.effects.messages.push((client, message.into()));
     }
 
-    /// Sends a message to a client. See [`send_bytes`](Self::send_bytes) for what the client
-    /// receives. The client cannot decode an event that is nested deeper than
-    /// [`NESTING_MAX`](super::NESTING_MAX) levels.
+    /// Sends an event to a client.
+    ///
+    /// See [`send_bytes`](Self::send_bytes) for the delivery guarantees. The client can't decode an
+    /// event nested deeper than [`NESTING_MAX`](super::NESTING_MAX) levels.
     pub fn send(&mut self, client: ClientId, event: &E)
     where
         E: Serialize,
@@ -728,19 +713,17 @@ impl<E> Deref for Context<'_, E> {
     }
 }
 
-/// Reason why the session of a client has ended.
+/// Why a client's session ended.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum SessionEnd {
-    /// The client has ended it.
+    /// The client closed it.
     Closed,
-    /// Nothing has arrived from the client for the session's expiry time, or a proxy that holds the
-    /// session for the client has lost contact with it. The client may still be running, and may
-    /// still rely on its leases.
+    /// The client was silent for too long, or the proxy holding its session lost contact with it.
+    /// The client may still be running and relying on its leases.
     Expired,
-    /// The cluster has ended the session. Either there were too many sessions, or an operator has
-    /// revoked the client's authentication key. Or the session dates from an earlier [`Timeline`],
-    /// such as before a restore or recovery of the cluster.
+    /// The cluster ended it, because there were too many sessions, the client's key was revoked, or
+    /// the session predates the current [`Timeline`] (as after a restore or recovery).
     Evicted,
 }
 

@@ -1,11 +1,11 @@
-//! Idempotency keys: a write that several clients send with the same key is executed once.
+//! Idempotency keys, which deduplicate writes across clients.
 //!
-//! A session recognises the retransmissions of one client. If that client ends without a reply,
-//! another client may repeat the request, and only a key tells the group that the two are the same.
-//! The keys and the replies to their writes are part of the replicated state.
+//! A session only deduplicates one client's retransmissions. If that client dies and another
+//! repeats its request, only a key can tell that the two are the same. Keys and their replies are
+//! replicated state.
 //!
-//! An idempotency key belongs to the client key that has used it, its *owner*. So no other owner
-//! can read its reply, take it first, or push it out of the table.
+//! Each key is scoped to the client key that used it, its *owner*, so that other owners can't read
+//! its reply, claim it first or evict it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -22,40 +22,38 @@ use super::codec::{KEY_LEN_MAX, encode};
 use super::{QueryContext, Reply};
 use crate::reasons::{KEY_REUSED, REPLY_TOO_LARGE};
 
-/// Time for which the cluster remembers an idempotency key, measured by the timestamps of log
-/// entries.
+/// How long the cluster remembers an idempotency key, in log time.
 pub const KEY_EXPIRY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Maximum number of remembered idempotency keys. Beyond it, the oldest idempotency key of the
-/// client credential that has the most of them is forgotten.
+/// The maximum number of remembered idempotency keys. Beyond it, the client key that owns the most
+/// loses its oldest.
 pub const KEYS_MAX: usize = 65_536;
 
-/// Maximum size of all remembered idempotency keys and their replies in bytes. Usage is counted per
-/// client credential. Beyond the limit, the credential that uses the most bytes loses its oldest
-/// idempotency keys.
+/// The maximum total size of remembered idempotency keys and replies, in bytes. Beyond it, the
+/// client key that uses the most space loses its oldest.
 pub const KEY_BYTES_MAX: usize = 16 << 20;
 
-/// Prefix that ties an idempotency key to the session that first uses it. The prefix is no part of
-/// the key.
+/// A prefix that binds an idempotency key to the first session that uses it.
 ///
-/// Some replies are true only for one session, such as "you hold the lock". Another session that
-/// repeats such a request must not get that reply, so it is refused with [`KEY_REUSED`].
+/// Some replies, such as "you hold the lock", are only true for one session. Another session that
+/// repeats the request is refused with [`KEY_REUSED`]. The prefix is not part of the key.
 pub const KEY_OF_SESSION: char = '\0';
 
-/// Wildcard digest: a remembered write with this digest matches every request that has its
-/// idempotency key.
+/// Wildcard digest that matches any request.
 const ANY_REQUEST: u128 = 0;
 
-/// The error of [`check_key`].
+/// The error returned by [`check_key`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("an idempotency key must have 1 to {KEY_LEN_MAX} printable ASCII characters")]
 pub struct InvalidKey;
 
-/// Checks an idempotency key that a caller has chosen. Rust and HTTP clients accept the same keys,
-/// so either can retry the write of the other. No valid key starts with [`KEY_OF_SESSION`].
+/// Validates a caller-supplied idempotency key.
+///
+/// Rust and HTTP clients accept the same keys, so either can retry the other's write. A valid key
+/// never starts with [`KEY_OF_SESSION`].
 ///
 /// # Errors
-/// The key is empty or too long, or has a character that is not printable ASCII.
+/// Fails if the key is empty, too long or not printable ASCII.
 pub fn check_key(key: &str) -> Result<(), InvalidKey> {
     let is_printable = key.bytes().all(|byte| matches!(byte, b' '..=b'~'));
     if is_printable && (1..=KEY_LEN_MAX).contains(&key.len()) {
@@ -65,51 +63,42 @@ pub fn check_key(key: &str) -> Result<(), InvalidKey> {
     }
 }
 
-/// Adds an idempotency key of 1 to [`KEY_LEN_MAX`] bytes to an encoded request of a
-/// [`Service`](super::Service).
+/// Appends an idempotency key of 1 to [`KEY_LEN_MAX`] bytes to an encoded
+/// [`Service`](super::Service) request.
 ///
-/// The result is the encoding of a pair: the request is followed by the key. A read ignores its
-/// key.
+/// The result is the encoding of `(request, key)`. Reads ignore the key.
 pub fn with_key(request: &[u8], key: &str) -> Bytes {
     [request, &encode(&key)].concat().into()
 }
 
-/// The idempotency keys of executed writes, with their replies.
+/// Caches the replies to writes by idempotency key.
 ///
-/// A snapshot contains only `executed`, from which the other fields follow.
+/// Only `executed` is serialized; the other fields are derived from it.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(from = "Vec<Executed>")]
 pub(super) struct IdempotencyTable {
-    /// The executed writes with their idempotency keys and replies, by a serial number that rises
-    /// with time.
+    /// Keyed by a serial number, oldest first.
     executed: BTreeMap<u64, Arc<Executed>>,
     owners: BTreeMap<u32, Share>,
-    /// Size of all entries in bytes.
     bytes: usize,
 }
 
-/// The remembered writes of one client key (a client's credential). It is removed with its last
-/// write.
+/// One owner's index into `IdempotencyTable::executed`. Never empty.
 #[derive(Clone, Debug, Default)]
 struct Share {
-    /// For each idempotency key, the number of its write in `IdempotencyTable::executed`.
     by_key: BTreeMap<String, u64>,
-    /// Serial numbers of this client key's remembered writes in `IdempotencyTable::executed`,
-    /// oldest first.
+    /// Oldest first.
     numbers: VecDeque<u64>,
     bytes: usize,
 }
 
-/// An executed write that had an idempotency key, with its reply.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Executed {
     owner: u32,
     key: String,
     at: Instant,
-    /// Hash of the request, including its idempotency key. It reveals a reuse of the key for
-    /// another request.
+    /// Digest of the request and its key, to detect reuse of the key for a different request.
     request: u128,
-    /// Whether the reply is an error.
     failed: bool,
     reply: Vec<u8>,
 }
@@ -121,7 +110,6 @@ impl Executed {
 }
 
 impl IdempotencyTable {
-    /// Forgets the keys that are older than [`KEY_EXPIRY`].
     pub(super) fn expire(&mut self, now: Instant) {
         while let Some((_, oldest)) = self.executed.first_key_value()
             && now.since(oldest.at) >= KEY_EXPIRY
@@ -130,9 +118,8 @@ impl IdempotencyTable {
         }
     }
 
-    /// If a write with the idempotency key `key` was executed before, writes its stored reply, or a
-    /// refusal if the requests differ. Returns false if the key is unknown, so that the write must
-    /// be executed.
+    /// Writes the reply cached under `key`, or a refusal if it was for a different request. Returns
+    /// `false` if the key is unknown.
     pub(super) fn repeat(
         &self,
         at: &QueryContext,
@@ -141,13 +128,11 @@ impl IdempotencyTable {
         reply: &mut Reply,
     ) -> bool {
         let (key, request) = identify(at, key, request);
-        let Some(number) = self
-            .owners
-            .get(&owner(at))
-            .and_then(|share| share.by_key.get(key))
-        else {
+        let share = self.owners.get(&owner(at));
+        let Some(number) = share.and_then(|share| share.by_key.get(key)) else {
             return false;
         };
+
         let executed = &self.executed[number];
         if ![request, ANY_REQUEST].contains(&executed.request) {
             reply.refuse(KEY_REUSED);
@@ -163,7 +148,6 @@ impl IdempotencyTable {
         true
     }
 
-    /// Remembers the reply to a write that was executed just now.
     pub(super) fn record(&mut self, at: &QueryContext, key: &str, request: &[u8], reply: &Reply) {
         let (failed, reply) = if reply.overflowed() {
             (true, format!("{REPLY_TOO_LARGE}was too long").into_bytes())
@@ -179,12 +163,14 @@ impl IdempotencyTable {
             failed,
             reply,
         });
+
         while self.executed.len() > KEYS_MAX {
             self.shrink_largest(|share| share.numbers.len());
         }
         while self.bytes > KEY_BYTES_MAX && self.executed.len() > 1 {
             self.shrink_largest(|share| share.bytes);
         }
+
         let totals = |(len, bytes), share: &Share| (len + share.numbers.len(), bytes + share.bytes);
         verify!(
             self.owners.values().fold((0, 0), totals) == (self.executed.len(), self.bytes),
@@ -192,20 +178,20 @@ impl IdempotencyTable {
         );
     }
 
-    /// Replaces every remembered reply by the error `why`, after an upgrade has changed the
-    /// service's encoding. A retried request may now be encoded differently, so any request with a
-    /// remembered idempotency key gets that error, whatever its bytes.
+    /// Replaces every cached reply with the error `why`, after an upgrade changed the encoding.
+    /// Retries may be encoded differently too, so they then match by key alone.
     pub(super) fn drop_replies(&mut self, why: &str) {
         let executed = std::mem::take(self).executed.into_values();
-        *self = Self::from(Vec::from_iter(executed.map(|of| Executed {
+        let failed = executed.map(|write| Executed {
             request: ANY_REQUEST,
             failed: true,
             reply: why.into(),
-            ..Arc::unwrap_or_clone(of)
-        })));
+            ..Arc::unwrap_or_clone(write)
+        });
+        *self = Self::from(Vec::from_iter(failed));
     }
 
-    /// Returns a copy for a snapshot, which shares the keys and replies with this table.
+    /// Returns a shallow copy for a snapshot.
     pub(super) fn freeze(&self) -> FrozenKeys {
         FrozenKeys(self.executed.values().cloned().collect())
     }
@@ -215,6 +201,7 @@ impl IdempotencyTable {
             .executed
             .last_key_value()
             .map_or(0, |(newest, _)| newest + 1);
+
         let share = self.owners.entry(executed.owner).or_default();
         share.by_key.insert(executed.key.clone(), number);
         share.numbers.push_back(number);
@@ -223,10 +210,8 @@ impl IdempotencyTable {
         self.executed.insert(number, Arc::new(executed));
     }
 
-    /// Frees space in the table: finds the client credential whose remembered writes take the most
-    /// space, as `size` measures it, and forgets its oldest write. On a tie, the credential with
-    /// the oldest write is chosen. The newest write always stays, because its retry is the
-    /// likeliest.
+    /// Evicts the oldest write of the largest owner, breaking ties by age. Always keeps the newest
+    /// write, which is the most likely to be retried.
     fn shrink_largest(&mut self, size: fn(&Share) -> usize) {
         let newest = self.executed.keys().next_back();
         let shares = self
@@ -250,6 +235,7 @@ impl IdempotencyTable {
         else {
             return;
         };
+
         share.by_key.remove(&oldest.key);
         share.bytes -= oldest.size();
         self.bytes -= oldest.size();
@@ -259,15 +245,13 @@ impl IdempotencyTable {
     }
 }
 
-/// Returns the id of the caller that owns a request's idempotency key. This is the id of the
-/// caller's credential, without the bits that change when secrets are rotated. So callers that use
-/// the cluster's key file still own their idempotency keys after a rotation.
+/// Returns the caller's client key without the bits that change on secret rotation, so that users
+/// of the cluster's key file keep their idempotency keys.
 fn owner(at: &QueryContext) -> u32 {
     ClientKey::number(0, at.caller.key)
 }
 
-/// Returns the idempotency key without its session prefix, and the digest that a retry of `request`
-/// must have.
+/// Returns the key without its session prefix, and the digest that a retry must match.
 fn identify<'a>(at: &QueryContext, key: &'a str, request: &[u8]) -> (&'a str, u128) {
     let bare = key.strip_prefix(KEY_OF_SESSION);
     let session = bare.and(at.client()).map(|client| (client.0, 0));
@@ -278,9 +262,9 @@ fn identify<'a>(at: &QueryContext, key: &'a str, request: &[u8]) -> (&'a str, u1
 impl From<Vec<Executed>> for IdempotencyTable {
     fn from(executed: Vec<Executed>) -> Self {
         let mut table = Self::default();
-        executed
-            .into_iter()
-            .for_each(|executed| table.push(executed));
+        for write in executed {
+            table.push(write);
+        }
         table
     }
 }
@@ -291,16 +275,16 @@ impl Serialize for IdempotencyTable {
     }
 }
 
-/// The contents of an [`IdempotencyTable`] at one moment.
+/// A point-in-time view of an [`IdempotencyTable`].
 pub(super) struct FrozenKeys(Vec<Arc<Executed>>);
 
 impl FrozenKeys {
-    /// Streams the encoding of the table.
     pub(super) fn write(self, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(&encode(&self.0.len()))?;
-        self.0
-            .into_iter()
-            .try_for_each(|executed| to.write_all(&encode(&*executed)))
+        for executed in self.0 {
+            to.write_all(&encode(&*executed))?;
+        }
+        Ok(())
     }
 }
 
@@ -309,7 +293,6 @@ mod tests {
     use super::*;
     use crate::service::{Caller, decode};
 
-    /// The context of a request with this client key.
     fn by(key: u32, now: Instant) -> QueryContext {
         QueryContext {
             caller: Caller {
@@ -326,7 +309,6 @@ mod tests {
         reply
     }
 
-    /// Asks for a key, and returns the repeated reply.
     fn repeated(
         table: &mut IdempotencyTable,
         now: Instant,
@@ -352,6 +334,7 @@ mod tests {
             KEY_REUSED.as_bytes()
         );
         assert_eq!(repeated(&mut table, now, "b", b"buy"), None);
+
         let mut copy: IdempotencyTable = decode(&encode(&table)).unwrap();
         assert_eq!(repeated(&mut copy, now, "a", b"buy").unwrap(), b"bought");
     }
@@ -382,6 +365,7 @@ mod tests {
         let mut table = IdempotencyTable::default();
         let within = |session| by(7, Instant::ZERO).with_client(crate::ClientId(session));
         table.record(&within(1), &key, b"claim", &reply(b"held"));
+
         for (session, expected) in [(1, "held"), (2, KEY_REUSED)] {
             let mut reply = reply(b"");
             assert!(table.repeat(&within(session), &key, b"claim", &mut reply));
@@ -400,6 +384,7 @@ mod tests {
         table.record(&by(7, now), "0", b"buy", &reply(b"bought"));
         let mut table: IdempotencyTable = decode(&encode(&table)).unwrap();
         assert!(!table.repeat(&by(8, now), "0", b"buy", &mut reply(b"")));
+
         for number in 0..=KEYS_MAX {
             table.record(&by(8, now), &number.to_string(), b"", &reply(b"x"));
         }
@@ -409,6 +394,7 @@ mod tests {
             b"",
             &reply(&vec![0; KEY_BYTES_MAX - 1000]),
         );
+
         assert_eq!(repeated(&mut table, now, "0", b"buy").unwrap(), b"bought");
         assert!(
             table.repeat(

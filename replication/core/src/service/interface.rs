@@ -1,5 +1,3 @@
-//! The types that clients exchange with a service: [`Interface`].
-
 use crate::service::BoxError;
 use bytes::Bytes;
 
@@ -7,35 +5,34 @@ use super::codec::{decode_message, encode};
 use super::typed::Service;
 use super::{Class, ClientHello};
 
-/// The requests, replies and events that clients exchange with a service.
+/// The types of the requests, replies and events that clients exchange with a service.
 ///
-/// Every [`Service`] is its own interface. [`Bytes`] is the interface of a
-/// [`StateMachine`](super::StateMachine) whose clients encode requests themselves. A state machine
-/// with an encoding of its own can also implement this trait. Clients then exchange values with it.
+/// Every [`Service`] is its own interface. For a [`StateMachine`](super::StateMachine), either use
+/// [`Bytes`] and let clients encode requests themselves, or implement this trait to give them a
+/// typed API.
 pub trait Interface: 'static {
-    /// Type of the requests.
+    /// The request type.
     type Request: ?Sized;
-    /// Type of the replies.
+    /// The reply type.
     type Reply;
-    /// Type of the messages that the service pushes to clients, as opposed to replies.
+    /// The type of events that the service pushes to clients.
     type Event;
 
-    /// Returns the description of this interface that a client sends to the nodes. Nodes that run a
-    /// different service refuse the client's requests. The default description is empty, while that
-    /// of a [`Service`] lists the service's message types.
+    /// Describes this interface, so that nodes running a different service can refuse the client.
+    /// Empty by default; a [`Service`] lists its message types.
     ///
     /// # Errors
-    /// A text that names a message type which cannot be encoded.
+    /// Names a message type that can't be encoded.
     #[doc(hidden)]
     fn client_hello() -> Result<ClientHello, String> {
         Ok(ClientHello::default())
     }
 
-    /// Returns whether the service executes a request as a read or as a write.
+    /// Returns whether the service treats `request` as a read or a write.
     ///
-    /// A client uses this only to route the request: while the cluster is busy, a read goes to a
-    /// single node. The service's own `classify` decides how it is executed. [`Class::Write`] is
-    /// always correct, whereas a write that is sent as a read may take one retransmission longer.
+    /// This is only a routing hint: under load, a client sends reads to a single node. The
+    /// service's own `classify` decides how the request is executed. [`Class::Write`] is always
+    /// correct, whereas a write sent as a read may need an extra retransmission.
     fn classify(request: &Self::Request) -> Class;
 
     /// Encodes a request.
@@ -44,13 +41,13 @@ pub trait Interface: 'static {
     /// Decodes a reply.
     ///
     /// # Errors
-    /// An error that says what is wrong with the bytes.
+    /// Fails if the bytes are not a valid reply.
     fn decode_reply(reply: Bytes) -> Result<Self::Reply, BoxError>;
 
     /// Decodes an event.
     ///
     /// # Errors
-    /// An error that says what is wrong with the bytes.
+    /// Fails if the bytes are not a valid event.
     fn decode_event(event: Bytes) -> Result<Self::Event, BoxError>;
 }
 
@@ -85,8 +82,8 @@ impl Interface for Bytes {
     type Reply = Self;
     type Event = Self;
 
-    /// Returns [`Class::Write`], because only the service understands the bytes. Clients of raw
-    /// bytes have methods that take the class.
+    /// Always returns [`Class::Write`], because the bytes are opaque. Raw clients have methods that
+    /// accept an explicit class.
     fn classify(_: &[u8]) -> Class {
         Class::Write
     }

@@ -1,5 +1,3 @@
-//! The type-erased form of a service: [`Machine`].
-
 use std::any::Any;
 use std::fmt;
 use std::io::Read;
@@ -12,87 +10,100 @@ use super::{
 };
 use crate::service::table::Summary;
 
-/// A [`StateMachine`] as a trait object, so that the applier, the runtime and the simulator are
-/// compiled once for all services.
+/// A type-erased [`StateMachine`], which lets the applier, runtime and simulator be compiled once
+/// for all services.
 ///
-/// Users never implement this trait: every state machine converts [`Into`] a `Box<dyn Machine>`. A
-/// call through it costs one indirect jump, and allocates nothing.
+/// You never need to implement this: every state machine converts [`Into`] a `Box<dyn Machine>`.
+/// Each call costs one indirect jump and no allocation.
 pub trait Machine: Any + Send {
-    /// Returns [`StateMachine::VERSION`].
+    /// See [`StateMachine::VERSION`].
     fn version(&self) -> u32;
-    /// Returns [`StateMachine::IN_FLIGHT_MAX`].
+
+    /// See [`StateMachine::IN_FLIGHT_MAX`].
     fn in_flight_max(&self) -> usize;
-    /// Describes the versions of the service that this executable supports. `name` is the service's
-    /// name.
+
+    /// Describes the versions of the service `name` that this binary supports.
     ///
     /// # Errors
-    /// If the service cannot run on any node, for example because one of its types cannot be
-    /// encoded.
+    /// Fails if no node could run the service, for example because a type can't be encoded.
     fn versions(&self, name: &str) -> Result<Versions, String>;
-    /// Tells the state machine which service version to assume for its initial state, or for the
-    /// next snapshot that it restores. `in_force` describes that version; see
-    /// [`StateMachine::follow`].
+
+    /// See [`StateMachine::follow`].
     ///
     /// # Panics
     /// May panic for a version that fails [`Versions::check`].
-    fn follow(&mut self, in_force: &Descriptor);
-    /// Upgrades the state to the higher version `to`, which has passed [`Versions::check`].
+    fn follow(&mut self, active: &Descriptor);
+
+    /// Upgrades the state to the newer version `to`, which must have passed [`Versions::check`].
     ///
     /// # Errors
-    /// As for [`StateMachine::upgrade`].
+    /// See [`StateMachine::upgrade`].
     fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), String>;
-    /// Returns the function that [classifies](StateMachine::classify) a request as a read or a
-    /// write. Its arguments are the service version that the cluster runs, and the request.
+
+    /// Returns [`StateMachine::classify`] as a function of the active version and the request.
     fn classifier(&self) -> fn(u32, &[u8]) -> Class;
-    /// Returns [`StateMachine::allow_over_quota`], with the arguments of the
-    /// [classifier](Self::classifier).
+
+    /// Returns [`StateMachine::allow_over_quota`] as a function of the active version and the
+    /// request.
     fn quota_filter(&self) -> fn(u32, &[u8]) -> bool;
-    /// Answers a duplicate by its idempotency key; see [`StateMachine::repeat_reply`].
+
+    /// See [`StateMachine::repeat_reply`].
     fn repeat_reply(&self, request: &[u8], context: &QueryContext, reply: &mut Reply) -> bool;
-    /// Executes a write; see [`StateMachine::apply`].
+
+    /// See [`StateMachine::apply`].
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply);
-    /// Executes a read; see [`StateMachine::query`].
+
+    /// See [`StateMachine::query`].
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply);
-    /// Begins a request that completes later; see [`StateMachine::begin`].
+
+    /// See [`StateMachine::begin`].
     fn begin(&mut self, request: &Bytes, context: &QueryContext, class: Class) -> bool;
-    /// Names the keys that a request is going to read; see [`StateMachine::prefetch`].
+
+    /// See [`StateMachine::prefetch`].
     fn prefetch(&self, request: &Bytes);
-    /// Handles a timer that is due; see [`StateMachine::timer`].
+
+    /// See [`StateMachine::timer`].
     fn timer(&mut self, id: u64, context: &mut Context<'_>);
-    /// Handles a new session; see [`StateMachine::session_opened`].
+
+    /// See [`StateMachine::session_opened`].
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>);
-    /// Handles the end of a session; see [`StateMachine::session_closed`].
+
+    /// See [`StateMachine::session_closed`].
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>);
-    /// Returns a hash of the whole state; see [`StateMachine::state_hash`].
+
+    /// See [`StateMachine::state_hash`].
     fn state_hash(&self) -> Option<u64>;
-    /// Adds the service's gauges and counters; see [`StateMachine::metrics`].
+
+    /// See [`StateMachine::metrics`].
     fn metrics(&self, metrics: &mut Metrics);
-    /// Returns a summary of all key-value tables in the service's state; see
-    /// [`StateMachine::tables`].
+
+    /// See [`StateMachine::tables`].
     fn tables(&self, is_needed: bool) -> Option<Summary>;
-    /// Returns a view of the whole state; see [`StateMachine::view`].
+
+    /// See [`StateMachine::view`].
     fn view(&self) -> Box<dyn SnapshotView>;
-    /// Replaces the service's state by the snapshot that is read from `from`, as written by a
-    /// snapshot view (a frozen copy of the state).
+
+    /// Replaces the state with one written by a [`view`](Self::view).
     ///
     /// # Errors
-    /// As for [`StateMachine::restore_from`].
+    /// See [`StateMachine::restore_from`].
     fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), String>;
-    /// Returns the partitions of a parallel service; see [`StateMachine::partitions`].
+
+    /// See [`StateMachine::partitions`].
     fn partitions(&mut self) -> Option<&mut dyn Partitions>;
 }
 
-/// Whether the [classifier](Machine::classifier) `classify` takes `request` for a read in this
-/// version of the service. A request on which it panics is not one.
+/// Returns whether a [classifier](Machine::classifier) considers `request` a read in `version`. A
+/// panic counts as `false`.
 pub fn is_read(classify: fn(u32, &[u8]) -> Class, version: u32, request: &[u8]) -> bool {
     crate::panics::catch(|| classify(version, request)) == Ok(Class::Read)
 }
 
 impl dyn Machine {
-    /// Returns the state machine from which this object was made, for tests and invariants.
+    /// Returns the underlying state machine, for tests and invariants.
     ///
     /// # Panics
-    /// If that state machine is not an `M`.
+    /// Panics if it is not an `M`.
     #[track_caller]
     pub fn downcast<M: StateMachine>(&self) -> &M {
         match (self as &dyn Any).downcast_ref::<Adapter<M>>() {
@@ -101,11 +112,10 @@ impl dyn Machine {
         }
     }
 
-    /// Returns the state machine from which this object was made, which must be an `M`.
     pub(super) fn into_inner<M: StateMachine>(self: Box<Self>) -> M {
         (self as Box<dyn Any>)
             .downcast::<Adapter<M>>()
-            .expect("the caller has made the machine from an M")
+            .expect("the machine was created from an M")
             .0
     }
 }
@@ -124,8 +134,7 @@ impl<M: StateMachine> From<M> for Box<dyn Machine> {
     }
 }
 
-/// Implements [`Machine`] for a state machine. With a blanket implementation instead, every call of
-/// a method that both traits have would be ambiguous.
+/// A blanket impl of [`Machine`] would make every method shared by the two traits ambiguous.
 struct Adapter<M>(M);
 
 impl<M: StateMachine> Machine for Adapter<M> {
@@ -141,8 +150,8 @@ impl<M: StateMachine> Machine for Adapter<M> {
         Ok(M::versions(name)?.with_engine(&self.0.engine()))
     }
 
-    fn follow(&mut self, in_force: &Descriptor) {
-        self.0.follow(in_force);
+    fn follow(&mut self, active: &Descriptor) {
+        self.0.follow(active);
     }
 
     fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), String> {

@@ -1,4 +1,4 @@
-//! The gauges and counters that a service derives from its state: [`Metrics`].
+//! Prometheus metrics that a service derives from its state.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -13,13 +13,13 @@ const NODE_PREFIX: &str = "hovercraft_";
 
 /// Collects the gauges and counters of a service for one Prometheus scrape.
 ///
-/// The node passes an empty collection to [`Service::metrics`](super::Service::metrics). A test can
+/// The node passes an empty collection to [`Service::metrics`](super::Service::metrics). Tests can
 /// do the same, and inspect the result with [`get`](Self::get) and [`error`](Self::error).
 /// `Display` writes the Prometheus text format.
 ///
-/// Names of metrics and labels consist of ASCII letters, digits and `_`, and do not start with a
-/// digit. After an invalid name, a duplicate series or an exceeded limit, the node exports none of
-/// the service's metrics, because a sum over some of the series would be silently wrong.
+/// Metric and label names may contain ASCII letters, digits and `_`, and must not start with a
+/// digit. If a name is invalid, a series is duplicated or a limit is exceeded, the node exports
+/// none of the service's metrics, because aggregates over a partial set would be silently wrong.
 ///
 /// ```
 /// # use hovercraft_core::service::Metrics;
@@ -33,7 +33,7 @@ const NODE_PREFIX: &str = "hovercraft_";
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Metrics {
     families: BTreeMap<String, Family>,
-    /// The labels of the [`Labeled`] guards that are alive, outermost first.
+    /// Labels of the live [`Labeled`] guards, outermost first.
     labels: Vec<Label>,
     series: usize,
     bytes: usize,
@@ -45,7 +45,7 @@ pub struct Metrics {
 struct Family {
     kind: Kind,
     help: String,
-    /// The value of each series, by its formatted labels.
+    /// Keyed by formatted labels.
     values: BTreeMap<String, f64>,
 }
 
@@ -61,26 +61,26 @@ struct Label {
     value: String,
 }
 
-/// The reason why a service's metrics cannot be exported.
+/// Why a service's metrics can't be exported.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidMetric {
-    /// This name of a metric is malformed or reserved.
+    /// The metric name is malformed or reserved.
     #[error(
         "invalid metric name {0:?}; use letters, digits and `_`, and start with neither a digit \
          nor `hovercraft_`"
     )]
     Name(String),
-    /// This name of a label is malformed, reserved, or already in use for the series.
+    /// The label name is malformed, reserved or already used in the series.
     #[error(
         "invalid label name {0:?}; use letters, digits and `_`, start with neither a digit nor \
          `__`, and repeat no label, including `group` and `node`"
     )]
     Label(String),
-    /// The metric with this name was added both as a gauge and as a counter.
+    /// The metric was added as both a gauge and a counter.
     #[error("the metric {0:?} is both a gauge and a counter")]
     MixedTypes(String),
-    /// The metric with this name was added twice with the same labels.
+    /// The metric was added twice with the same labels.
     #[error("the metric {0:?} was added twice with the same labels")]
     Duplicate(String),
     /// The metrics exceed [`Metrics::SERIES_MAX`] or [`Metrics::BYTES_MAX`].
@@ -93,10 +93,10 @@ pub enum InvalidMetric {
 }
 
 impl Metrics {
-    /// Maximum number of series, which are the distinct combinations of a name and labels.
+    /// The maximum number of series, that is, distinct combinations of name and labels.
     pub const SERIES_MAX: usize = 10_000;
 
-    /// Maximum total size of the names, labels and help texts, in bytes.
+    /// The maximum total size of names, labels and help texts, in bytes.
     pub const BYTES_MAX: usize = 1 << 20;
 
     /// Creates an empty collection.
@@ -104,13 +104,13 @@ impl Metrics {
         Self::default()
     }
 
-    /// Adds a value that can rise and fall. If a metric has several series, the first `help`
-    /// counts.
+    /// Adds a value that can go up and down. If a metric has several series, the first `help` is
+    /// used.
     pub fn gauge(&mut self, name: &str, help: &str, value: impl MetricValue) {
         self.add(Kind::Gauge, name, help, value.to_f64());
     }
 
-    /// Adds a total that only rises. By convention, its name ends with `_total`.
+    /// Adds a total that only increases. By convention, its name ends in `_total`.
     ///
     /// Keep the total in the replicated state. It then survives restarts, and all nodes report the
     /// same value, so aggregate it with `max` instead of `sum`.
@@ -141,12 +141,12 @@ impl Metrics {
         self.families.get(name)?.values.get(&labels).copied()
     }
 
-    /// Returns the first mistake, if there was one. Series added after it are ignored.
+    /// Returns the first error, if any. Series added after an error are ignored.
     pub fn error(&self) -> Option<&InvalidMetric> {
         self.error.as_ref()
     }
 
-    /// Writes the Prometheus text format. `common` has formatted labels for every series.
+    /// Writes the Prometheus text format, adding the preformatted `common` labels to every series.
     #[doc(hidden)]
     pub fn encode(&self, common: &str, out: &mut dyn fmt::Write) -> fmt::Result {
         for (name, family) in &self.families {
@@ -154,11 +154,8 @@ impl Metrics {
                 Kind::Counter => "counter",
                 Kind::Gauge => "gauge",
             };
-            writeln!(
-                out,
-                "# HELP {name} {}",
-                family.help.replace('\\', "\\\\").replace('\n', "\\n")
-            )?;
+            let help = family.help.replace('\\', "\\\\").replace('\n', "\\n");
+            writeln!(out, "# HELP {name} {help}")?;
             writeln!(out, "# TYPE {name} {kind}")?;
 
             for (labels, value) in &family.values {
@@ -235,7 +232,7 @@ impl fmt::Display for Metrics {
     }
 }
 
-/// [`Metrics`] with a label that applies until this guard is dropped; see [`Metrics::with_label`].
+/// Adds a label to [`Metrics`] until it is dropped. Returned by [`Metrics::with_label`].
 #[derive(Debug)]
 #[must_use = "the label applies only to metrics that are added through this guard"]
 pub struct Labeled<'a>(&'a mut Metrics);
@@ -305,7 +302,7 @@ fn is_identifier(name: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
-/// Formats labels as `a="1",b="2"`. They are sorted, so that equal sets give equal texts.
+/// Formats labels as `a="1",b="2"`, sorted so that the result is canonical.
 fn format_labels<'a>(labels: impl Iterator<Item = (&'a str, &'a str)>) -> String {
     let mut labels: Vec<_> = labels.collect();
     labels.sort_unstable();
@@ -323,7 +320,7 @@ fn format_labels<'a>(labels: impl Iterator<Item = (&'a str, &'a str)>) -> String
     text
 }
 
-/// Truncates a name for an error message, because it may come from a client's data.
+/// Truncates a name for an error message, since it may come from client data.
 fn shorten(name: &str) -> String {
     name.chars().take(100).collect()
 }

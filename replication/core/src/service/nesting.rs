@@ -1,8 +1,8 @@
-//! Limits the nesting of requests, replies and events (docs/internals/protocol/sessions.md).
+//! Limits the nesting depth of requests, replies and events.
 //!
-//! Serde recurses once for each level of a value, so a short request of a type that contains itself
-//! could overflow the stack of every node. A *level* is an enum, an option, a sequence or a map.
-//! Only these can end a recursive type, and each takes at least one byte.
+//! Serde recurses once per level, so a small request of a recursive type could overflow the stack
+//! on every node. A *level* is an enum, option, sequence or map: only these can terminate a
+//! recursive type, and each takes at least one byte. See docs/internals/protocol/sessions.md.
 
 use postcard::Error;
 use postcard::de_flavors::Slice;
@@ -12,14 +12,15 @@ use serde::de::{
 };
 use serde::ser::{self, Serialize, Serializer};
 
-/// Maximum nesting depth of enums, options, sequences and maps in a request, a reply or an event.
-/// The limit is part of the wire format, so it is the same on all nodes and clients.
+/// The maximum nesting depth of enums, options, sequences and maps in a request, reply or event.
+///
+/// This is part of the wire format, so it is the same on all nodes and clients.
 pub const NESTING_MAX: usize = 128;
 
-/// The error for a value with too many levels. Postcard itself never returns it.
+/// Postcard never returns this error itself, so we can repurpose it.
 pub(super) const TOO_DEEP: Error = Error::NotYetImplemented;
 
-/// Decodes a value of at most [`NESTING_MAX`] levels, and also returns the remaining bytes.
+/// Decodes a value of at most [`NESTING_MAX`] levels, and returns it with the remaining bytes.
 #[inline]
 pub(super) fn take<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<(T, &'de [u8]), Error> {
     let mut from = postcard::Deserializer::from_bytes(bytes);
@@ -31,14 +32,12 @@ pub(super) fn take<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<(T, &'d
     Ok((value, from.finalize()?))
 }
 
-/// Whether a value is nested deeper than [`NESTING_MAX`] levels. The check does not descend beyond
-/// that limit.
+/// Stops descending at the limit, so this is safe on arbitrarily deep values.
 pub(super) fn is_too_deep<T: Serialize>(value: &T) -> bool {
     value.serialize(Levels(NESTING_MAX)) == Err(TOO_DEEP)
 }
 
-/// A serde serializer that produces no output, and only checks how deeply a value is nested. It
-/// holds the number of nesting levels that are still allowed.
+/// The remaining nesting budget. Doubles as a serializer that only checks the depth.
 #[derive(Clone, Copy)]
 struct Levels(usize);
 
@@ -49,12 +48,11 @@ impl Levels {
     }
 }
 
-/// A deserializer that limits nesting. It reads the structure of a value itself, and leaves
-/// primitive values to postcard.
+/// A depth-limited deserializer, which delegates primitives to postcard.
 struct Reader<'a, 'de> {
     from: &'a mut postcard::Deserializer<'de, Slice<'de>>,
     levels: Levels,
-    /// Length of the input in bytes.
+    /// Total input length, in bytes.
     len: usize,
 }
 
@@ -81,11 +79,11 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
     type Error = Error;
 
     forward! {
-        deserialize_any deserialize_ignored_any deserialize_identifier deserialize_unit deserialize_bool
-        deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
-        deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
-        deserialize_f32 deserialize_f64 deserialize_char deserialize_str deserialize_string
-        deserialize_bytes deserialize_byte_buf
+        deserialize_any deserialize_ignored_any deserialize_identifier deserialize_unit
+        deserialize_bool deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64
+        deserialize_i128 deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64
+        deserialize_u128 deserialize_f32 deserialize_f64 deserialize_char deserialize_str
+        deserialize_string deserialize_bytes deserialize_byte_buf
     }
 
     fn is_human_readable(&self) -> bool {
@@ -121,29 +119,32 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
 
     #[inline]
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let left = usize::deserialize(&mut *self.from)?;
-        visitor.visit_seq(Parts {
+        let remaining = usize::deserialize(&mut *self.from)?;
+        visitor.visit_seq(Elements {
             reader: self.enter()?,
-            left,
+            remaining,
         })
     }
 
     #[inline]
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let left = usize::deserialize(&mut *self.from)?;
-        visitor.visit_map(Parts {
+        let remaining = usize::deserialize(&mut *self.from)?;
+        visitor.visit_map(Elements {
             reader: self.enter()?,
-            left,
+            remaining,
         })
     }
 
     #[inline]
     fn deserialize_tuple<V: Visitor<'de>>(
         self,
-        left: usize,
+        remaining: usize,
         visitor: V,
     ) -> Result<V::Value, Error> {
-        visitor.visit_seq(Parts { reader: self, left })
+        visitor.visit_seq(Elements {
+            reader: self,
+            remaining,
+        })
     }
 
     #[inline]
@@ -216,15 +217,13 @@ impl<'de> VariantAccess<'de> for Reader<'_, 'de> {
     }
 }
 
-/// Serde's access to the sequence items, map entries or fields of one value that is decoded with a
-/// limit on its nesting depth.
-struct Parts<'a, 'de> {
+/// Access to the items of a sequence, map, tuple or struct.
+struct Elements<'a, 'de> {
     reader: Reader<'a, 'de>,
-    /// Number of items, entries or fields that are still to be read.
-    left: usize,
+    remaining: usize,
 }
 
-impl<'de> SeqAccess<'de> for Parts<'_, 'de> {
+impl<'de> SeqAccess<'de> for Elements<'_, 'de> {
     type Error = Error;
 
     #[inline]
@@ -232,22 +231,24 @@ impl<'de> SeqAccess<'de> for Parts<'_, 'de> {
         &mut self,
         seed: T,
     ) -> Result<Option<T::Value>, Error> {
-        let Some(left) = self.left.checked_sub(1) else {
+        let Some(remaining) = self.remaining.checked_sub(1) else {
             return Ok(None);
         };
-        self.left = left;
+        self.remaining = remaining;
         self.next_value_seed(seed).map(Some)
     }
 
-    /// Returns the number of remaining items, or `None` if the input is too short to hold that
-    /// many. Callers allocate memory by this hint.
+    /// Callers preallocate from this hint, so don't trust a count that the input is too short for.
     #[inline]
     fn size_hint(&self) -> Option<usize> {
-        Some(self.left).filter(|left| *left <= self.reader.len)
+        if self.remaining > self.reader.len {
+            return None;
+        }
+        Some(self.remaining)
     }
 }
 
-impl<'de> MapAccess<'de> for Parts<'_, 'de> {
+impl<'de> MapAccess<'de> for Elements<'_, 'de> {
     type Error = Error;
 
     #[inline]
@@ -294,9 +295,10 @@ impl Serializer for Levels {
 
     flat! {
         serialize_bool(bool) serialize_char(char) serialize_str(&str) serialize_bytes(&[u8])
-        serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64) serialize_i128(i128)
-        serialize_u8(u8) serialize_u16(u16) serialize_u32(u32) serialize_u64(u64) serialize_u128(u128)
-        serialize_f32(f32) serialize_f64(f64) serialize_unit() serialize_unit_struct(&'static str)
+        serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64)
+        serialize_i128(i128) serialize_u8(u8) serialize_u16(u16) serialize_u32(u32)
+        serialize_u64(u64) serialize_u128(u128) serialize_f32(f32) serialize_f64(f64)
+        serialize_unit() serialize_unit_struct(&'static str)
     }
 
     fn is_human_readable(&self) -> bool {
@@ -332,9 +334,9 @@ impl Serializer for Levels {
         _: &str,
         _: u32,
         _: &str,
-        of: &T,
+        value: &T,
     ) -> Result<(), Error> {
-        of.serialize(self.enter()?)
+        value.serialize(self.enter()?)
     }
 
     fn serialize_tuple_variant(self, _: &str, _: u32, _: &str, _: usize) -> Result<Self, Error> {
@@ -373,7 +375,11 @@ macro_rules! parts {
             type Error = Error;
 
             $(#[inline]
-            fn $method<T: Serialize + ?Sized>(&mut self, $(_: $key,)? part: &T) -> Result<(), Error> {
+            fn $method<T: Serialize + ?Sized>(
+                &mut self,
+                $(_: $key,)?
+                part: &T,
+            ) -> Result<(), Error> {
                 part.serialize(*self)
             })*
 
@@ -415,7 +421,7 @@ mod tests {
         Map(BTreeMap<i32, Self>),
     }
 
-    /// Wraps a leaf in these variants. Returns the number of levels too.
+    /// Wraps a leaf in `variants`, and returns it with its depth.
     fn tree(variants: &[u8]) -> (Tree, usize) {
         variants
             .iter()
@@ -443,13 +449,19 @@ mod tests {
             let (tree, levels) = tree(&variants);
             let bytes = encode(&tree);
             prop_assert_eq!(is_too_deep(&tree), levels > NESTING_MAX);
-            let expected = if levels > NESTING_MAX { Err(TOO_DEEP) } else { Ok((tree.clone(), &[][..])) };
+            let expected = if levels > NESTING_MAX {
+                Err(TOO_DEEP)
+            } else {
+                Ok((tree.clone(), &[][..]))
+            };
             prop_assert_eq!(take(&bytes), expected);
             prop_assert_eq!(decode(&bytes), Ok(tree));
         }
 
         #[test]
-        fn shallow_bytes_are_decoded_as_postcard_does(bytes in prop::collection::vec(0..8u8, 0..24)) {
+        fn shallow_bytes_are_decoded_as_postcard_does(
+            bytes in prop::collection::vec(0..8u8, 0..24),
+        ) {
             prop_assert_eq!(take::<Tree>(&bytes).ok(), postcard::take_from_bytes(&bytes).ok());
         }
     }

@@ -1,15 +1,13 @@
-//! The fencing tokens that the callbacks of a parallel service have taken
-//! (docs/internals/protocol/clusters.md#timelines).
+//! Fencing tokens in a parallel service. See docs/internals/protocol/clusters.md#timelines.
 
 use super::parallel::{PARTITIONS_MAX, PartitionSet};
 use crate::mixing::mix;
 
-/// For each partition, the offset that is added to an operation's
-/// [token](super::QueryContext::token).
+/// Per-partition offsets to an operation's [token](super::QueryContext::token).
 ///
-/// A write may start on a worker before the timers of *other* partitions have fired, so it cannot
-/// know how many tokens they will take. Each partition therefore counts its own callbacks, like a
-/// Lamport clock, and a call on several partitions continues from the highest count.
+/// A write may start on a worker before the timers of *other* partitions have fired, so it can't
+/// know how many tokens they will consume. Instead, each partition counts its own callbacks like a
+/// Lamport clock, and a multi-partition call continues from the highest count.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PartitionTokens {
     /// Empty until the first callback, and then [`PARTITIONS_MAX`] long.
@@ -17,7 +15,6 @@ pub struct PartitionTokens {
 }
 
 impl PartitionTokens {
-    /// Returns the offset for a write on the partitions in `set`.
     #[inline]
     pub(crate) fn for_write(&mut self, set: PartitionSet) -> u64 {
         if self.offsets.is_empty() {
@@ -28,8 +25,8 @@ impl PartitionTokens {
         offset
     }
 
-    /// Returns the offset for a callback on the partitions in `set`. Unlike a write, a callback has
-    /// no operation of its own, so it moves all later tokens of these partitions up by one.
+    /// Unlike a write, a callback has no operation index of its own, so it shifts all later tokens
+    /// of its partitions by one.
     pub(crate) fn for_callback(&mut self, set: PartitionSet) -> u64 {
         self.offsets.resize(PARTITIONS_MAX, 0);
         let offset = self.highest_in(set);
@@ -37,12 +34,11 @@ impl PartitionTokens {
         offset
     }
 
-    /// Returns the highest offset of any partition.
     pub(crate) fn highest(&self) -> u64 {
         self.offsets.iter().copied().max().unwrap_or(0)
     }
 
-    /// Returns a hash, which is 0 before the first callback.
+    /// Returns 0 before the first callback.
     pub(crate) fn hash(&self) -> u64 {
         if self.offsets.is_empty() {
             0
@@ -55,11 +51,14 @@ impl PartitionTokens {
         &self.offsets
     }
 
-    /// Reverses [`Self::to_numbers`]. Returns `None` if the length is invalid.
+    /// Inverse of [`Self::to_numbers`]. Returns `None` if the length is invalid.
     pub(crate) fn from_numbers(offsets: &[u64]) -> Option<Self> {
-        [0, PARTITIONS_MAX].contains(&offsets.len()).then(|| Self {
-            offsets: offsets.to_vec(),
-        })
+        match offsets.len() {
+            0 | PARTITIONS_MAX => Some(Self {
+                offsets: offsets.to_vec(),
+            }),
+            _ => None,
+        }
     }
 
     fn highest_in(&self, set: PartitionSet) -> u64 {
@@ -70,8 +69,9 @@ impl PartitionTokens {
     }
 
     fn raise(&mut self, set: PartitionSet, offset: u64) {
-        set.iter()
-            .for_each(|number| self.offsets[number as usize] = offset);
+        for number in set.iter() {
+            self.offsets[number as usize] = offset;
+        }
     }
 }
 
@@ -91,7 +91,12 @@ mod tests {
             let mut last = [0; 4];
             for ((partitions, is_write), count) in calls.into_iter().zip(1..) {
                 let set = PartitionSet(partitions);
-                let token = operation + if is_write { tokens.for_write(set) } else { tokens.for_callback(set) };
+                let offset = if is_write {
+                    tokens.for_write(set)
+                } else {
+                    tokens.for_callback(set)
+                };
+                let token = operation + offset;
                 operation += u64::from(is_write);
 
                 prop_assert!(token <= count);

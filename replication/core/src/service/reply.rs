@@ -1,11 +1,9 @@
-//! The buffer into which a state machine writes its reply.
-
 use crate::reasons::QUERY_PANICKED;
 
-/// Buffer for the reply to a request, with a maximum length.
+/// A size-limited buffer into which a state machine writes its reply.
 ///
-/// The maximum is `limits.reply_max` of the configuration (64 KiB by default). If a service writes
-/// more, the client gets an error and no part of the reply. A write has been executed nevertheless.
+/// The limit is the configured `limits.reply_max` (64 KiB by default). If the service exceeds it,
+/// the client gets an error instead of a partial reply, but a write still takes effect.
 #[derive(Clone, Debug)]
 pub struct Reply {
     bytes: Vec<u8>,
@@ -14,18 +12,15 @@ pub struct Reply {
     kind: Kind,
 }
 
-/// Meaning of the bytes of a reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Kind {
     Success,
-    /// The stored reply to an earlier write with the same idempotency key.
+    /// Cached from an earlier write with the same idempotency key.
     RepeatedSuccess,
-    /// The stored error of an earlier write with the same idempotency key.
     RepeatedError,
     Error,
-    /// An error reply: the request was marked as a read, but this node's version of the service
-    /// classifies it as a write.
-    NoRead,
+    /// Submitted as a read, but this binary classifies it as a write.
+    Misclassified,
     Refusal,
 }
 
@@ -42,8 +37,8 @@ impl Reply {
 
     /// Appends bytes to the reply.
     ///
-    /// If they do not fit, the reply becomes empty, [`overflowed`](Self::overflowed) returns true,
-    /// and later calls have no effect until [`clear`](Self::clear).
+    /// On overflow, the reply is emptied, [`overflowed`](Self::overflowed) returns `true`, and
+    /// further writes are ignored until [`clear`](Self::clear) is called.
     #[inline]
     pub fn write(&mut self, bytes: &[u8]) {
         if self.overflowed || bytes.len() > self.remaining() {
@@ -54,12 +49,12 @@ impl Reply {
         }
     }
 
-    /// Replaces the reply by an error message for the client, cut to the maximum length.
+    /// Replaces the reply with an error message, truncated to the limit.
     ///
-    /// The client gets a `CallError` of the kind `Service` with this reason. A write counts as
+    /// The client gets a `CallError` of kind `Service` with this message. A write counts as
     /// executed, and every node must return the same error.
     pub fn fail(&mut self, message: &str) {
-        // The message may quote a request, and a client takes this prefix for "not executed".
+        // The message may quote user input, and clients read this prefix as "not executed".
         if message.starts_with(QUERY_PANICKED) {
             self.replace(Kind::Error, &format!("error: {message}"));
         } else {
@@ -67,7 +62,6 @@ impl Reply {
         }
     }
 
-    /// Replaces the reply to a read by the `message` of the service's panic.
     pub(crate) fn fail_by_panic(&mut self, message: &str) {
         self.replace(Kind::Error, &format!("{QUERY_PANICKED}{message}"));
     }
@@ -75,10 +69,12 @@ impl Reply {
     /// Returns whether the reply is an error message.
     #[inline]
     pub fn failed(&self) -> bool {
-        matches!(self.kind, Kind::RepeatedError | Kind::Error | Kind::NoRead)
+        matches!(
+            self.kind,
+            Kind::RepeatedError | Kind::Error | Kind::Misclassified
+        )
     }
 
-    /// Marks the finished reply as that of an earlier write with the same idempotency key.
     pub(super) fn mark_repeated(&mut self) {
         self.kind = if self.failed() {
             Kind::RepeatedError
@@ -87,37 +83,34 @@ impl Reply {
         };
     }
 
-    /// Returns whether this is the stored reply to an earlier write with the same idempotency key,
-    /// so that the service has not executed the request again.
+    /// Returns whether the reply came from the idempotency cache rather than from executing the
+    /// request.
     #[doc(hidden)]
     pub fn is_repeated(&self) -> bool {
         matches!(self.kind, Kind::RepeatedSuccess | Kind::RepeatedError)
     }
 
-    /// Replaces the reply by the reason why the request is not executed, cut to the maximum length.
+    /// Refuses to execute the request, replacing the reply with `reason`, truncated to the limit.
     ///
-    /// The client gets a `CallError` of the kind `Refused`, and may send the request again. So the
-    /// service must not have changed its state, and every node must refuse with the same reason.
+    /// The client gets a `CallError` of kind `Refused` and may retry, so the state must be
+    /// unchanged. Every node must refuse with the same reason.
     pub fn refuse(&mut self, reason: &str) {
         self.replace(Kind::Refusal, reason);
     }
 
-    /// Returns whether the reply is the reason for a refusal.
+    /// Returns whether the request was refused.
     #[inline]
     pub fn refused(&self) -> bool {
         self.kind == Kind::Refusal
     }
 
-    /// Replaces the reply with the error `message`. Used when a request was submitted for execution
-    /// as a read, but this node's version of the service classifies it as a write.
     pub(super) fn fail_as_write(&mut self, message: &str) {
-        self.replace(Kind::NoRead, message);
+        self.replace(Kind::Misclassified, message);
     }
 
-    /// Returns whether this reply must not be sent for a direct read (a read without its own log
-    /// entry). The request then has to go through the log.
+    /// Whether a direct read must discard this reply and go through the log instead.
     pub(crate) fn needs_entry(&self) -> bool {
-        matches!(self.kind, Kind::Refusal | Kind::NoRead)
+        matches!(self.kind, Kind::Refusal | Kind::Misclassified)
     }
 
     fn replace(&mut self, kind: Kind, text: &str) {
@@ -126,7 +119,6 @@ impl Reply {
         self.kind = kind;
     }
 
-    /// Changes the maximum length. The reply must be empty.
     pub(crate) fn set_limit(&mut self, limit: usize) {
         verify!(
             self.bytes.is_empty(),
@@ -135,26 +127,25 @@ impl Reply {
         self.limit = limit;
     }
 
-    /// Size of the buffer in bytes.
     pub(crate) fn capacity(&self) -> usize {
         self.bytes.capacity()
     }
 
-    /// Returns how many more bytes fit. A service whose reply can have any length, such as a scan,
-    /// stops when nothing more fits.
+    /// Returns how many more bytes fit, so that a scan can stop before it overflows.
     #[inline]
     pub fn remaining(&self) -> usize {
         self.limit - self.bytes.len()
     }
 
-    /// Removes all bytes, so that the reply can be written again.
+    /// Resets the reply, so that it can be written again.
     #[inline]
     pub fn clear(&mut self) {
         self.bytes.clear();
-        (self.overflowed, self.kind) = (false, Kind::Success);
+        self.overflowed = false;
+        self.kind = Kind::Success;
     }
 
-    /// Returns whether the service has written more bytes than fit.
+    /// Returns whether the service has exceeded the limit.
     #[inline]
     pub fn overflowed(&self) -> bool {
         self.overflowed

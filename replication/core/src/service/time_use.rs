@@ -1,7 +1,7 @@
-//! Detects how the reply to a query depends on the time
-//! (docs/internals/protocol/normal-case.md#direct-reads).
+//! Tracks how a query's reply depends on time. See
+//! docs/internals/protocol/normal-case.md#direct-reads.
 //!
-//! A [`QueryContext`](super::QueryContext) is `Copy`, so the record lives in the thread instead.
+//! This is thread-local because [`QueryContext`](super::QueryContext) is `Copy`.
 
 use std::cell::Cell;
 
@@ -11,17 +11,16 @@ thread_local! {
     static EXPIRY: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// Records that the running call of the service could have another result from the log time `at`
-/// on.
+/// Records that the current call's result may change once the log time reaches `at`.
 #[inline]
 pub(super) fn expire_at(at: Instant) {
     EXPIRY.set(Some(EXPIRY.get().map_or(at, |earlier| earlier.min(at))));
 }
 
-/// Runs a call of the service. Returns its result, and the log time at which that result expires.
+/// Runs `call`, and returns its result with the log time at which that expires.
 ///
-/// A result that does not depend on the time has no expiry. One that depends on the exact time
-/// expires at [`Instant::ZERO`].
+/// The expiry is `None` if the result doesn't depend on time, and [`Instant::ZERO`] if it depends
+/// on the exact time.
 #[inline]
 pub fn observe<R>(call: impl FnOnce() -> R) -> (R, Option<Instant>) {
     EXPIRY.set(None);

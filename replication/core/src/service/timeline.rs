@@ -1,5 +1,4 @@
-//! The beginning of a cluster's timeline, and what follows from it for tokens and leases
-//! (docs/internals/protocol/clusters.md#timelines).
+//! Keeps tokens and leases safe across restores. See docs/internals/protocol/clusters.md#timelines.
 
 use std::time::Duration;
 
@@ -8,45 +7,39 @@ use serde::{Deserialize, Serialize};
 
 use super::UnixTime;
 
-/// Safety margin in microseconds for differences between clocks. [`Timeline::ahead_of`] adds it
-/// when it records how far the fencing tokens are ahead of the time of day.
+/// Allowance for clock skew, in microseconds.
 const LEAD_MARGIN: u64 = 1_000_000;
 
-/// The part of a log that one cluster has written.
+/// The part of a log written by one cluster.
 ///
 /// A timeline begins when a cluster starts empty, is restored from a backup, or is recovered from
 /// one node. The state may then be missing the last writes of an earlier timeline, whose clients
-/// still hold fencing tokens and rely on leases. A cluster cannot know whether it had a
-/// predecessor, so every timeline assumes that there was an earlier one.
+/// still hold fencing tokens and leases. A cluster can't know whether it had a predecessor, so it
+/// always assumes that it did.
 ///
-/// The default is a timeline without a known beginning. Its fencing tokens are the log indices, and
-/// no lease has to wait for earlier leases to expire.
+/// The default timeline has no known beginning: its tokens are the log indices, and there are no
+/// earlier leases to wait for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Timeline {
-    /// Log index of the first entry of this timeline (the part of the log that one cluster has
-    /// written); 0 if unknown.
+    /// 0 if unknown.
     first_index: u64,
     first_token: u64,
-    /// Timestamp that the leader wrote into the first entry of this timeline, the part of the log
-    /// that one cluster has written.
+    /// Log time of the first entry.
     began: Instant,
-    /// Number of microseconds by which fencing tokens, read as timestamps, may be ahead of the wall
-    /// clock. Tokens start at the wall-clock time at which a cluster is initialised, restored or
-    /// recovered. If the clocks were fast at that moment, the tokens are ahead too.
+    /// How many microseconds the tokens may be ahead of the wall clock, for example because the
+    /// clocks were fast when a timeline began.
     lead: u64,
-    /// Minimum time in seconds that services wait before granting leases, after the cluster was
-    /// restored, recovered or started without data. The operator sets it as `timing.lease_wait_s`.
+    /// The `timing.lease_wait_s` setting.
     lease_wait_s: u64,
 }
 
 impl Timeline {
-    /// Returns the next timeline: the section of history that begins when a cluster is initialised,
-    /// restored or recovered. It begins with the log entry at `index`. `now` is the time that the
-    /// leader wrote into that entry, and `date` is the time of day.
+    /// Returns the timeline that begins at the entry with this `index`, log time and wall-clock
+    /// `date`.
     ///
-    /// The timeline's first fencing token is at least the time of day in microseconds. Tokens grow
-    /// by one for each operation and callback, which on average is slower than that clock. So the
-    /// first token exceeds all tokens that were issued in any history that was lost.
+    /// Its first token is at least `date` in microseconds. Tokens grow by one per operation or
+    /// callback, which on average is slower than the clock, so this exceeds every token of any lost
+    /// history.
     #[must_use]
     #[doc(hidden)]
     pub fn next(self, index: u64, now: Instant, date: UnixTime) -> Self {
@@ -59,9 +52,7 @@ impl Timeline {
         }
     }
 
-    /// Returns a copy in which [`earlier_leases_end`](Self::earlier_leases_end) waits at least
-    /// `lease_wait_s` seconds for leases that were granted before a restore or recovery of the
-    /// cluster.
+    /// Sets [`lease_wait_s`](Self::lease_wait_s).
     #[must_use]
     #[doc(hidden)]
     pub const fn with_lease_wait_s(self, lease_wait_s: u64) -> Self {
@@ -71,26 +62,23 @@ impl Timeline {
         }
     }
 
-    /// Minimum time in seconds to wait for old leases to expire after the cluster is initialized,
-    /// restored or recovered. Leases granted before that event may still be held. See
+    /// Returns the minimum time to wait for an earlier timeline's leases to expire, in seconds. See
     /// [`earlier_leases_end`](Self::earlier_leases_end).
     pub const fn lease_wait_s(&self) -> u64 {
         self.lease_wait_s
     }
 
-    /// Returns the first [fencing token](super::QueryContext::token) since the cluster was
-    /// initialised, restored or recovered. Any smaller token in the service's state was issued
-    /// before that event.
+    /// Returns this timeline's first [fencing token](super::QueryContext::token). Any smaller token
+    /// in the state was issued by an earlier timeline.
     pub const fn first_token(&self) -> u64 {
         self.first_token
     }
 
-    /// Returns the time by which all leases granted before this cluster was initialized, restored
-    /// or recovered have expired. The time is on the clock of the log entries' timestamps. It
-    /// assumes that no such lease was longer than `lease` or the setting `timing.lease_wait_s`,
-    /// whichever is greater.
+    /// Returns the log time by which all leases from earlier timelines have expired.
     ///
-    /// The service's state may have no record of these leases. So grant no lease before this time.
+    /// The state may have no record of those leases, so don't grant new ones before then. This
+    /// assumes that none was longer than the greater of `lease` and the `timing.lease_wait_s`
+    /// setting.
     pub fn earlier_leases_end(&self, lease: Duration) -> Instant {
         if self.first_index == 0 || mutated!(EarlierLeasesForgotten) {
             return Instant::ZERO;
@@ -98,22 +86,17 @@ impl Timeline {
         self.began + lease.max(Duration::from_secs(self.lease_wait_s))
     }
 
-    /// Whether the entry at `index` is the first one of this timeline, the part of the log that one
-    /// cluster has written.
+    /// Returns whether `index` is this timeline's first entry.
     #[doc(hidden)]
     pub const fn begins_at(&self, index: u64) -> bool {
         self.first_index == index
     }
 
-    /// Log index and fencing token of the first entry of this timeline (the part of the log that
-    /// one cluster has written).
+    /// Returns the first index and token.
     pub(crate) const fn beginning(&self) -> (u64, u64) {
         (self.first_index, self.first_token)
     }
 
-    /// Returns a copy of this timeline whose first entry has the log index `first_index` and the
-    /// fencing token `first_token`. A timeline is the part of the log written since the cluster was
-    /// initialised, restored or recovered.
     pub(crate) const fn with_beginning(self, (first_index, first_token): (u64, u64)) -> Self {
         Self {
             first_index,
@@ -122,30 +105,26 @@ impl Timeline {
         }
     }
 
-    /// Returns the fencing token for `index`, counting up from the timeline's first token. `index`
-    /// is a log index or, in the applier, the number of an operation, since one entry may hold
-    /// several operations.
+    /// `index` is a log index or, in the applier, an operation number.
     pub(crate) const fn token(&self, index: u64) -> u64 {
         self.first_token
             .saturating_add(index.saturating_sub(self.first_index))
     }
 
-    /// Returns a copy with a larger `lead` if the fencing token at log index `index` is more than
-    /// `lead` ahead of the time `date`. Otherwise returns `None`.
-    ///
-    /// The field `lead` bounds how far this cluster's fencing tokens run ahead of the time of day.
-    /// After a restore or recovery, tokens restart from the time of day plus `lead`, so they exceed
-    /// all of this cluster's tokens.
+    /// Returns a copy with a larger `lead` if the token at `index` is further ahead of `date` than
+    /// that. The next timeline starts at the wall clock plus `lead`, so it exceeds all our tokens.
     pub(crate) fn ahead_of(self, index: u64, date: UnixTime) -> Option<Self> {
         let lead = self.token(index).saturating_sub(micros(date));
-        (lead > self.lead).then_some(Self {
+        if lead <= self.lead {
+            return None;
+        }
+        Some(Self {
             lead: lead.saturating_add(LEAD_MARGIN),
             ..self
         })
     }
 
-    /// Returns the five fields of this struct as integers, in the order in which the cluster's
-    /// replicated settings store them.
+    /// Returns the fields in the order in which the settings store them.
     pub(crate) const fn to_numbers(self) -> [u64; 5] {
         [
             self.first_index,
@@ -156,8 +135,6 @@ impl Timeline {
         ]
     }
 
-    /// Rebuilds the value from its five fields, in the order in which
-    /// [`to_numbers`](Self::to_numbers) returns them for storage in the cluster's settings.
     pub(crate) const fn from_numbers(
         [first_index, first_token, began, lead, lease_wait_s]: [u64; 5],
     ) -> Self {

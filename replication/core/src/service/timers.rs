@@ -1,5 +1,4 @@
-//! The timers of a service: [`Timers`], a part of the replicated state
-//! (docs/internals/protocol/services.md#timers).
+//! A service's timers, which are replicated state. See docs/internals/protocol/services.md#timers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,35 +7,34 @@ use thiserror::Error;
 
 use crate::mixing::mix;
 
-/// Maximum number of pending timers of a service. Each takes about 100 bytes.
+/// The maximum number of pending timers in a service. Each takes about 100 bytes.
 pub const TIMERS_MAX: usize = 1 << 20;
 
-/// Id of the timer that drives the stepwise migration of a
-/// [`MigratingTable`](crate::table::MigratingTable). A service can neither set nor cancel this
-/// timer, so its own timer ids cannot collide with it.
+/// The reserved id of the timer that drives a [`MigratingTable`](crate::table::MigratingTable).
+///
+/// A service can't set or cancel this timer, so its own ids never collide with it.
 pub const MIGRATION_TIMER: u64 = u64::from_be_bytes(*b"\xffmigrate");
 
-/// The timer was not set: [`TIMERS_MAX`] timers or a partition's share of them are pending, or the
-/// id is [`MIGRATION_TIMER`].
+/// The error returned when a timer can't be set.
+///
+/// Either [`TIMERS_MAX`] timers (or a partition's share of them) are pending, or the id is
+/// [`MIGRATION_TIMER`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error(
     "the id is `MIGRATION_TIMER`, or {TIMERS_MAX} timers are pending, or a partition's share of \
-     them; take another id, cancel some, or let one timer do the work of several"
+     them; use another id, cancel some, or let one timer do the work of several"
 )]
 pub struct TooManyTimers;
 
-/// Pending timers, each with an id that the service has chosen.
+/// A set of pending timers, identified by ids that the service chooses.
 ///
-/// Timers fire in the order of their times, and of their ids if the times are equal. So the order
-/// is the same on all replicas.
+/// Timers fire by time and then by id, so the order is the same on all replicas.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Timers {
-    /// The timers that have not fired yet; `None` if there are none. They are boxed so that moving
-    /// them is cheap. A service with partitioned state moves a partition's timers into the context
-    /// of every call.
+    /// `None` if empty. Boxed because a parallel service moves its timers into the context on every
+    /// call.
     pending: Option<Box<Pending>>,
-    /// The share of the timer limit [`TIMERS_MAX`] that is reserved for the other partitions of the
-    /// service's state.
+    /// The share of [`TIMERS_MAX`] reserved for other partitions.
     reserved: usize,
 }
 
@@ -44,17 +42,21 @@ pub struct Timers {
 struct Pending {
     by_time: BTreeSet<(Instant, u64)>,
     by_id: BTreeMap<u64, Instant>,
-    /// The timers that need several partitions of the service's state, by due time and timer id.
-    /// Each value is a bit mask of those partitions.
+    /// Partition masks of the multi-partition timers.
     across: BTreeMap<(Instant, u64), u64>,
     /// Sum of the hashes of all timers.
     sum: u64,
 }
 
-/// A timer's id and previous state, saved so that a change can be undone. The state is `None` if
-/// the timer was not set. Otherwise it is the due time and, if the timer needs several shards of
-/// the service's state, their bit mask.
-pub(super) type SavedTimer = (u64, Option<(Instant, Option<u64>)>);
+/// A timer's previous state, for undoing a change.
+#[derive(Debug)]
+pub(super) struct SavedTimer {
+    id: u64,
+    /// `None` if the timer wasn't set.
+    at: Option<Instant>,
+    /// `None` unless it was a multi-partition timer.
+    partitions: Option<u64>,
+}
 
 static NO_TIMERS: Pending = Pending {
     by_time: BTreeSet::new(),
@@ -64,8 +66,7 @@ static NO_TIMERS: Pending = Pending {
 };
 
 impl Timers {
-    /// Creates the empty timer set for one of the `partitions` parts of a service's state. Each
-    /// part gets an equal share of the limit on pending timers.
+    /// Creates an empty set limited to one partition's share of [`TIMERS_MAX`].
     pub(crate) fn share(partitions: usize) -> Self {
         Self {
             reserved: TIMERS_MAX - TIMERS_MAX / partitions,
@@ -73,9 +74,7 @@ impl Timers {
         }
     }
 
-    /// Records `next` as the earliest due time among the timers of `partition`, a shard of the
-    /// service's state. It does so by setting a timer whose id is `partition`, or cancelling that
-    /// timer if `next` is `None`.
+    /// Sets or cancels the wake-up timer for `partition`.
     pub(crate) fn follow(&mut self, partition: u64, next: Option<Instant>) {
         match next {
             Some(at) => self
@@ -85,14 +84,15 @@ impl Timers {
         }
     }
 
-    /// Sets a timer, or changes the time of the pending timer with this id.
+    /// Sets a timer, or reschedules it if it is already pending.
     ///
     /// # Errors
-    /// [`TooManyTimers`] if there is no room for a new one.
+    /// Returns [`TooManyTimers`] if a new timer would exceed the limit.
     pub fn set(&mut self, id: u64, at: Instant) -> Result<(), TooManyTimers> {
         if self.len() + self.reserved >= TIMERS_MAX && self.get(id).is_none() {
             return Err(TooManyTimers);
         }
+
         let pending = self.pending.get_or_insert_default();
         if let Some(before) = pending.by_id.insert(id, at) {
             pending.forget(id, before);
@@ -102,8 +102,7 @@ impl Timers {
         Ok(())
     }
 
-    /// Declares which partitions of the service's state the pending timer `id` needs when it fires;
-    /// `partitions` is a bit set. That lasts until the timer is set again.
+    /// Declares the mask of partitions that the pending timer `id` needs, until it is set again.
     pub(crate) fn widen(&mut self, id: u64, partitions: u64) {
         let pending = self.pending.as_mut().expect("the timer is pending");
         let at = pending.by_id[&id];
@@ -114,29 +113,27 @@ impl Timers {
             .wrapping_add(hash(id, at, partitions));
     }
 
-    /// Returns the present state of a timer, for [`Self::restore`].
     pub(super) fn save(&self, id: u64) -> SavedTimer {
-        (
-            id,
-            self.get(id)
-                .map(|at| (at, self.pending().across.get(&(at, id)).copied())),
-        )
+        let at = self.get(id);
+        let partitions = at.and_then(|at| self.pending().across.get(&(at, id)).copied());
+        SavedTimer { id, at, partitions }
     }
 
-    /// Undoes a change by restoring a timer's saved state. All later changes must have been undone,
-    /// so that there is room for the timer.
-    pub(super) fn restore(&mut self, (id, saved): SavedTimer) {
+    /// Later changes must be undone first, so that the timer is within the limit.
+    pub(super) fn restore(&mut self, SavedTimer { id, at, partitions }: SavedTimer) {
         self.cancel(id);
-        let Some((at, partitions)) = saved else {
+        let Some(at) = at else {
             return;
         };
-        self.set(id, at).expect("the timer has had room before");
-        partitions
-            .into_iter()
-            .for_each(|partitions| self.widen(id, partitions));
+
+        self.set(id, at)
+            .expect("the timer was within the limit before");
+        if let Some(partitions) = partitions {
+            self.widen(id, partitions);
+        }
     }
 
-    /// Removes a timer. Returns whether it was pending.
+    /// Cancels a timer, and returns whether it was pending.
     pub fn cancel(&mut self, id: u64) -> bool {
         let Some(pending) = &mut self.pending else {
             return false;
@@ -144,12 +141,13 @@ impl Timers {
         let Some(at) = pending.by_id.remove(&id) else {
             return false;
         };
+
         pending.forget(id, at);
         self.pending.take_if(|pending| pending.by_id.is_empty());
         true
     }
 
-    /// Removes and returns the next timer that is due at `now`.
+    /// Removes the next timer that is due at `now`, and returns its id.
     pub fn take_due(&mut self, now: Instant) -> Option<u64> {
         let (at, id) = *self.pending.as_ref()?.by_time.first()?;
         if at > now {
@@ -159,14 +157,13 @@ impl Timers {
         Some(id)
     }
 
-    /// Time of the next timer.
+    /// Returns when the next timer is due.
     #[inline]
     pub fn next(&self) -> Option<Instant> {
         self.pending.as_ref()?.by_time.first().map(|(at, _)| *at)
     }
 
-    /// Returns the earliest due time among the timers whose callbacks access several partitions
-    /// (shards) of the service's state.
+    /// Returns when the next multi-partition timer is due.
     pub(crate) fn next_across(&self) -> Option<Instant> {
         self.pending()
             .across
@@ -174,48 +171,42 @@ impl Timers {
             .map(|((at, _), _)| *at)
     }
 
-    /// Time of the timer with this id, if it is pending.
+    /// Returns when timer `id` is due, if it is pending.
     #[inline]
     pub fn get(&self, id: u64) -> Option<Instant> {
         self.pending.as_ref()?.by_id.get(&id).copied()
     }
 
-    /// The times and ids of all timers, in the order in which they fire.
+    /// Iterates over the times and ids of all timers, in firing order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (Instant, u64)> {
         self.pending().by_time.iter().copied()
     }
 
-    /// Iterates over all timers in the order in which they fire. Each item has the time, the id,
-    /// and a bit set of the partitions of the service's state that the timer needs. The set is 0
-    /// for a timer that needs only its own partition.
+    /// Like [`Self::iter`], plus each timer's partition mask, which is 0 for an ordinary timer.
     pub(crate) fn with_partitions(&self) -> impl Iterator<Item = (Instant, u64, u64)> {
         self.iter().map(|(at, id)| {
-            (
-                at,
-                id,
-                self.pending().across.get(&(at, id)).copied().unwrap_or(0),
-            )
+            let partitions = self.pending().across.get(&(at, id)).copied();
+            (at, id, partitions.unwrap_or(0))
         })
     }
 
-    /// Number of pending timers.
+    /// Returns the number of pending timers.
     pub fn len(&self) -> usize {
         self.pending().by_id.len()
     }
 
-    /// Whether no timer is pending.
+    /// Returns whether no timers are pending.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.pending.is_none()
     }
 
-    /// Hash of all timers; 0 if there are none.
+    /// Returns 0 if there are no timers.
     pub(crate) fn hash(&self) -> u64 {
         self.pending().sum
     }
 
-    /// Checks that the index by time, the index by id and the running hash all describe the same
-    /// timers. The error names the violated invariant.
+    /// Checks that the indexes and the running hash agree.
     pub(crate) fn check(&self) -> Result<(), String> {
         let is_listed = self.pending().by_time.len() == self.pending().by_id.len()
             && self.iter().all(|(at, id)| self.get(id) == Some(at));
@@ -227,6 +218,7 @@ impl Timers {
                 .all(|timer| self.pending().by_time.contains(timer)),
             "only pending timers have partitions"
         );
+
         let hashes = self
             .with_partitions()
             .map(|(at, id, partitions)| hash(id, at, partitions));
@@ -243,8 +235,7 @@ impl Timers {
 }
 
 impl Pending {
-    /// Removes a timer that has ended or was rescheduled from the index by time and from the hash
-    /// of all timers. Also forgets which partitions of the service it needs.
+    /// Removes a timer from everything except `by_id`.
     fn forget(&mut self, id: u64, at: Instant) {
         self.by_time.remove(&(at, id));
         let partitions = self.across.remove(&(at, id)).unwrap_or(0);
@@ -276,6 +267,7 @@ mod tests {
             (timers.next(), timers.len(), timers.get(1)),
             (Some(at(7)), 4, Some(at(9)))
         );
+
         assert_eq!(timers.take_due(at(6)), None);
         let due: Vec<u64> = std::iter::from_fn(|| timers.take_due(at(8))).collect();
         assert_eq!(due, [3, 5, 4]);
@@ -292,9 +284,10 @@ mod tests {
         ];
         for end in ends {
             let mut narrow = Timers::default();
-            [2, 3]
-                .into_iter()
-                .for_each(|id| narrow.set(id, at(5)).unwrap());
+            for id in [2, 3] {
+                narrow.set(id, at(5)).unwrap();
+            }
+
             let mut timers = narrow.clone();
             timers.widen(2, 0b101);
             assert_eq!(
@@ -303,6 +296,7 @@ mod tests {
             );
             assert!(timers.next_across() == Some(at(5)) && timers.hash() != narrow.hash());
             assert_eq!(timers.check(), Ok(()));
+
             end(&mut timers);
             end(&mut narrow);
             assert_eq!(timers, narrow);
@@ -315,6 +309,7 @@ mod tests {
         for id in 0..TIMERS_MAX as u64 {
             timers.set(id, at(id)).unwrap();
         }
+
         assert_eq!(timers.set(TIMERS_MAX as u64, at(1)), Err(TooManyTimers));
         assert_eq!(
             timers.set(7, at(1)),

@@ -1,5 +1,3 @@
-//! Services whose requests and replies are values instead of bytes.
-
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -8,124 +6,126 @@ use super::{
     StateMachine, Typed,
 };
 
-/// A deterministic service: the trait that nearly every user implements. Every node of a group runs
-/// one copy of it.
+/// A deterministic, replicated service. This is the trait that most applications implement.
 ///
-/// The group puts all requests of its clients into one log. Every node executes the writes of that
-/// log in order, each on its own copy, and one node answers the client. A read is executed on one
-/// node only.
+/// Every node runs a replica of the service. Writes go through a shared log, so all replicas
+/// execute them in the same order, and one replica answers the client. A read runs on a single
+/// replica.
 ///
-/// The service itself is its state: snapshots contain the fields that serde serializes.
+/// The implementing type is the state: a snapshot contains whichever fields serde serializes.
 ///
 /// # Determinism
-/// [`apply`](Self::apply) must compute its changes and its reply from three things only: the state,
-/// the request and the [`Context`]. Copies that compute anything else diverge. In particular
-/// `apply` must not use:
+/// [`apply`](Self::apply) must depend only on the state, the request and the [`Context`], or the
+/// replicas will diverge. In particular, avoid:
 ///
-/// - a clock: use [`Context::now`](QueryContext::now);
-/// - a random number generator with its own seed: use [`Context::seed`](QueryContext::seed);
-/// - the iteration order of [`HashMap`](std::collections::HashMap) or `HashSet`, which differs in
-///   every process: use a `BTreeMap` or `BTreeSet`;
-/// - the environment: files, sockets, environment variables, thread ids or addresses in memory.
+/// - clocks: use [`Context::now`](QueryContext::now);
+/// - self-seeded random number generators: use [`Context::seed`](QueryContext::seed);
+/// - iterating over a [`HashMap`](std::collections::HashMap) or `HashSet`, whose order differs
+///   between processes: use a `BTreeMap` or `BTreeSet`;
+/// - the environment: files, sockets, environment variables, thread ids and memory addresses.
 ///
 /// # Limits
-/// An encoded request has at most `limits.request_max` bytes, and a reply `limits.reply_max` (64
-/// KiB each by default; see [`QueryContext::reply_max`]). Each call should return within a few
-/// milliseconds: the node executes no other request meanwhile, unless the service is a
-/// [`ParallelService`](super::ParallelService). A state of many megabytes belongs into
-/// [tables](crate::table::Table), which may be larger than memory.
+/// - Encoded requests and replies are limited by `limits.request_max` and `limits.reply_max`, both
+///   64 KiB by default. See [`QueryContext::reply_max`].
+/// - Each call should return within a few milliseconds, because it blocks all other requests unless
+///   you implement [`ParallelService`](super::ParallelService).
+/// - Keep more than a few megabytes of state in [tables](crate::table::Table), which may be larger
+///   than memory.
 pub trait Service: Serialize + DeserializeOwned + Send + 'static {
-    /// A request of a client.
+    /// The type of client requests.
     type Request: Message;
-    /// The reply to a request.
+    /// The type of replies.
     type Reply: Message;
-    /// Type of the messages that the service pushes to clients, as opposed to replies. Use `()` if
-    /// it pushes none.
+    /// The type of events that the service pushes to clients, or `()` if there are none.
     type Event: Message;
 
-    /// Version of the service, counted from 1. Raise it with every change of the state, the
-    /// requests, the replies or the events, and whenever a request would have another effect; see
-    /// [`StateMachine::VERSION`].
+    /// The version of the service, starting at 1.
     ///
-    /// A higher version may append variants to any enum, and add fields with `#[serde(default)]` to
-    /// any struct of the state, also in the rows of a table. Every other change of a type needs a
-    /// [`migration`](Self::migration). A program that breaks these rules refuses to start. See
+    /// Increment it whenever you change the state, request, reply or event types, or the effect of
+    /// a request. See [`StateMachine::VERSION`] for how a cluster switches versions.
+    ///
+    /// A new version may append variants to any enum, and add `#[serde(default)]` fields to any
+    /// struct in the state, including table rows. Any other change to a type needs a
+    /// [`migration`](Self::migration). A binary that breaks these rules refuses to start. See
     /// `docs/guide/upgrading.md` in the source repository.
     const VERSION: u32 = 1;
 
-    /// Number of partitions into which the service's state is split for parallel execution. It is 0
-    /// for every service except [`Parallel`](super::Parallel).
+    /// The number of partitions, which is 0 except in [`Parallel`](super::Parallel).
     #[doc(hidden)]
     const PARTITION_COUNT: usize = 0;
 
-    /// Decides whether a request is a read or a write, by the request alone. If in doubt, return
-    /// [`Class::Write`]: every node then executes it with [`apply`](Self::apply), which is always
-    /// correct, but costs more.
+    /// Decides whether a request is a read or a write, based on the request alone.
     ///
-    /// Clients call this too, to route their requests.
+    /// If in doubt, return [`Class::Write`]. That is always correct but more expensive, because
+    /// every node then [applies](Self::apply) the request.
+    ///
+    /// Clients also call this to route their requests.
     fn classify(request: &Self::Request) -> Class;
 
-    /// Whether a write may run while the tables exceed the cluster's quota.
+    /// Returns whether a write may run while the tables exceed the cluster's quota.
     ///
-    /// Return `true` for requests that free space, and for those that add a bounded amount, such as
-    /// the renewal of a lease. Other writes are refused as not executed. So by default the service
-    /// is read-only until an operator raises the quota. A service without tables has no quota.
+    /// Return `true` for requests that free space or add only a bounded amount, such as a lease
+    /// renewal. Other writes are refused without being executed, so by default the service is
+    /// read-only until an operator raises the quota. Services without tables have no quota.
     ///
-    /// Only the leader calls this, so a change needs no new [`VERSION`](Self::VERSION). A panic
-    /// counts as `false`.
+    /// Only the leader calls this, so you can change it without a new [`VERSION`](Self::VERSION). A
+    /// panic is treated as `false`.
     fn allow_over_quota(request: &Self::Request) -> bool {
         let _ = request;
         false
     }
 
-    /// Executes a write: changes the state and returns the reply.
+    /// Executes a write, updating the state and returning the reply.
     ///
-    /// **Changes are not rolled back automatically,** even if the reply is an `Err`: a change made
-    /// before a `?` stays. Within [`Context::transaction`], an error rolls back changes to tables,
-    /// timers and messages. The service's other fields are never rolled back.
+    /// Every node calls this once per write in log order, and replays recent writes after a
+    /// restart. The resulting state and reply must be the same on every node.
     ///
-    /// Every node calls this once for each write, in log order, and again for the newest writes
-    /// after a restart. The resulting state and reply must be the same on every node.
+    /// **Changes are not rolled back automatically,** even if the reply is an `Err`: anything you
+    /// changed before a `?` stays changed. Use [`Context::transaction`] to roll back tables, timers
+    /// and events on error. Other fields are never rolled back.
     ///
     /// # Panics
-    /// A panic would occur on every node, so the cluster halts just before this request. It resumes
-    /// once the program is fixed, or when an operator skips the entry with `cluster skip`.
+    /// A panic would recur on every node, so the cluster halts just before this request. It resumes
+    /// once you deploy a fix, or an operator skips the entry with `cluster skip`.
     fn apply(
         &mut self,
         request: Self::Request,
         context: &mut Context<'_, Self::Event>,
     ) -> Self::Reply;
 
-    /// Executes a read: returns the reply and changes nothing. Only the node that answers the
-    /// client calls this. The state contains every write that was acknowledged before the client
-    /// sent the read. A local read has no client, and its state may be stale.
+    /// Executes a read, and returns the reply.
+    ///
+    /// Only the node that answers the client calls this. The state includes every write that was
+    /// acknowledged before the client sent the read. A local read has no client and may see stale
+    /// state.
     ///
     /// # Panics
-    /// A panic becomes an error for this client, and the node continues.
+    /// The client gets an error, and the node keeps running.
     fn query(&self, request: Self::Request, context: &QueryContext) -> Self::Reply;
 
-    /// Names the keys that a request is going to read or write, with
-    /// [`Table::prefetch`](crate::table::Table::prefetch). Other threads then read them from the
-    /// disk while earlier requests are executed.
+    /// Prefetches the table keys that `request` will read or write.
     ///
-    /// A node calls this only while its table reads wait for the disk, and earlier requests may not
-    /// be executed yet. So it must have no other effect.
+    /// Call [`Table::prefetch`](crate::table::Table::prefetch) for each key, so that it is loaded
+    /// in the background while earlier requests execute. This must have no other effect, because a
+    /// node only calls it while table reads are waiting for the disk, and possibly before earlier
+    /// requests have run.
     fn prefetch(&self, request: &Self::Request) {
         let _ = request;
     }
 
-    /// Called when the timer `id`, which the service has set with [`Context::set_timer`], is due.
-    /// All nodes fire due timers in the same order, before they execute the next write.
+    /// Called when a timer set with [`Context::set_timer`] fires.
+    ///
+    /// All nodes fire due timers in the same order, before executing the next write.
     fn timer(&mut self, id: u64, context: &mut Context<'_, Self::Event>) {
         let _ = (id, context);
     }
 
-    /// Handles a new session. The client receives messages from now on.
+    /// Called when a client opens a session. From then on, it can receive events.
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_, Self::Event>) {
         let _ = (client, context);
     }
 
-    /// Handles the end of a session. The client is gone, or continues with another id.
+    /// Called when a session ends. If the client comes back, it has a new id.
     fn session_closed(
         &mut self,
         client: ClientId,
@@ -135,19 +135,21 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
         let _ = (client, reason, context);
     }
 
-    /// Returns a hash of the state, which replicas compare; see [`StateMachine::state_hash`]. With
-    /// `None` they compare the service's tables, if it has any.
+    /// Returns a hash of the state, which replicas compare to detect divergence.
+    ///
+    /// With the default, `None`, they compare the service's tables, if any. See
+    /// [`StateMachine::state_hash`].
     fn state_hash(&self) -> Option<u64> {
         None
     }
 
-    /// Adds gauges and counters that describe the state. The node exports them with its own
+    /// Reports gauges and counters that describe the state, which the node exports with its own
     /// metrics.
     ///
-    /// A node calls this only when it is scraped, and executes no request meanwhile. So report
-    /// totals that the state already has, instead of scanning a table. A partition of a
-    /// [`ParallelService`](super::ParallelService) reports its own values, with the label
-    /// `partition`.
+    /// This runs only during a scrape, but blocks requests meanwhile, so report totals that you
+    /// already keep rather than scanning a table. Each partition of a
+    /// [`ParallelService`](super::ParallelService) reports its own values, under a `partition`
+    /// label.
     ///
     /// ```
     /// # use hovercraft_core::service::{Class, Context, Metrics, QueryContext, Service};
@@ -166,14 +168,15 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// ```
     ///
     /// # Panics
-    /// After a panic, this scrape has none of the service's metrics. The node logs it and
-    /// continues.
+    /// The node logs the panic and keeps running, but omits the service's metrics from that scrape.
     fn metrics(&self, metrics: &mut Metrics) {
         let _ = metrics;
     }
 
-    /// Returns the previous version of the service, and the function that turns its state into this
-    /// one. The result must always be the same. A [`ParallelService`](super::ParallelService)
+    /// Returns the previous version of the service, and a function that converts its state to this
+    /// one.
+    ///
+    /// This must always return the same migration. A [`ParallelService`](super::ParallelService)
     /// implements `partition_migration` instead.
     ///
     /// ```
@@ -185,7 +188,10 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// #     fn apply(&mut self, _: (), _: &mut Context) {}
     /// #     fn query(&self, _: (), _: &QueryContext) {}
     /// # } }
-    /// # mod v1 { #[derive(Default, serde::Serialize, serde::Deserialize)] pub struct Account { pub euros: u32 } }
+    /// # mod v1 {
+    /// #     #[derive(Default, serde::Serialize, serde::Deserialize)]
+    /// #     pub struct Account { pub euros: u32 }
+    /// # }
     /// # impl Service for v1::Account { rest!(); }
     /// #[derive(Default, Serialize, Deserialize)]
     /// struct Account { cents: u64 }
@@ -194,7 +200,9 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     ///     const VERSION: u32 = 2;
     ///
     ///     fn migration() -> Option<Migration<Self>> {
-    ///         Some(Migration::new(v1::Account::default, |old| Self { cents: u64::from(old.euros) * 100 }))
+    ///         Some(Migration::new(v1::Account::default, |old| Self {
+    ///             cents: u64::from(old.euros) * 100,
+    ///         }))
     ///     }
     /// #   rest!();
     /// }
@@ -203,8 +211,8 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
         None
     }
 
-    /// Returns the partitions of the service's state, which worker threads can borrow to execute
-    /// requests in parallel. Only [`Parallel`](super::Parallel) has any.
+    /// Returns the partitions to lend to worker threads. Only [`Parallel`](super::Parallel) has
+    /// any.
     #[doc(hidden)]
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         None
@@ -213,21 +221,21 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
 
 /// A type that a node can run: a [`Service`] or a [`StateMachine`].
 ///
-/// `Kind` is [`Valuewise`] for a service and [`Bytewise`] for a state machine. It only keeps the
-/// two blanket implementations apart, and the compiler infers it.
+/// `Kind` is [`Valuewise`] for a service and [`Bytewise`] for a state machine. It only exists to
+/// keep the two blanket implementations apart, and is always inferred.
 pub trait IntoStateMachine<Kind> {
     /// The state machine that executes the log.
     type Machine: StateMachine;
 
-    /// Returns the state machine.
+    /// Converts `self` into its state machine.
     fn into_state_machine(self) -> Self::Machine;
 }
 
-/// Marks types that implement [`Service`], see [`IntoStateMachine`].
+/// Marker for [`Service`] types. See [`IntoStateMachine`].
 #[derive(Debug)]
 pub enum Valuewise {}
 
-/// Marks types that implement [`StateMachine`], see [`IntoStateMachine`].
+/// Marker for [`StateMachine`] types. See [`IntoStateMachine`].
 #[derive(Debug)]
 pub enum Bytewise {}
 

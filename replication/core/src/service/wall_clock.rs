@@ -1,5 +1,4 @@
-//! The time of day on which the members of a group have agreed
-//! (docs/internals/protocol/clusters.md#time-of-day).
+//! The wall-clock time that a group agrees on. See docs/internals/protocol/clusters.md#time-of-day.
 
 use std::fmt;
 use std::ops::Add;
@@ -9,14 +8,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use r2p2::Instant;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-/// A wall-clock time: nanoseconds since 1 January 1970, 0:00 UTC, without leap seconds.
+/// A wall-clock time, in nanoseconds since the Unix epoch and ignoring leap seconds.
 ///
-/// The range ends in the year 2554, and converting a time outside of it is an error. So this type
-/// suits timestamps and deadlines, but not dates of birth.
+/// It covers the years 1970 to 2554, and converting any other time is an error, so it suits
+/// timestamps and deadlines but not dates of birth.
 ///
 /// The text form is RFC 3339. Human-readable serde formats such as JSON use it too, because
-/// JavaScript would round the number. Binary formats store the number, so keys of tables sort by
-/// time.
+/// JavaScript would round the number. Binary formats store the number, so table keys sort by time.
 ///
 /// ```
 /// # use hovercraft_core as hovercraft;
@@ -31,7 +29,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 pub struct UnixTime(u64);
 
 impl UnixTime {
-    /// 1 January 1970.
+    /// Midnight UTC on 1 January 1970.
     pub const EPOCH: Self = Self(0);
 
     /// Returns the time `nanos` nanoseconds after the Unix epoch.
@@ -39,17 +37,17 @@ impl UnixTime {
         Self(nanos)
     }
 
-    /// Nanoseconds since the epoch.
+    /// Returns the nanoseconds since the epoch.
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
 
-    /// Full seconds since the epoch.
+    /// Returns the whole seconds since the epoch.
     pub const fn as_secs(self) -> u64 {
         self.0 / 1_000_000_000
     }
 
-    /// Time that has passed since `earlier`, or zero if `earlier` is later.
+    /// Returns the time elapsed since `earlier`, or zero if that is later.
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -58,12 +56,10 @@ impl UnixTime {
 impl Add<Duration> for UnixTime {
     type Output = Self;
 
-    /// Adds a duration. Saturates at the latest representable time, in the year 2554.
+    /// Saturates at the latest representable time, in the year 2554.
     fn add(self, duration: Duration) -> Self {
-        Self(
-            self.0
-                .saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)),
-        )
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        Self(self.0.saturating_add(nanos))
     }
 }
 
@@ -73,11 +69,11 @@ impl From<UnixTime> for SystemTime {
     }
 }
 
-/// The error of converting a text or a [`SystemTime`] to a [`UnixTime`].
+/// The error returned when converting a string or [`SystemTime`] to a [`UnixTime`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum UnixTimeError {
-    /// The text is not an RFC 3339 timestamp.
+    /// The string is not an RFC 3339 timestamp.
     #[error("invalid time: expected an RFC 3339 timestamp such as 2027-01-15T08:00:00Z")]
     Invalid,
     /// The date does not exist, or is before 1970 or after 2554.
@@ -101,7 +97,7 @@ impl TryFrom<SystemTime> for UnixTime {
 }
 
 impl fmt::Display for UnixTime {
-    /// Writes RFC 3339 in UTC, with nine fractional digits unless all are 0.
+    /// Writes RFC 3339 in UTC, with nine fractional digits unless they are all zero.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         humantime::format_rfc3339((*self).into()).fmt(f)
     }
@@ -110,9 +106,9 @@ impl fmt::Display for UnixTime {
 impl FromStr for UnixTime {
     type Err = UnixTimeError;
 
-    /// Parses RFC 3339, with any offset from UTC. Digits beyond nanoseconds are dropped.
+    /// Parses RFC 3339 with any UTC offset, truncating to nanoseconds.
     fn from_str(text: &str) -> Result<Self, UnixTimeError> {
-        // `humantime` only parses UTC, so this applies the offset itself.
+        // `humantime` only parses UTC, so we apply the offset ourselves.
         let (local, offset_s) = split_offset(text).ok_or(UnixTimeError::Invalid)?;
         let local = humantime::parse_rfc3339(&format!("{}Z", local.to_ascii_uppercase()));
         let local = local.map_err(|error| match error {
@@ -130,37 +126,46 @@ impl FromStr for UnixTime {
     }
 }
 
-/// Splits an RFC 3339 timestamp into its local time and its offset from UTC in seconds.
+/// Splits an RFC 3339 timestamp into its local time and UTC offset in seconds.
 fn split_offset(text: &str) -> Option<(&str, i64)> {
     let (local, offset_s) = match text.strip_suffix(['Z', 'z']) {
         Some(local) => (local, 0),
         None => {
             let (local, offset) = text.split_at_checked(text.len().checked_sub("+00:00".len())?)?;
-            let &[
-                sign @ (b'+' | b'-'),
-                h1 @ b'0'..=b'2',
-                h2 @ b'0'..=b'9',
-                b':',
-                m1 @ b'0'..=b'5',
-                m2 @ b'0'..=b'9',
-            ] = offset.as_bytes()
-            else {
-                return None;
-            };
-            let number = |tens: u8, ones: u8| i64::from((tens - b'0') * 10 + (ones - b'0'));
-            let seconds = number(h1, h2) * 3600 + number(m1, m2) * 60;
-            (local, if sign == b'-' { -seconds } else { seconds })
+            (local, parse_offset(offset)?)
         }
     };
 
-    // A second offset or any other character must not reach the parser, which is lenient.
+    // The parser is lenient, so reject a second offset or any stray character here.
     let is_local = local
         .bytes()
         .all(|byte| byte.is_ascii_digit() || b"-:.Tt".contains(&byte));
-    is_local.then_some((local, offset_s))
+    if !is_local {
+        return None;
+    }
+    Some((local, offset_s))
 }
 
-/// The form of a [`UnixTime`] in binary formats. Schemas and backups contain its name and layout.
+/// Parses an offset such as `+01:30` into seconds.
+fn parse_offset(offset: &str) -> Option<i64> {
+    let &[
+        sign @ (b'+' | b'-'),
+        h1 @ b'0'..=b'2',
+        h2 @ b'0'..=b'9',
+        b':',
+        m1 @ b'0'..=b'5',
+        m2 @ b'0'..=b'9',
+    ] = offset.as_bytes()
+    else {
+        return None;
+    };
+
+    let number = |tens: u8, ones: u8| i64::from((tens - b'0') * 10 + (ones - b'0'));
+    let seconds = number(h1, h2) * 3600 + number(m1, m2) * 60;
+    Some(if sign == b'-' { -seconds } else { seconds })
+}
+
+/// The binary form of a [`UnixTime`]. Schemas and backups depend on its name and layout.
 #[derive(Serialize, Deserialize)]
 #[serde(rename = "UnixTime")]
 struct Nanos(u64);
@@ -198,52 +203,39 @@ impl fmt::Debug for UnixTime {
     }
 }
 
-/// Converts the monotonic timestamps of log entries to the time of day on which the group has
-/// agreed.
+/// Converts log time to the wall-clock time that the group has agreed on.
 ///
-/// This clock advances with those timestamps, and log entries can correct it. After a backward
-/// correction, the clock stands still until the corrected time has caught up. Only an operator can
-/// make the clock go back.
+/// The clock advances with log time, and log entries can correct it. After a backward correction it
+/// pauses until the corrected time catches up; only an operator can make it go back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AgreedClock {
-    /// The wall-clock time that corresponds to zero on the monotonic clock that timestamps log
-    /// entries.
+    /// The wall-clock time at log time zero.
     pub zero: UnixTime,
-    /// Lower bound on this clock's readings: its time of day just before a log entry last corrected
-    /// it. It is the epoch if that entry first set the clock, or let it go back.
+    /// A lower bound on readings: the time just before the last correction. It is the epoch if that
+    /// correction first set the clock or let it go back.
     pub floor: UnixTime,
 }
 
 impl AgreedClock {
-    /// Returns the cluster's agreed wall-clock time at `now`, a time on the monotonic clock that
-    /// timestamps log entries.
+    /// Returns the wall-clock time at the log time `now`.
     pub fn at(&self, now: Instant) -> UnixTime {
         self.floor.max(self.zero + now.since(Instant::ZERO))
     }
 
-    /// Whether the members have agreed on a time.
+    /// Returns whether the members have agreed on a time yet.
     pub fn is_set(&self) -> bool {
         self.zero > UnixTime::EPOCH
     }
 
-    /// Corrects the cluster's agreed time of day, which is an offset from the monotonic timestamps
-    /// of log entries. `now` is the current timestamp, and `zero` is the new time of day at
-    /// timestamp 0. A clock that is set back stands still until it has caught up, unless
-    /// `goes_back` is set.
+    /// Moves `zero` at the log time `now`. A clock that is set back pauses until it catches up,
+    /// unless `goes_back` is set.
     pub(crate) fn correct(&mut self, now: Instant, zero: UnixTime, goes_back: bool) {
-        let floor = if goes_back || mutated!(TimeOfDayGoesBack) {
+        self.floor = if goes_back || mutated!(TimeOfDayGoesBack) || !self.is_set() {
             UnixTime::EPOCH
         } else {
             self.at(now)
         };
-        *self = Self {
-            zero,
-            floor: if self.is_set() {
-                floor
-            } else {
-                UnixTime::EPOCH
-            },
-        };
+        self.zero = zero;
     }
 }
 
@@ -255,23 +247,20 @@ mod tests {
 
     #[test]
     fn a_clock_that_is_set_back_stands_still() {
-        let [at, time] = [
-            |nanos| Instant::from_nanos(nanos),
-            |nanos| Instant::from_nanos(nanos),
-        ];
+        let at = Instant::from_nanos;
         let mut clock = AgreedClock::default();
         assert!(!clock.is_set());
         clock.correct(at(10), UnixTime(1000), false);
-        assert_eq!(clock.at(time(15)), UnixTime(1015));
+        assert_eq!(clock.at(at(15)), UnixTime(1015));
         clock.correct(at(20), UnixTime(990), false);
         assert_eq!(
-            [20, 30, 31].map(|nanos| clock.at(time(nanos))),
+            [20, 30, 31].map(|nanos| clock.at(at(nanos))),
             [1020, 1020, 1021].map(UnixTime)
         );
         clock.correct(at(40), UnixTime(2000), false);
-        assert_eq!(clock.at(time(41)), UnixTime(2041));
+        assert_eq!(clock.at(at(41)), UnixTime(2041));
         clock.correct(at(50), UnixTime(1000), true);
-        assert_eq!(clock.at(time(51)), UnixTime(1051));
+        assert_eq!(clock.at(at(51)), UnixTime(1051));
     }
 
     #[test]

@@ -1,8 +1,8 @@
-//! Partitions whose requests and replies are bytes.
+//! Parallel execution for state machines that work on bytes.
 //!
-//! A snapshot has the number of partitions. Each partition follows with the number of its timers,
-//! the timers, and its state in [blocks](crate::snapshot::blocks). A timer has its time, its id,
-//! and a bit for each partition that it has declared. Numbers are u64 in network byte order.
+//! A snapshot starts with the partition count. Each partition then stores its timer count, its
+//! timers (time, id and partition mask), and its state in [blocks](crate::snapshot::blocks). All
+//! numbers are big-endian `u64`s.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
@@ -17,43 +17,37 @@ use crate::service::{
 };
 use crate::snapshot::blocks::{BlockReader, BlockWriter};
 
-/// A [`StateMachine`] whose long requests run on worker threads. Start it as
-/// `Parallel<Self, Bytewise>`.
+/// A [`StateMachine`] whose slow requests run on worker threads.
 ///
-/// [`ParallelService`](super::ParallelService) describes the contract of each item.
+/// Run it as `Parallel<Self, Bytewise>`. See [`ParallelService`](super::ParallelService) for the
+/// full contract of each item.
 pub trait ParallelMachine: StateMachine + Sync + Sized {
-    /// Number of partitions into which the service's state is split, so that requests on different
-    /// partitions can run in parallel. It must be a power of two up to 64.
+    /// The number of partitions, which must be a power of two up to 64.
     const PARTITIONS: usize = 1;
 
-    /// Estimates how long `request` takes to execute. The right order of magnitude is enough,
-    /// because the estimate only decides which thread runs the request.
+    /// Estimates how long `request` takes to execute, to within an order of magnitude.
     fn cost(request: &[u8]) -> Duration;
 
-    /// Declares the partitions that a request needs. The result may depend only on the request, and
-    /// must be the same in all versions of the program.
+    /// Declares the partitions that `request` accesses. This must depend only on the request, and
+    /// never change between versions.
     fn needs(request: &[u8]) -> Needs {
         let _ = request;
         Needs::one(0)
     }
 
-    /// Declares which partitions (independent parts of the service's state) are notified when the
-    /// session of `client` starts or ends. They get `session_opened` if `end` is `None`, and
-    /// otherwise `session_closed`.
+    /// Declares the partitions that receive `session_opened` (if `end` is `None`) or
+    /// `session_closed`.
     fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs {
         let _ = (client, end);
         Needs::ALL
     }
 
-    /// Returns a cheap copy of this partition (shard) of the service's state, so that a long read
-    /// can run on the copy while writes continue. If this returns `None`, writes to the partitions
-    /// being read wait until the read ends.
+    /// Returns a cheap copy of this partition, so that a slow read doesn't block writes.
     fn read_view(&self) -> Option<Self> {
         None
     }
 
-    /// Executes a write that accesses several or all partitions of the service's state. The default
-    /// implementation panics.
+    /// Executes a write that accesses several partitions. The default implementation panics.
     fn apply_across(
         parts: &mut Parts<Self>,
         request: &Bytes,
@@ -64,8 +58,7 @@ pub trait ParallelMachine: StateMachine + Sync + Sized {
         missing("apply_across")
     }
 
-    /// Executes a read that accesses several or all partitions (shards) of the service's state. The
-    /// default implementation panics.
+    /// Executes a read that accesses several partitions. The default implementation panics.
     fn query_across(
         parts: &Parts<Self>,
         request: &Bytes,
@@ -76,8 +69,7 @@ pub trait ParallelMachine: StateMachine + Sync + Sized {
         missing("query_across")
     }
 
-    /// Handles a timer that was set with [`Parts::set_timer`], and that spans several partitions of
-    /// the service's state. The default implementation panics.
+    /// Called when a timer set with [`Parts::set_timer`] fires. The default implementation panics.
     fn timer_across(parts: &mut Parts<Self>, id: u64, context: &mut Context<'_>) {
         let _ = (parts, id, context);
         missing("timer_across")
@@ -97,7 +89,8 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         self.write(
-            (M::needs(request), reply),
+            M::needs(request),
+            reply,
             context,
             |state, reply, context| state.apply(request, context, reply),
             |parts, reply, context| M::apply_across(parts, request, context, reply),
@@ -106,14 +99,15 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
 
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         self.read(
-            (M::needs(request), reply),
+            M::needs(request),
+            reply,
             |state, reply| state.query(request, context, reply),
             |parts, reply| M::query_across(parts, request, context, reply),
         );
     }
 
     fn prefetch(&self, request: &Bytes) {
-        self.for_present(M::needs(request), |state| state.prefetch(request));
+        self.for_each_available(M::needs(request), |state| state.prefetch(request));
     }
 
     fn timer(&mut self, partition: u64, context: &mut Context<'_>) {
@@ -121,13 +115,13 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
-        self.notify((client, None), context, |state, context| {
+        self.notify(client, None, context, |state, context| {
             state.session_opened(client, context)
         });
     }
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
-        self.notify((client, Some(reason)), context, |state, context| {
+        self.notify(client, Some(reason), context, |state, context| {
             state.session_closed(client, reason, context)
         });
     }
@@ -153,23 +147,23 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
     }
 
     fn view(&self) -> Box<dyn SnapshotView> {
-        Box::new(Views(
-            self.parts
-                .present()
-                .map(|of| (of.timers.clone(), of.state.view()))
-                .collect(),
-        ))
+        let views = self.parts.present().map(|partition| PartitionView {
+            timers: partition.timers.clone(),
+            state: partition.state.view(),
+        });
+        Box::new(Views(views.collect()))
     }
 
     fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), BoxError> {
         check_count(read_number(from)? as usize, M::PARTITIONS)?;
+
         for number in 0..M::PARTITIONS as u64 {
             let (state, timers) = self.parts.partition_mut(number).exclusive();
             *timers = read_timers(from, number, M::PARTITIONS)?;
             let mut blocks = BlockReader::new(from);
             state.restore_from(&mut blocks)?;
             read_end(&mut blocks)?;
-            self.follow_across(number);
+            self.update_across(number);
         }
         Ok(read_end(from)?)
     }
@@ -182,19 +176,15 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
     }
 
     fn versions(name: &str) -> Result<Versions, String> {
-        Ok(Versions::only(
-            Descriptor::bytewise(name, M::VERSION).with_partitions(M::PARTITIONS),
-        ))
+        let descriptor = Descriptor::bytewise(name, M::VERSION).with_partitions(M::PARTITIONS);
+        Ok(Versions::only(descriptor))
     }
 
-    fn follow(&mut self, in_force: &Descriptor) {
-        (0..M::PARTITIONS as u64).for_each(|number| {
-            self.parts
-                .partition_mut(number)
-                .exclusive()
-                .0
-                .follow(in_force)
-        });
+    fn follow(&mut self, active: &Descriptor) {
+        for number in 0..M::PARTITIONS as u64 {
+            let (state, _) = self.parts.partition_mut(number).exclusive();
+            state.follow(active);
+        }
     }
 
     fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), BoxError> {
@@ -230,35 +220,37 @@ impl<M: ParallelMachine> Layer<M> for Bytewise {
     }
 
     fn execute(
-        on: &mut Parallel<M, Self>,
+        service: &mut Parallel<M, Self>,
         class: Class,
         context: &mut Context<'_>,
         request: &Bytes,
         reply: &mut Reply,
     ) {
         match class {
-            Class::Read => on.query(request, context, reply),
-            Class::Write => on.apply(request, context, reply),
+            Class::Read => service.query(request, context, reply),
+            Class::Write => service.apply(request, context, reply),
         }
     }
 }
 
-/// A snapshot of a service whose state is split into partitions: the timers and the frozen state of
-/// each partition.
-struct Views(Vec<(Timers, Box<dyn SnapshotView>)>);
+struct Views(Vec<PartitionView>);
+
+struct PartitionView {
+    timers: Timers,
+    state: Box<dyn SnapshotView>,
+}
 
 impl SnapshotView for Views {
     fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(&(self.0.len() as u64).to_be_bytes())?;
-        for (timers, state) in self.0 {
+
+        for PartitionView { timers, state } in self.0 {
             to.write_all(&(timers.len() as u64).to_be_bytes())?;
             for (at, id, partitions) in timers.with_partitions() {
-                to.write_all(
-                    [at.as_nanos(), id, partitions]
-                        .map(u64::to_be_bytes)
-                        .as_flattened(),
-                )?;
+                let fields = [at.as_nanos(), id, partitions].map(u64::to_be_bytes);
+                to.write_all(fields.as_flattened())?;
             }
+
             let mut blocks = BlockWriter::new(to);
             state.write(&mut blocks)?;
             blocks.finish()?;
@@ -270,12 +262,10 @@ impl SnapshotView for Views {
 fn read_timers(from: &mut dyn Read, number: u64, count: usize) -> Result<Timers, String> {
     let mut timers = Timers::share(count);
     for _ in 0..read_number(from)? {
-        let timer = (
-            Instant::from_nanos(read_number(from)?),
-            read_number(from)?,
-            read_number(from)?,
-        );
-        restore_timer(&mut timers, (number, count), timer)?;
+        let at = Instant::from_nanos(read_number(from)?);
+        let id = read_number(from)?;
+        let partitions = read_number(from)?;
+        restore_timer(&mut timers, number, count, (at, id, partitions))?;
     }
     Ok(timers)
 }

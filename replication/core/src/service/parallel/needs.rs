@@ -1,36 +1,32 @@
-//! The partitions that a call declares: [`Needs`].
-
-/// Maximum number of partitions of a service.
+/// The maximum number of partitions in a service.
 pub const PARTITIONS_MAX: usize = 64;
 
-/// The set of partitions (shards) of the service's state that a request or a callback accesses.
+/// The partitions that a request or callback accesses.
 ///
-/// Partition numbers are taken modulo the partition count, so any integer can select a partition,
-/// such as an account number or a [hash](partition_of).
+/// Partition numbers are taken modulo the partition count, so you can use any integer, such as an
+/// account number or a [hash](partition_of).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Needs {
     bits: u64,
-    /// Whether the request was declared to need a single partition of the service's state. If so,
-    /// `apply` or `query` executes it; otherwise `apply_across` or `query_across` does.
+    /// Selects `apply` and `query` rather than `apply_across` and `query_across`.
     pub(super) is_one: bool,
 }
 
 impl Needs {
-    /// Declares that a call needs all partitions (shards) of the service's state.
+    /// All partitions.
     pub const ALL: Self = Self {
         bits: u64::MAX,
         is_one: false,
     };
-    /// Declares that a call accesses none of the partitions into which the service's state is
-    /// split. Use it for callbacks that the service ignores. If a client request declares this,
-    /// `apply_across` or `query_across` executes it with partition 0.
+
+    /// No partitions, for callbacks that the service ignores. A request that declares this runs in
+    /// `apply_across` or `query_across` with partition 0.
     pub const NONE: Self = Self {
         bits: 0,
         is_one: false,
     };
 
-    /// Declares that a request needs only this partition of the service's state. That partition's
-    /// `apply` or `query` executes the request.
+    /// A single partition, whose `apply` or `query` executes the request.
     #[inline]
     pub const fn one(partition: u64) -> Self {
         Self {
@@ -39,9 +35,8 @@ impl Needs {
         }
     }
 
-    /// Declares that a request accesses all the listed partitions of the service's state. The
-    /// request is executed by `apply_across` or `query_across`, even if the list names only one
-    /// distinct partition.
+    /// The listed partitions. The request runs in `apply_across` or `query_across`, even if there
+    /// is only one.
     pub fn several(partitions: impl IntoIterator<Item = u64>) -> Self {
         Self {
             bits: partitions
@@ -51,11 +46,9 @@ impl Needs {
         }
     }
 
-    /// Returns the partitions of the service's state that a callback with these needs may access,
-    /// such as a session callback. The set may be empty. `count` is the service's number of
-    /// partitions, a power of two.
+    /// Folds the set onto `count` partitions, a power of two. The result may be empty.
     #[inline]
-    pub(super) const fn of_callback(self, count: usize) -> PartitionSet {
+    pub(super) const fn for_callback(self, count: usize) -> PartitionSet {
         let mut bits = self.bits;
         let mut width = PARTITIONS_MAX;
         while width > count {
@@ -65,34 +58,32 @@ impl Needs {
         PartitionSet(bits)
     }
 
-    /// Returns the partitions of the service's state that a request may access, given that the
-    /// state has `count` partitions. The set is never empty, because any timers that the request
-    /// sets must be stored in some partition.
+    /// Like [`Self::for_callback`], but never empty, because the request's timers need a partition.
     #[inline]
     pub(super) fn of_request(self, count: usize) -> PartitionSet {
-        PartitionSet(self.of_callback(count).0.max(1))
+        PartitionSet(self.for_callback(count).0.max(1))
     }
 }
 
-/// Returns a partition number for a key. It is the same on all machines.
+/// Hashes a key to a partition number. The result is the same on all machines.
 pub fn partition_of(key: impl AsRef<[u8]>) -> u64 {
     let add = |hash: u64, word: u64| {
         let product = u128::from(hash ^ word) * 0x9e37_79b9_7f4a_7c15;
         product as u64 ^ (product >> 64) as u64
     };
+
     let (words, rest) = key.as_ref().as_chunks();
     let hash = words
         .iter()
         .map(|word| u64::from_be_bytes(*word))
         .fold(key.as_ref().len() as u64, add);
-    add(
-        hash,
-        rest.iter()
-            .fold(0, |word, byte| word << 8 | u64::from(*byte)),
-    ) >> 32
+    let tail = rest
+        .iter()
+        .fold(0, |word, byte| word << 8 | u64::from(*byte));
+    add(hash, tail) >> 32
 }
 
-/// A set of partitions of a service: bit `n` stands for partition `n`.
+/// A bit set of partition numbers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PartitionSet(pub(crate) u64);
 
@@ -125,7 +116,7 @@ mod tests {
         assert_eq!(of(Needs::NONE, 4), [0]);
     }
 
-    /// Snapshots keep each key in its partition, so another function would lose the keys.
+    /// Snapshots store keys by partition, so changing the hash would lose them.
     #[test]
     fn the_partition_of_a_key_never_changes() {
         assert_eq!(

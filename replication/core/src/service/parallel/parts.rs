@@ -1,5 +1,3 @@
-//! The partitions that one call receives: [`Parts`].
-
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
@@ -9,22 +7,21 @@ use serde::{Serialize, Serializer};
 use super::PartitionSet;
 use crate::service::{Context, Timers, TooManyTimers};
 
-/// Gives a request or a timer access to the partitions (independent parts of the service's state)
-/// that it has declared it needs. `parts[n]` is the partition with the number `n` modulo the
-/// service's partition count.
+/// The partitions that a request or timer has declared.
+///
+/// `parts[n]` is partition `n`, modulo the partition count.
 ///
 /// # Panics
-/// Indexing panics for a partition that was not declared. It does so on every replica, with any
-/// number of threads.
+/// Indexing an undeclared partition panics. It does so on every replica, regardless of the number
+/// of threads.
 #[derive(Debug)]
 pub struct Parts<S> {
-    /// Number of partitions of the whole service.
+    /// Number of partitions in the whole service.
     count: usize,
-    /// The set that says which partitions of the service's state the field `partitions` holds.
+    /// Which partitions have a slot in `partitions`.
     held: PartitionSet,
     declared: PartitionSet,
-    /// The partitions (shards) of the service's state, ordered by partition number. An element is
-    /// `None` while a write has borrowed that partition.
+    /// In partition order. A slot is `None` while it is lent to a write.
     partitions: Vec<Option<Partition<S>>>,
 }
 
@@ -36,57 +33,45 @@ pub(super) struct Partition<S> {
 
 impl<S> Partition<S> {
     pub(super) fn exclusive(&mut self) -> (&mut S, &mut Timers) {
-        (
-            Arc::get_mut(&mut self.state)
-                .expect("a write waits for the reads that share its partition"),
-            &mut self.timers,
-        )
+        let state = Arc::get_mut(&mut self.state)
+            .expect("a write waits for the reads that share its partition");
+        (state, &mut self.timers)
     }
 }
 
 impl<S> Parts<S> {
-    /// Iterates over the partitions (shards of the service's state) that the current request or
-    /// timer has declared it needs, in the order of their numbers.
+    /// Iterates over the declared partitions in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = &S> {
         self.declared.iter().map(|number| &self[number])
     }
 
-    /// Iterates over the partitions of the service's state that the current call has declared it
-    /// will access, ordered by number.
+    /// Iterates mutably over the declared partitions in ascending order.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut S> {
         let declared = self.declared;
-        let places = self
+        let slots = self
             .held
             .iter()
             .zip(&mut self.partitions)
             .filter(move |(number, _)| declared.0 >> number & 1 == 1);
-        places.map(|(_, place)| place.as_mut().expect(PRESENT).exclusive().0)
+        slots.map(|(_, slot)| slot.as_mut().expect(PRESENT).exclusive().0)
     }
 
-    /// Consumes the partitions, and yields the state and the timers of each. No request may have
-    /// borrowed a partition.
+    /// No partition may be on loan.
     pub(super) fn into_states(self) -> impl Iterator<Item = (S, Timers)> {
-        let partitions = self
-            .partitions
-            .into_iter()
-            .map(|place| place.expect(PRESENT));
-        partitions.map(|of| {
-            (
-                Arc::into_inner(of.state).expect("no read shares the partition"),
-                of.timers,
-            )
+        self.partitions.into_iter().map(|slot| {
+            let Partition { state, timers } = slot.expect(PRESENT);
+            let state = Arc::into_inner(state).expect("no read shares the partition");
+            (state, timers)
         })
     }
 
-    /// Sets the timer `id` to fire at `at`. It fires by calling the service's `timer_across`, with
-    /// access to the same partitions of the state as the current call.
+    /// Sets a timer that calls `timer_across` with the same partitions as the current call.
     ///
-    /// In all other respects it is an ordinary [timer](Context::set_timer) of the lowest-numbered
-    /// of these partitions. That partition can cancel it, or replace it by a timer of its own with
-    /// the same id.
+    /// Otherwise it is an ordinary [timer](Context::set_timer) of the lowest-numbered of these
+    /// partitions, which can cancel it or replace it by reusing `id`.
     ///
     /// # Errors
-    /// [`TooManyTimers`] if that partition has no room for another timer.
+    /// Returns [`TooManyTimers`] if that partition has reached its timer limit.
     pub fn set_timer<E>(
         &mut self,
         context: &mut Context<'_, E>,
@@ -116,24 +101,21 @@ impl<S> Parts<S> {
         self
     }
 
-    /// Returns the state partitions in `set` for use by a read request, each duplicated by the
-    /// function `copy`. `None` if `copy` returns `None` for any of them.
+    /// Duplicates the partitions in `set` for a read, without their timers.
     pub(super) fn copy(
         &self,
         set: PartitionSet,
         copy: impl Fn(&Arc<S>) -> Option<Arc<S>>,
     ) -> Option<Self> {
-        let of = |number| {
-            Some(Some(Partition {
+        let copy_slot = |number| {
+            let partition = Partition {
                 state: copy(&self.partition(number).state)?,
                 timers: Timers::default(),
-            }))
+            };
+            Some(Some(partition))
         };
-        Some(Self::new(
-            self.count,
-            set,
-            set.iter().map(of).collect::<Option<_>>()?,
-        ))
+        let slots = set.iter().map(copy_slot).collect::<Option<_>>()?;
+        Some(Self::new(self.count, set, slots))
     }
 
     pub(super) fn share(&self, set: PartitionSet) -> Self {
@@ -142,26 +124,23 @@ impl<S> Parts<S> {
     }
 
     pub(super) fn split_off(&mut self, set: PartitionSet) -> Self {
-        Self::new(
-            self.count,
-            set,
-            set.iter().map(|number| self.place(number).take()).collect(),
-        )
+        let slots = set.iter().map(|number| self.slot(number).take()).collect();
+        Self::new(self.count, set, slots)
     }
 
     pub(super) fn join(&mut self, other: Self) {
         for (number, partition) in other.held.iter().zip(other.partitions) {
-            *self.place(number) = partition;
+            *self.slot(number) = partition;
         }
     }
 
     pub(super) fn present(&self) -> impl ExactSizeIterator<Item = &Partition<S>> {
         self.partitions
             .iter()
-            .map(|place| place.as_ref().expect(PRESENT))
+            .map(|slot| slot.as_ref().expect(PRESENT))
     }
 
-    /// The state of a partition; `None` while a write has borrowed it.
+    /// Returns `None` while the partition is lent to a write.
     pub(super) fn state(&self, number: u64) -> Option<&S> {
         self.partitions[self.position(number)]
             .as_ref()
@@ -175,10 +154,10 @@ impl<S> Parts<S> {
     }
 
     pub(super) fn partition_mut(&mut self, number: u64) -> &mut Partition<S> {
-        self.place(number).as_mut().expect(PRESENT)
+        self.slot(number).as_mut().expect(PRESENT)
     }
 
-    fn place(&mut self, number: u64) -> &mut Option<Partition<S>> {
+    fn slot(&mut self, number: u64) -> &mut Option<Partition<S>> {
         let position = self.position(number);
         &mut self.partitions[position]
     }
@@ -203,15 +182,15 @@ impl<S> Parts<S> {
     }
 }
 
-/// Serializes, as a list, the partitions of the service's state that the current request may
-/// access. This allows them to be the state of a [transaction](Context::transaction).
+/// Serializes the declared partitions as a list, so that they can be the state of a
+/// [transaction](Context::transaction).
 impl<S: Serialize> Serialize for Parts<S> {
     fn serialize<To: Serializer>(&self, serializer: To) -> Result<To::Ok, To::Error> {
         self.iter().collect::<Vec<_>>().serialize(serializer)
     }
 }
 
-const PRESENT: &str = "a call waits for the write that has its partition";
+const PRESENT: &str = "a call waits for the write that borrowed its partition";
 
 impl<S> Index<u64> for Parts<S> {
     type Output = S;

@@ -1,5 +1,5 @@
-//! Timers of several partitions in snapshots, and what a wrapper passes on. The simulator compares
-//! the order of timers on many threads.
+//! Tests snapshots of multi-partition timers, and delegation. The simulator covers timer order
+//! across threads.
 
 use std::time::Duration;
 
@@ -26,12 +26,12 @@ fn a_timer_gets_the_partitions_of_its_write_also_after_a_snapshot() {
 fn a_snapshot_is_refused_if_a_timer_declares_impossible_partitions() {
     let snapshot = with_timer::<Parallel<Fired, Bytewise>>().0.snapshot();
     let timer = [DUE.as_nanos(), ID, 0b1010].map(u64::to_be_bytes).concat();
-    let last_byte = snapshot
+    let start = snapshot
         .windows(timer.len())
         .position(|bytes| bytes == timer)
-        .unwrap()
-        + timer.len()
-        - 1;
+        .unwrap();
+    let last_byte = start + timer.len() - 1;
+
     for partitions in [0b1_0010, 0b1011, 0b1000] {
         let mut damaged = snapshot.clone();
         damaged[last_byte] = partitions;
@@ -59,12 +59,14 @@ fn fire_after_a_snapshot<M: StateMachine + Default>() -> M {
     let (original, mut effects) = with_timer::<M>();
     let mut restored = M::default();
     restored.restore(&original.snapshot()).unwrap();
+
     let next = |machine: &mut M| {
         machine
             .partitions()
             .and_then(|of| Partitions::next_timer_across(of))
     };
     assert_eq!(next(&mut restored), Some(DUE));
+
     let partition = effects.timers.take_due(DUE).unwrap();
     restored.timer(
         partition,
@@ -74,7 +76,7 @@ fn fire_after_a_snapshot<M: StateMachine + Default>() -> M {
     restored
 }
 
-/// The id of the timer that has fired. Every request sets one for partitions 1 and 3.
+/// Records the id of the timer that fired. Every request sets one on partitions 1 and 3.
 #[derive(Default, PartialEq, serde::Serialize, serde::Deserialize)]
 struct Fired(u64);
 

@@ -1,4 +1,4 @@
-//! Partitions whose requests and replies are values.
+//! Parallel execution for typed services.
 
 use std::time::Duration;
 
@@ -15,55 +15,53 @@ use crate::service::{
     Valuewise,
 };
 
-/// A [`Service`] whose long requests run on worker threads. Start it as [`Parallel<Self>`].
+/// A [`Service`] whose slow requests run on worker threads.
 ///
-/// The service's state is split into partitions, each of which is one value of this type. Two
-/// requests run at the same time unless one writes a partition that the other needs. Such
-/// conflicting requests run in log order, so the results are the same as with a single thread.
+/// Run it as [`Parallel<Self>`], which splits the state into partitions that are each a value of
+/// this type. Two requests can run concurrently unless one writes a partition that the other needs.
+/// Conflicting requests run in log order, so the results are the same as on a single thread.
 ///
-/// A timer belongs to the partition that has set it, and fires there. Each partition has its own
-/// timer ids, and an equal share of [`TIMERS_MAX`](crate::service::TIMERS_MAX).
-/// [`Parts::set_timer`] sets a timer for several partitions.
+/// A timer fires in the partition that set it. Each partition has its own timer ids and an equal
+/// share of [`TIMERS_MAX`](crate::service::TIMERS_MAX). Use [`Parts::set_timer`] for a timer that
+/// spans partitions.
 pub trait ParallelService: Service + Sync {
-    /// Number of partitions into which the service's state is split, so that requests on different
-    /// partitions can run in parallel. It must be a power of two up to 64, and cannot change during
-    /// the life of a cluster.
+    /// The number of partitions. It must be a power of two up to 64, and is fixed for the life of a
+    /// cluster.
     const PARTITIONS: usize = 1;
 
-    /// Estimates the time for a request. The order of magnitude suffices: it only chooses the
-    /// thread.
+    /// Estimates how long `request` takes to execute.
     ///
-    /// Requests of 50 µs or more run on a worker. Those of 5 µs or more do so if several can run at
-    /// once.
+    /// This only selects the thread, so the order of magnitude is enough. Requests of 50 µs or more
+    /// run on a worker, as do those of 5 µs or more if several can run concurrently.
     fn cost(request: &Self::Request) -> Duration;
 
-    /// Returns the partitions of the service's state that `request` accesses. The result may depend
-    /// only on the request, and must be the same in all versions of the program.
+    /// Declares the partitions that `request` accesses.
+    ///
+    /// This must depend only on the request, and never change between versions.
     fn needs(request: &Self::Request) -> Needs {
         let _ = request;
         Needs::one(0)
     }
 
-    /// Declares the partitions that receive a session callback: [`Service::session_opened`] if
-    /// `end` is `None`, and otherwise [`Service::session_closed`].
+    /// Declares the partitions that receive [`Service::session_opened`] (if `end` is `None`) or
+    /// [`Service::session_closed`].
     fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs {
         let _ = (client, end);
         Needs::ALL
     }
 
-    /// Returns a copy of this partition (shard) of the service's state. A long read then runs on
-    /// the copy while writes continue.
+    /// Returns a copy of this partition, so that a slow read can run on it while writes continue.
     ///
-    /// Short requests wait for this call, so the copy should share memory with the original, as
-    /// persistent collections do. If this returns `None`, writes to any partition that the read
-    /// uses must wait until the read ends.
+    /// Fast requests wait for this call, so the copy should share memory with the original, as
+    /// persistent collections do. With the default, `None`, a read blocks writes to its partitions
+    /// until it completes.
     fn read_view(&self) -> Option<Self> {
         None
     }
 
-    /// Executes a write that needs [several](Needs::several) or all partitions of the service's
-    /// state. Timers that are set through `context` belong to the lowest-numbered of these
-    /// partitions.
+    /// Executes a write that needs [several](Needs::several) or all partitions.
+    ///
+    /// Timers set through `context` belong to the lowest-numbered of them.
     ///
     /// # Panics
     /// The default implementation panics. See [`Service::apply`] for the consequences.
@@ -76,10 +74,10 @@ pub trait ParallelService: Service + Sync {
         missing("apply_across")
     }
 
-    /// Executes a read that needs [several](Needs::several) partitions or all.
+    /// Executes a read that needs [several](Needs::several) or all partitions.
     ///
     /// # Panics
-    /// The default panics, so the client gets an error.
+    /// The default implementation panics, so the client gets an error.
     fn query_across(
         parts: &Parts<Self>,
         request: Self::Request,
@@ -89,11 +87,10 @@ pub trait ParallelService: Service + Sync {
         missing("query_across")
     }
 
-    /// Handles the expiry of the timer `id`, which was set with [`Parts::set_timer`]. `parts` are
-    /// the partitions (shards) of the state on which that method was called.
+    /// Called when a timer set with [`Parts::set_timer`] fires, with the partitions it was set on.
     ///
-    /// Such a timer is a barrier: once it is due, it waits for all earlier requests, and all later
-    /// requests wait for it.
+    /// Such a timer is a barrier: once due, it waits for all earlier requests and blocks all later
+    /// ones.
     ///
     /// # Panics
     /// The default implementation panics. See [`Service::apply`] for the consequences.
@@ -102,7 +99,7 @@ pub trait ParallelService: Service + Sync {
         missing("timer_across")
     }
 
-    /// Returns the [migration](Service::migration) from the previous version, made with
+    /// Returns the [migration](Service::migration) from the previous version, created with
     /// [`Migration::by_partition`].
     fn partition_migration() -> Option<Migration<Parallel<Self>>> {
         None
@@ -126,25 +123,21 @@ impl<S: ParallelService> Service for Parallel<S> {
     }
 
     fn apply(&mut self, request: S::Request, context: &mut Context<'_, S::Event>) -> S::Reply {
-        self.write(
-            (S::needs(&request), request),
-            context,
-            S::apply,
-            S::apply_across,
-        )
+        let needs = S::needs(&request);
+        self.write(needs, request, context, S::apply, S::apply_across)
     }
 
     fn query(&self, request: S::Request, context: &QueryContext) -> S::Reply {
-        let across = |parts: &Parts<S>, request| S::query_across(parts, request, context);
         self.read(
-            (S::needs(&request), request),
+            S::needs(&request),
+            request,
             |state, request| state.query(request, context),
-            across,
+            |parts, request| S::query_across(parts, request, context),
         )
     }
 
     fn prefetch(&self, request: &S::Request) {
-        self.for_present(S::needs(request), |state| state.prefetch(request));
+        self.for_each_available(S::needs(request), |state| state.prefetch(request));
     }
 
     fn timer(&mut self, partition: u64, context: &mut Context<'_, S::Event>) {
@@ -152,7 +145,7 @@ impl<S: ParallelService> Service for Parallel<S> {
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_, S::Event>) {
-        self.notify((client, None), context, |state, context| {
+        self.notify(client, None, context, |state, context| {
             state.session_opened(client, context)
         });
     }
@@ -163,7 +156,7 @@ impl<S: ParallelService> Service for Parallel<S> {
         reason: SessionEnd,
         context: &mut Context<'_, S::Event>,
     ) {
-        self.notify((client, Some(reason)), context, |state, context| {
+        self.notify(client, Some(reason), context, |state, context| {
             state.session_closed(client, reason, context)
         });
     }
@@ -197,9 +190,11 @@ impl<S: ParallelService> Layer<S> for Valuewise {
     }
 
     fn needs(request: &[u8]) -> Option<Needs> {
-        let (request, key) = decode_request(request)?;
-        // The table of idempotency keys belongs to no partition.
-        key.is_none().then(|| S::needs(&request))
+        match decode_request(request)? {
+            (request, None) => Some(S::needs(&request)),
+            // Idempotency keys are stored outside the partitions.
+            (_, Some(_)) => None,
+        }
     }
 
     fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs {
@@ -211,30 +206,31 @@ impl<S: ParallelService> Layer<S> for Valuewise {
     }
 
     fn execute(
-        on: &mut Parallel<S>,
+        service: &mut Parallel<S>,
         class: Class,
         context: &mut Context<'_>,
         request: &Bytes,
         reply: &mut Reply,
     ) {
-        match (decode_request(request), class) {
-            (Some((request, _)), Class::Read) => read(on, request, context, reply),
-            (Some((request, _)), Class::Write) => {
-                encode_into(&on.apply(request, &mut context.with_events()), reply)
-            }
-            (None, _) => refuse_unknown(context, reply),
+        let Some((request, _)) = decode_request(request) else {
+            refuse_unknown(context, reply);
+            return;
+        };
+
+        match class {
+            Class::Read => read(service, request, context, reply),
+            Class::Write => encode_into(&service.apply(request, &mut context.with_events()), reply),
         }
     }
 }
 
 impl<S: ParallelService> Serialize for Parallel<S> {
     fn serialize<To: Serializer>(&self, serializer: To) -> Result<To::Ok, To::Error> {
-        let partitions = self.parts.present();
-        // The state comes last, because the schema lacks what follows a type that validates its
-        // input.
-        serializer.collect_seq(
-            partitions.map(|of| (of.timers.with_partitions().collect::<Vec<_>>(), &*of.state)),
-        )
+        serializer.collect_seq(self.parts.present().map(|partition| {
+            let timers: Vec<_> = partition.timers.with_partitions().collect();
+            // The state goes last, because tracing can't see past a type that validates its input.
+            (timers, &*partition.state)
+        }))
     }
 }
 
@@ -242,12 +238,12 @@ impl<'de, S: ParallelService> Deserialize<'de> for Parallel<S> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let stored = Vec::<(Vec<(Instant, u64, u64)>, S)>::deserialize(deserializer)?;
         check_count(stored.len(), S::PARTITIONS).map_err(Error::custom)?;
+
         let mut partitions = Vec::new();
         for (number, (pending, state)) in (0..).zip(stored) {
             let mut timers = Timers::share(S::PARTITIONS);
             for timer in pending {
-                restore_timer(&mut timers, (number, S::PARTITIONS), timer)
-                    .map_err(Error::custom)?;
+                restore_timer(&mut timers, number, S::PARTITIONS, timer).map_err(Error::custom)?;
             }
             partitions.push((state, timers));
         }

@@ -1,12 +1,11 @@
-//! Decides whether one schema extends another: [`compare`].
+//! Checks whether one schema extends another.
 //!
-//! A schema extends an older one if every old value means the same in it. Enums may have further
-//! variants at their end, and structs of a state further fields with defaults. Fields and variants
-//! are matched by name. The names of types do not matter, and a newtype equals its contents.
+//! A schema extends an older one if every old value keeps its meaning. Enums may gain trailing
+//! variants, and structs in the state may gain fields with defaults, except in table keys, which
+//! are never re-encoded. Fields and variants are matched by name. Type names don't matter, and a
+//! newtype equals its contents.
 //!
-//! The keys of a table stay in the form in which they were written, so they cannot get new fields.
-//!
-//! A client chooses the schema in its ClientHello, so the work here is bounded for any input.
+//! Clients choose the schema in their `ClientHello`, so the work must be bounded for any input.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,75 +13,70 @@ use serde::{Deserialize, Serialize};
 
 use super::{Field, Names, Primitive, Schema, Shape, ShapeId, UNIT, Variant};
 
-/// Maximum number of fields, variants and elements that one comparison of schemas examines.
+/// Limits the fields, variants and elements examined in one comparison.
 const PARTS_MAX: usize = 1 << 16;
 
-/// The kind of value that two compared schemas describe. It determines which changes are allowed.
+/// What the schemas describe, which determines the allowed changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Rules {
-    /// The compared schemas describe a request or a reply. The newer schema must not add fields,
-    /// because the receiver of a message does not know which layout the sender has used.
+    /// No new fields, because the receiver can't tell which layout the sender used.
     Message,
-    /// The compared schemas describe events: messages that the service pushes to clients. The same
-    /// changes are allowed as for requests and replies. In addition, a service that had no events
-    /// may introduce them.
+    /// Like `Message`, but a service without events may introduce them.
     Event,
-    /// The compared schemas describe the state of a service. Its structs may get new fields with
-    /// defaults, because a snapshot records the schema in which it was written.
+    /// New fields with defaults are allowed, because a snapshot records its schema.
     State,
 }
 
 /// Describes how to convert values between an old schema and a compatible new one.
-/// `Mapping::default()` is the mapping between two equal schemas. The field `steps` is persisted as
-/// part of a key-value table's metadata (its catalog).
+///
+/// The default is the identity mapping.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Mapping {
-    /// The conversion steps, one for each pair of corresponding types in the old and the new
-    /// schema. The first step is for the two root types.
+    /// One per pair of corresponding types, starting with the roots. Persisted in table catalogs.
     steps: Vec<Step>,
-    /// The first field or variant that only the new schema has.
     #[serde(skip)]
     added: Option<String>,
     #[serde(skip)]
     has_new_fields: bool,
-    /// The first variant that only the old schema has.
     #[serde(skip)]
     removed: Option<String>,
-    /// The first field that only the new schema has, and for which it is unknown whether the field
-    /// has a default value.
+    /// The first new field that isn't known to have a default.
     #[serde(skip)]
     unproven: Option<String>,
-    /// Maps the id of each table's type in the new schema to the id of that table's type in the old
-    /// schema.
+    /// Maps new table ids to old ones.
     #[serde(skip)]
     tables: BTreeMap<ShapeId, ShapeId>,
 }
 
-/// How one shape (the structure of one serde type) in the new schema corresponds to its counterpart
-/// in the old schema.
+/// Relates a shape in the new schema to its old counterpart.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Step {
-    /// Whether this type, or one nested in it, has a field or variant that the old schema lacks.
+    /// Whether there is a new field or variant here or in a nested type.
     differs: bool,
     parts: Vec<Part>,
 }
 
-/// One component of a type in the newer of two compared schemas: an item, a map key or value, an
-/// element, a field or a variant.
+impl Step {
+    fn new(parts: Vec<Part>) -> Self {
+        Self {
+            differs: parts.iter().any(|part| part.step.is_none()),
+            parts,
+        }
+    }
+}
+
+/// An item, key, value, element, field or variant in the new schema.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Part {
-    /// Name of a field; empty for other parts.
+    /// Empty unless this is a field.
     name: String,
-    /// Index in `Mapping::steps` of the step that relates this field, element or variant to its
-    /// counterpart in the old schema. `None` if the old schema lacks it.
+    /// Index into `Mapping::steps`, or `None` if the part is new.
     step: Option<usize>,
-    /// Set for a field that the old schema lacks. Holds the field's encoded default value, and the
-    /// index in `Mapping::steps` of the conversion from that encoding to the new schema.
+    /// For a new field, its encoded default and the step that decodes it.
     default: Option<(Vec<u8>, usize)>,
 }
 
-/// Special index into the steps of a mapping between two schemas. It means that the old and the new
-/// type are equal at this position, so no conversion is needed.
+/// Sentinel step for types that need no conversion.
 const SAME: usize = u32::MAX as usize;
 
 impl Part {
@@ -98,23 +92,20 @@ impl Part {
     }
 }
 
-/// The treatment of a variant that the older schema lacks.
+/// How to handle variants that the older schema doesn't have.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum NewVariants {
-    /// Encoding a value for the older schema fails if the value has an enum variant that this
-    /// schema lacks.
+    /// Fail.
     Refused,
-    /// When a value is encoded for the older schema, an enum variant that this schema lacks keeps
-    /// the encoding of the new schema. A program with the older schema cannot read the result.
+    /// Use the new encoding, which older binaries can't read.
     Kept,
 }
 
-/// A position in a [`Mapping`]. It moves through the mapping while a value is encoded or decoded.
+/// Tracks the position in a [`Mapping`] while a value is encoded or decoded.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cursor<'a> {
     steps: &'a [Step],
-    /// How the new type at the cursor's position corresponds to the old one. `None` if both schemas
-    /// are equal from here on.
+    /// `None` if the schemas are equal from here down.
     step: Option<&'a Step>,
     new_variants: NewVariants,
 }
@@ -130,28 +121,22 @@ impl Mapping {
         self.removed.as_deref()
     }
 
-    /// Returns the name of the first added field for which it is unknown whether it has a default
-    /// value. Such a field does not make the new schema incompatible with the old one.
+    /// Names the first new field that isn't known to have a default. This is not an error.
     pub(in crate::service) fn unproven(&self) -> Option<&str> {
         self.unproven.as_deref()
     }
 
-    /// Whether the new schema of a type has fields that the old schema lacks, so that the same
-    /// value may be encoded differently in the two.
+    /// Whether the same value may be encoded differently in the two schemas.
     #[inline]
     pub(crate) fn has_new_fields(&self) -> bool {
         self.has_new_fields
     }
 
-    /// Given the id `new` of a table's type in the new schema, returns the id of the same table's
-    /// type in the old schema.
     pub(crate) fn old_table(&self, new: ShapeId) -> Option<ShapeId> {
         self.tables.get(&new).copied()
     }
 
-    /// Looks up how to convert a field, element or variant between the two schemas. `step` is the
-    /// index of the conversion rule for the enclosing type, and `position` selects the part.
-    /// Returns the index of that part's rule, or `None` if the old schema lacks the part.
+    /// Returns the step for the part at `position` within `step`, or `None` if the part is new.
     pub(super) fn step_of_part(&self, step: usize, position: usize) -> Option<usize> {
         self.steps
             .get(step)
@@ -159,12 +144,12 @@ impl Mapping {
             .map_or(Some(SAME), |part| part.step)
     }
 
-    pub(super) fn set_default(&mut self, (step, position): (usize, usize), bytes: Vec<u8>) {
+    pub(super) fn set_default(&mut self, step: usize, position: usize, bytes: Vec<u8>) {
         self.steps[step].parts[position].default = Some((bytes, SAME));
     }
 
-    /// Returns the name of the first field that the newer schema adds and for which this mapping
-    /// has no default value. Only a program that contains the new type can supply that value.
+    /// Names the first new field with no recorded default. Only a binary with the new type can
+    /// supply it.
     pub(crate) fn field_without_default(&self) -> Option<&str> {
         let mut parts = self.steps.iter().flat_map(|step| &step.parts);
         parts
@@ -172,80 +157,27 @@ impl Mapping {
             .map(|part| part.name.as_str())
     }
 
-    /// Composes two mappings: returns the mapping from the old schema of `self` to the new schema
-    /// of `next`. The new schema of `self` must be the old schema of `next`.
+    /// Composes two mappings, where `next` starts from the new schema of `self`.
     ///
-    /// Fields are matched by position, so they may have been renamed in between. The defaults of
-    /// `next` must have the layout of its new schema.
+    /// Fields are matched by position, so they may be renamed in between. The defaults in `next`
+    /// must use its new layout.
     pub(crate) fn then(&self, next: &Self) -> Self {
         let mut pairs = vec![(0, 0)];
         let mut known = BTreeMap::from([((0, 0), 0)]);
         let mut steps = Vec::new();
+
         while let Some(&(first, second)) = pairs.get(steps.len()) {
-            let mut step_of = |pair| {
+            let step_of = |pair| {
                 *known.entry(pair).or_insert_with(|| {
                     pairs.push(pair);
                     pairs.len() - 1
                 })
             };
-            let [earlier, later] =
-                [(self, first), (next, second)].map(|(of, step)| of.parts_of(step));
-            // Without a change, `next` has the parts of this mapping.
-            let same = Vec::from_iter(earlier.iter().map(|part| Part {
-                name: part.name.clone(),
-                ..Part::at(SAME)
-            }));
-            let mut earlier = earlier.iter();
-            let join = |later: &Part| {
-                let name = later.name.clone();
-                let Some(second) = later.step else {
-                    // A new variant has the layout of the version that has written it.
-                    return if later.is_new_field() {
-                        Part {
-                            name,
-                            step: None,
-                            default: later.default.clone(),
-                        }
-                    } else {
-                        Part::at(SAME)
-                    };
-                };
-                match earlier.next() {
-                    Some(field) if field.is_new_field() => {
-                        let default = field
-                            .default
-                            .as_ref()
-                            .map(|(bytes, first)| (bytes.clone(), step_of((*first, second))));
-                        Part {
-                            name: if name.is_empty() {
-                                field.name.clone()
-                            } else {
-                                name
-                            },
-                            step: None,
-                            default,
-                        }
-                    }
-                    kept => Part {
-                        name,
-                        ..Part::at(step_of((
-                            kept.and_then(|part| part.step).unwrap_or(SAME),
-                            second,
-                        )))
-                    },
-                }
-            };
-            let parts = Vec::from_iter(
-                if later.is_empty() { &same } else { later }
-                    .iter()
-                    .map(join),
-            );
-            steps.push(Step {
-                differs: parts.iter().any(|part| part.step.is_none()),
-                parts,
-            });
+            let parts = compose_parts(self.parts_of(first), next.parts_of(second), step_of);
+            steps.push(Step::new(parts));
         }
-        spread_differences(&mut steps);
+
+        propagate_differences(&mut steps);
         Self {
             has_new_fields: steps[0].differs,
             steps,
@@ -267,6 +199,56 @@ impl Mapping {
     }
 }
 
+/// Composes the parts of one type across two mappings. `step_of` interns a pair of their steps.
+fn compose_parts(
+    earlier: &[Part],
+    later: &[Part],
+    mut step_of: impl FnMut((usize, usize)) -> usize,
+) -> Vec<Part> {
+    // If the second mapping leaves this type alone, it has the same parts as in the first.
+    let unchanged = Vec::from_iter(earlier.iter().map(|part| Part {
+        name: part.name.clone(),
+        ..Part::at(SAME)
+    }));
+    let later = if later.is_empty() { &unchanged } else { later };
+
+    let mut earlier = earlier.iter();
+    let compose = |later: &Part| {
+        if later.is_new_field() {
+            return later.clone();
+        }
+        let Some(second) = later.step else {
+            // A new variant keeps the layout of the version that wrote it.
+            return Part::at(SAME);
+        };
+
+        let name = later.name.clone();
+        match earlier.next() {
+            Some(field) if field.is_new_field() => {
+                let default = field.default.as_ref();
+                Part {
+                    name: if name.is_empty() {
+                        field.name.clone()
+                    } else {
+                        name
+                    },
+                    step: None,
+                    default: default
+                        .map(|(bytes, first)| (bytes.clone(), step_of((*first, second)))),
+                }
+            }
+            kept => {
+                let first = kept.and_then(|part| part.step).unwrap_or(SAME);
+                Part {
+                    name,
+                    ..Part::at(step_of((first, second)))
+                }
+            }
+        }
+    };
+    later.iter().map(compose).collect()
+}
+
 impl<'a> Cursor<'a> {
     fn at(self, step: usize) -> Self {
         Self {
@@ -275,14 +257,12 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Whether the old and the new schema are equal for the type at this cursor, including all
-    /// types nested in it.
+    /// Whether the schemas are equal from here down.
     pub(super) fn is_same(self) -> bool {
         self.step.is_none()
     }
 
-    /// Descends into the current type's field or variant at `position`, as numbered in the new
-    /// schema. Returns `None` if the old schema lacks that field or variant.
+    /// Descends into the part at `position` in the new schema, or returns `None` if it is new.
     pub(super) fn part(self, position: usize) -> Option<Self> {
         match self.parts().get(position) {
             Some(part) => part.step.map(|step| self.at(step)),
@@ -290,42 +270,30 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Returns the cursor for the field or variant at `position`. Unlike [`part`](Self::part), it
-    /// also succeeds if the old schema lacks that field or variant. The value is then encoded
-    /// according to the new schema.
+    /// Like [`part`](Self::part), but a new part keeps its new layout.
     pub(super) fn kept(self, position: usize) -> Self {
         self.part(position).unwrap_or(Self { step: None, ..self })
     }
 
-    /// Returns a cursor for the contents of the enum variant `index`. `None` if the old schema
-    /// lacks that variant and this cursor refuses new variants.
+    /// Descends into variant `index`, or returns `None` if it is new and those are refused.
     pub(super) fn variant(self, index: u32) -> Option<Self> {
-        let position = index as usize;
-        if self.new_variants == NewVariants::Kept {
-            Some(self.kept(position))
-        } else {
-            self.part(position)
+        match self.new_variants {
+            NewVariants::Kept => Some(self.kept(index as usize)),
+            NewVariants::Refused => self.part(index as usize),
         }
     }
 
-    /// Name of the field at `position`; `None` after the last field.
     pub(super) fn name(self, position: usize) -> Option<&'a str> {
         self.parts().get(position).map(|part| part.name.as_str())
     }
 
-    /// Returns the encoded default value of the field at `position`, which exists in the new schema
-    /// but not in the old schema. Also returns the cursor with which to decode that value. `None`
-    /// if no default is recorded for the field.
+    /// Returns the recorded default of a new field, and the cursor to decode it with.
     pub(super) fn default(self, position: usize) -> Option<(&'a [u8], Self)> {
-        self.parts()
-            .get(position)?
-            .default
-            .as_ref()
-            .map(|(bytes, step)| (&bytes[..], self.at(*step)))
+        let (bytes, step) = self.parts().get(position)?.default.as_ref()?;
+        Some((bytes, self.at(*step)))
     }
 
-    /// Whether the struct at this cursor has a field that the old schema lacks, and for which the
-    /// schema mapping has no default. Serde must then supply the default.
+    /// Whether serde must supply a default that the mapping hasn't recorded.
     pub(super) fn needs_defaults(self) -> bool {
         self.parts()
             .iter()
@@ -337,43 +305,41 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Compares two schemas. Either may have variants at the end of an enum that the other lacks.
+/// Compares two schemas. Either may have trailing enum variants that the other doesn't.
 ///
 /// # Errors
-/// A sentence that names the first difference that changes the meaning of a value.
+/// Describes the first difference that changes the meaning of a value.
 pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mapping, String> {
-    let has_none =
+    let is_unit =
         |schema: &Schema| *schema.shape(Schema::ROOT) == Shape::Primitive(Primitive::Unit);
-    if rules == Rules::Event && has_none(old) != has_none(new) {
-        // No bytes are both an event and `()`, so neither side can misread the other.
-        let only = |schema| {
-            (!has_none(schema)).then(|| format!("the type `{}`", schema.text(Schema::ROOT)))
-        };
-        return Ok(Mapping {
-            added: only(new),
-            removed: only(old),
-            ..Mapping::default()
-        });
-    }
-    let newtypes = new.shapes.iter().filter_map(|shape| {
-        if let Shape::Newtype(name, _) = shape {
-            Some(name.as_str())
+    if rules == Rules::Event && is_unit(old) != is_unit(new) {
+        // No encoding is valid as both an event and `()`, so neither side can misread the other.
+        let describe = |schema: &Schema| format!("the type `{}`", schema.text(Schema::ROOT));
+        let mut mapping = Mapping::default();
+        if is_unit(old) {
+            mapping.added = Some(describe(new));
         } else {
-            None
+            mapping.removed = Some(describe(old));
         }
+        return Ok(mapping);
+    }
+
+    let newtypes = new.shapes.iter().filter_map(|shape| match shape {
+        Shape::Newtype(name, _) => Some(name.as_str()),
+        _ => None,
     });
-    let newtypes = newtypes.collect();
     let mut walk = Walk {
         old,
         new,
         rules,
-        newtypes,
+        newtypes: newtypes.collect(),
         pairs: Vec::new(),
         known: BTreeMap::new(),
         table: None,
         mapping: Mapping::default(),
     };
     walk.step_of(Schema::ROOT, Schema::ROOT, None);
+
     let mut parts_seen = 0;
     while let Some(&pair) = walk.pairs.get(walk.mapping.steps.len()) {
         let parts = walk.parts(pair)?;
@@ -381,76 +347,74 @@ pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mappin
         if parts_seen > PARTS_MAX {
             return Err("the types are too large to be compared".to_owned());
         }
-        walk.mapping.steps.push(Step {
-            differs: parts.iter().any(|part| part.step.is_none()),
-            parts,
-        });
+        walk.mapping.steps.push(Step::new(parts));
     }
+
     let mut mapping = walk.mapping;
     if mapping.added.is_some() {
-        spread_differences(&mut mapping.steps);
+        propagate_differences(&mut mapping.steps);
     }
     Ok(mapping)
 }
 
-/// Propagates the flag `differs` from nested types to all types that contain them, at any depth.
-/// Each step compares one type of the new schema with its counterpart in the old schema.
-fn spread_differences(steps: &mut [Step]) {
-    let mut holders = vec![Vec::new(); steps.len()];
-    for (holder, step) in steps.iter().enumerate() {
-        step.parts
-            .iter()
-            .filter_map(|part| part.step)
-            .filter(|part| *part != SAME)
-            .for_each(|part| holders[part].push(holder));
+/// Propagates `differs` from nested types to all types that contain them.
+fn propagate_differences(steps: &mut [Step]) {
+    let mut parents = vec![Vec::new(); steps.len()];
+    for (parent, step) in steps.iter().enumerate() {
+        for child in step.parts.iter().filter_map(|part| part.step) {
+            if child != SAME {
+                parents[child].push(parent);
+            }
+        }
     }
-    let mut marked: Vec<usize> = (0..steps.len())
+
+    let mut pending: Vec<usize> = (0..steps.len())
         .filter(|step| steps[*step].differs)
         .collect();
-    while let Some(step) = marked.pop() {
-        marked.extend(
-            holders[step]
-                .iter()
-                .filter(|holder| !std::mem::replace(&mut steps[**holder].differs, true)),
-        );
+    while let Some(step) = pending.pop() {
+        for &parent in &parents[step] {
+            if !steps[parent].differs {
+                steps[parent].differs = true;
+                pending.push(parent);
+            }
+        }
     }
 }
 
-/// A type in the old schema and its counterpart in the new schema, to be compared. Also records
-/// where they occur: the innermost enclosing field or variant, and the enclosing table.
+/// Two corresponding types, and where they occur.
 #[derive(Clone, Copy)]
 struct Pair<'a> {
     old: ShapeId,
     new: ShapeId,
+    /// The innermost enclosing type name and field or variant.
     within: Option<(&'a str, &'a Names)>,
     table: Option<InTable>,
 }
 
-/// Says which key-value table of the service's state contains the type being compared. The id names
-/// the table's type in the new schema. The flag is true if the type occurs in the table's keys, and
-/// false if it occurs in the values.
-type InTable = (ShapeId, bool);
+#[derive(Clone, Copy)]
+struct InTable {
+    /// The enclosing table's id in the new schema.
+    id: ShapeId,
+    is_key: bool,
+}
 
-/// The state of a comparison that decides whether a new schema is compatible with an old one.
+/// A breadth-first comparison of two schemas.
 struct Walk<'a> {
     old: &'a Schema,
     new: &'a Schema,
     rules: Rules,
     /// Names of the newtypes in the new schema.
     newtypes: BTreeSet<&'a str>,
-    /// The pairs of an old and a new type that the schema comparison has reached, including those
-    /// still to be compared. There is one for each step of the resulting mapping.
+    /// All pairs found so far, indexed by step. Those without a step yet are still to be compared.
     pairs: Vec<Pair<'a>>,
     known: BTreeMap<(ShapeId, ShapeId, bool), usize>,
-    /// The table whose key or row types are currently being compared between the two schemas;
-    /// `None` outside of tables.
+    /// The table that encloses the current pair.
     table: Option<InTable>,
     mapping: Mapping,
 }
 
 impl<'a> Walk<'a> {
-    /// Returns the index of the step that maps the type `old` of the old schema to the type `new`
-    /// of the new schema. A pair of types that was not seen before is queued for comparison.
+    /// Returns the step that maps `old` to `new`, queueing the pair if it hasn't been seen.
     fn step_of(
         &mut self,
         old: ShapeId,
@@ -472,99 +436,67 @@ impl<'a> Walk<'a> {
     }
 
     fn is_in_key(&self) -> bool {
-        self.table.is_some_and(|(_, is_key)| is_key)
+        self.table.is_some_and(|table| table.is_key)
     }
 
-    /// Records that the table type `new` in the new schema corresponds to the table type `old` in
-    /// the old schema.
+    /// Records that table `new` corresponds to table `old`.
     ///
-    /// Fails if two tables have the same type in the new schema, but had different row types in the
-    /// old one. A program identifies a table's layout only by its type, so it could not tell the
-    /// two old layouts apart.
-    fn note_table(&mut self, old: ShapeId, new: ShapeId) -> Result<(), String> {
+    /// Fails if two tables now share a type but used to have different rows. Layouts are looked up
+    /// by type, so we couldn't tell the old ones apart.
+    fn match_tables(&mut self, old: ShapeId, new: ShapeId) -> Result<(), String> {
         let other = *self.mapping.tables.entry(new).or_insert(old);
         let rows = |table| self.old.pair_of(table).map(|[_, row]| row);
-        let are_equal = |(one, two)| {
-            compare(&one, &two, Rules::Message)
-                .is_ok_and(|it| it.added.is_none() && it.removed.is_none())
+        let are_equal = |(one, other)| {
+            compare(&one, &other, Rules::Message)
+                .is_ok_and(|mapping| mapping.added.is_none() && mapping.removed.is_none())
         };
+
         if self.rules == Rules::State
             && other != old
             && !rows(other).zip(rows(old)).is_none_or(are_equal)
         {
             return Err(format!(
-                "the tables `{}` have one type, and had different types of rows; keep a type of \
-                 row for each",
+                "the tables `{}` now have the same type, but had different row types; keep a \
+                 separate row type for each",
                 self.new.place_of(new).replace("` or `", "` and `")
             ));
         }
         Ok(())
     }
 
-    fn parts(
-        &mut self,
-        Pair {
-            old,
-            new,
-            within,
-            table,
-        }: Pair<'a>,
-    ) -> Result<Vec<Part>, String> {
-        let before = self.old;
-        let after = self.new;
-        let changed = |old, new| {
-            let table = table.map(|(id, is_key)| {
-                format!(
-                    "in the {} of the table `{}`, ",
-                    if is_key { "keys" } else { "rows" },
-                    after.place_of(id)
-                )
-            });
-            let field = within.map(|(name, part)| format!("in `{name}::{part}`, "));
-            let place = table.into_iter().chain(field).collect::<String>();
-            let [was, is] = [before.text(old), after.text(new)];
-            if was != is {
-                return Err(format!("{place}`{was}` has become `{is}`"));
-            }
-            Err(format!(
-                "{place}`{was}` was {} and is now {}",
-                kind(before, old),
-                kind(after, new)
-            ))
-        };
-        // A newtype may get another name. But if both names are still in use, two ids were
-        // exchanged.
-        if let (Shape::Newtype(was, _), Shape::Newtype(is, _)) =
-            (self.old.shape(old), self.new.shape(new))
+    /// Compares one pair, and queues the types nested in it.
+    fn parts(&mut self, pair: Pair<'a>) -> Result<Vec<Part>, String> {
+        // Renaming a newtype is fine, but if the old name is still in use, two ids were swapped.
+        if let Shape::Newtype(was, _) = self.old.shape(pair.old)
+            && let Shape::Newtype(is, _) = self.new.shape(pair.new)
             && was != is
             && self.newtypes.contains(was.as_str())
         {
-            return changed(old, new);
+            return Err(self.describe_change(pair));
         }
-        let tables = [newtypes(self.old, old), newtypes(self.new, new)]
-            .map(|mut all| all.find(|(_, of)| of.is_table()).map(|(id, _)| id));
-        let wrapped = (old, new);
-        self.table = table;
-        let old = unwrapped(self.old, old);
-        let new = unwrapped(self.new, new);
+
+        self.table = pair.table;
+        let old_table = table_in(self.old, pair.old);
+        let new_table = table_in(self.new, pair.new);
+        let old = unwrapped(self.old, pair.old);
+        let new = unwrapped(self.new, pair.new);
         let was = self.old.shape(old);
         let is = self.new.shape(new);
+
         match (was, is) {
             (Shape::Unknown, _) | (_, Shape::Unknown) => return Ok(Vec::new()),
-            _ if tables[0].is_some() != tables[1].is_some() => {
-                return changed(wrapped.0, wrapped.1);
+            _ if old_table.is_some() != new_table.is_some() => {
+                return Err(self.describe_change(pair));
             }
-            (Shape::Map(old_key, old_row), Shape::Map(key, row)) if tables[1].is_some() => {
-                let [old, new] = tables.map(Option::unwrap_or_default);
-                self.note_table(old, new)?;
-                let mut part = |(old, part, is_key): (&ShapeId, &ShapeId, bool)| {
-                    self.table = Some((new, is_key));
-                    Part::at(self.step_of(*old, *part, None))
-                };
-                return Ok(vec![
-                    part((old_key, key, true)),
-                    part((old_row, row, false)),
-                ]);
+            (Shape::Map(old_key, old_row), Shape::Map(key, row)) if new_table.is_some() => {
+                let id = new_table.unwrap_or_default();
+                self.match_tables(old_table.unwrap_or_default(), id)?;
+
+                self.table = Some(InTable { id, is_key: true });
+                let key = self.step_of(*old_key, *key, None);
+                self.table = Some(InTable { id, is_key: false });
+                let row = self.step_of(*old_row, *row, None);
+                return Ok(vec![Part::at(key), Part::at(row)]);
             }
             (Shape::Struct(_, was), Shape::Struct(name, is)) => return self.fields(name, was, is),
             (Shape::Primitive(Primitive::Unit), Shape::Struct(name, is)) => {
@@ -572,15 +504,41 @@ impl<'a> Walk<'a> {
             }
             (Shape::Enum(_, was), Shape::Enum(name, is)) => return self.variants(name, was, is),
             (Shape::Primitive(was), Shape::Primitive(is)) if was == is => {}
-            // The elements of a tuple may get names.
+            // Tuple elements may become named fields.
             (Shape::Tuple(_) | Shape::Struct(..), Shape::Tuple(_) | Shape::Struct(..))
                 if was.parts().count() == is.parts().count() => {}
             (Shape::Option(_), Shape::Option(_)) | (Shape::Seq(_), Shape::Seq(_)) => {}
             (Shape::Map(..), Shape::Map(..)) => {}
-            _ => return changed(old, new),
+            _ => return Err(self.describe_change(Pair { old, new, ..pair })),
         }
-        let part = |(old, new)| Part::at(self.step_of(old, new, within));
+
+        let part = |(old, new)| Part::at(self.step_of(old, new, pair.within));
         Ok(was.parts().zip(is.parts()).map(part).collect())
+    }
+
+    fn describe_change(&self, pair: Pair<'a>) -> String {
+        let mut place = String::new();
+        if let Some(table) = pair.table {
+            let side = if table.is_key { "keys" } else { "rows" };
+            place += &format!(
+                "in the {side} of the table `{}`, ",
+                self.new.place_of(table.id)
+            );
+        }
+        if let Some((name, part)) = pair.within {
+            place += &format!("in `{name}::{part}`, ");
+        }
+
+        let was = self.old.text(pair.old);
+        let is = self.new.text(pair.new);
+        if was != is {
+            return format!("{place}`{was}` has become `{is}`");
+        }
+        format!(
+            "{place}`{was}` was {} and is now {}",
+            kind(self.old, pair.old),
+            kind(self.new, pair.new)
+        )
     }
 
     fn fields(
@@ -591,7 +549,7 @@ impl<'a> Walk<'a> {
     ) -> Result<Vec<Part>, String> {
         let mut kept = Vec::new();
         for Field { names, .. } in was {
-            match is.iter().position(|field| field.names.meets(names)) {
+            match is.iter().position(|field| field.names.overlaps(names)) {
                 None => return Err(gone("field", name, names)),
                 Some(at) if kept.last().is_some_and(|last| *last >= at) => {
                     return Err(format!(
@@ -602,56 +560,65 @@ impl<'a> Walk<'a> {
                 Some(at) => kept.push(at),
             }
         }
+
         let mut was = was.iter().zip(kept).peekable();
-        let part = |(at, field): (usize, &'a Field)| {
-            let Field {
-                names,
-                shape,
-                has_default,
-            } = field;
-            let old = was.next_if(|(_, kept_at)| *kept_at == at);
-            let step = old.map(|(old, _)| self.step_of(old.shape, *shape, Some((name, names))));
-            if step.is_none() {
-                if let Some((table, true)) = self.table {
-                    return Err(format!(
-                        "the field `{name}::{names}` is new, and the keys of the table `{}` \
-                         cannot get new fields; move the pairs to a new table",
-                        self.new.place_of(table)
-                    ));
+        let mut parts = Vec::new();
+        for (position, field) in is.iter().enumerate() {
+            let step = match was.next_if(|(_, kept_at)| *kept_at == position) {
+                Some((old, _)) => {
+                    Some(self.step_of(old.shape, field.shape, Some((name, &field.names))))
                 }
-                if self.rules != Rules::State {
-                    return Err(format!(
-                        "the field `{name}::{names}` is new, and requests, replies and events \
-                         cannot get new fields; append a new variant instead"
-                    ));
+                None => {
+                    self.add_field(name, field)?;
+                    None
                 }
-                if *has_default == Some(false) {
-                    let table = self
-                        .table
-                        .map(|(table, _)| format!(" in the table `{}`", self.new.place_of(table)));
-                    let table = table.unwrap_or_default();
-                    return Err(format!(
-                        "the new field `{name}::{names}`{table} has no default; add \
-                         `#[serde(default)]`"
-                    ));
-                }
-                if has_default.is_none() && !matches!(self.new.shape(*shape), Shape::Option(_)) {
-                    self.mapping
-                        .unproven
-                        .get_or_insert_with(|| format!("{name}::{names}"));
-                }
-                self.mapping
-                    .added
-                    .get_or_insert_with(|| format!("the field `{name}::{names}`"));
-                self.mapping.has_new_fields = true;
-            }
-            Ok(Part {
-                name: names.first().to_owned(),
+            };
+            parts.push(Part {
+                name: field.names.first().to_owned(),
                 step,
                 default: None,
-            })
-        };
-        is.iter().enumerate().map(part).collect()
+            });
+        }
+        Ok(parts)
+    }
+
+    /// Records a new field of the struct `name`, if the rules allow one here.
+    fn add_field(&mut self, name: &str, field: &Field) -> Result<(), String> {
+        let names = &field.names;
+        if let Some(InTable { id, is_key: true }) = self.table {
+            return Err(format!(
+                "the field `{name}::{names}` is new, and the keys of the table `{}` cannot get \
+                         new fields; move the rows to a new table",
+                self.new.place_of(id)
+            ));
+        }
+        if self.rules != Rules::State {
+            return Err(format!(
+                "the field `{name}::{names}` is new, and requests, replies and events cannot get \
+                         new fields; append a new variant instead"
+            ));
+        }
+        if field.has_default == Some(false) {
+            let table = match self.table {
+                Some(table) => format!(" in the table `{}`", self.new.place_of(table.id)),
+                None => String::new(),
+            };
+            return Err(format!(
+                "the new field `{name}::{names}`{table} has no default; add `#[serde(default)]`"
+            ));
+        }
+
+        let mapping = &mut self.mapping;
+        if field.has_default.is_none() && !matches!(self.new.shape(field.shape), Shape::Option(_)) {
+            mapping
+                .unproven
+                .get_or_insert_with(|| format!("{name}::{names}"));
+        }
+        mapping
+            .added
+            .get_or_insert_with(|| format!("the field `{name}::{names}`"));
+        mapping.has_new_fields = true;
+        Ok(())
     }
 
     fn variants(
@@ -663,17 +630,17 @@ impl<'a> Walk<'a> {
         let mut parts = Vec::new();
         for (at, (old, new)) in was.iter().zip(is).enumerate() {
             let names = &old.names;
-            if !names.meets(&new.names) {
-                return Err(
-                    match is.iter().position(|variant| variant.names.meets(names)) {
-                        None => gone("variant", name, names),
-                        Some(now) => format!(
-                            "`{name}::{names}` was variant {at} and is now variant {now}; append \
-                             new variants at the end"
-                        ),
-                    },
-                );
+            if !names.overlaps(&new.names) {
+                let moved_to = is.iter().position(|variant| variant.names.overlaps(names));
+                return Err(match moved_to {
+                    None => gone("variant", name, names),
+                    Some(now) => format!(
+                        "`{name}::{names}` was variant {at} and is now variant {now}; append new \
+                                         variants at the end"
+                    ),
+                });
             }
+
             let step = self.step_of(
                 old.shape.unwrap_or(UNIT),
                 new.shape.unwrap_or(UNIT),
@@ -681,17 +648,14 @@ impl<'a> Walk<'a> {
             );
             parts.push(Part::at(step));
         }
+
         let named = |variant: &Variant| format!("the variant `{name}::{}`", variant.names);
-        self.mapping.added = self
-            .mapping
-            .added
-            .take()
-            .or_else(|| is.get(was.len()).map(named));
-        self.mapping.removed = self
-            .mapping
-            .removed
-            .take()
-            .or_else(|| was.get(is.len()).map(named));
+        if self.mapping.added.is_none() {
+            self.mapping.added = is.get(was.len()).map(named);
+        }
+        if self.mapping.removed.is_none() {
+            self.mapping.removed = was.get(is.len()).map(named);
+        }
         parts.resize(is.len(), Part::default());
         Ok(parts)
     }
@@ -701,14 +665,13 @@ impl<'a> Walk<'a> {
 fn kind(schema: &Schema, id: ShapeId) -> String {
     match schema.shape(id) {
         Shape::Enum(..) => "an enum".to_owned(),
-        Shape::Struct(_, fields) => format!(
-            "a struct with the fields {}",
-            fields
-                .iter()
-                .map(|of| format!("`{}`", of.names))
-                .collect::<Vec<_>>()
-                .join(", ")
-        ),
+        Shape::Struct(_, fields) => {
+            let names = fields.iter().map(|field| format!("`{}`", field.names));
+            format!(
+                "a struct with the fields {}",
+                Vec::from_iter(names).join(", ")
+            )
+        }
         Shape::Newtype(_, inner) => format!("a name for `{}`", schema.text(*inner)),
         other => format!("a type with {} parts", other.parts().count()),
     }
@@ -722,22 +685,26 @@ fn gone(kind: &str, name: &str, names: &Names) -> String {
     )
 }
 
-/// Returns the shape inside all newtype wrappers. The depth is limited, because a client may send a
-/// schema with a cycle of newtypes.
+/// Strips all newtype wrappers.
 fn unwrapped(schema: &Schema, id: ShapeId) -> ShapeId {
     newtypes(schema, id).last().map_or(id, |(inner, _)| inner)
 }
 
-/// Iterates over the type `id` of `schema` and, as long as the current type is a newtype, over the
-/// type that it wraps. The outermost type comes first.
+/// Finds a table among the newtype wrappers of `id`.
+fn table_in(schema: &Schema, id: ShapeId) -> Option<ShapeId> {
+    newtypes(schema, id)
+        .find(|(_, shape)| shape.is_table())
+        .map(|(id, _)| id)
+}
+
+/// Iterates inwards from `id` through its newtype wrappers.
 fn newtypes(schema: &Schema, id: ShapeId) -> impl Iterator<Item = (ShapeId, &Shape)> {
+    // A client may send a schema with a cycle of newtypes.
     const NEWTYPES_MAX: usize = 64;
-    let inner = |id: &ShapeId| {
-        if let Shape::Newtype(_, inner) = schema.shape(*id) {
-            Some(*inner)
-        } else {
-            None
-        }
+
+    let inner = |id: &ShapeId| match schema.shape(*id) {
+        Shape::Newtype(_, inner) => Some(*inner),
+        _ => None,
     };
     std::iter::successors(Some(id), inner)
         .take(NEWTYPES_MAX)

@@ -1,32 +1,28 @@
-//! Finds the default values of new fields, so that they can be stored with the state: [`Defaults`].
+//! Discovers the default values of new fields, so that they can be stored with the state.
 //!
-//! Serde reveals a default only within a whole value. So the type decodes generated and stored
-//! values of the older schema and encodes them again, and the defaults are extracted from the
-//! result. These values depend only on the log, so all programs find the same fields.
+//! Serde only reveals a default as part of a whole value, so we decode old values, both generated
+//! and stored, re-encode them, and extract the new fields. The inputs depend only on the log, so
+//! all binaries find the same fields.
 
 use std::collections::BTreeMap;
 
-use super::made_up::made_up_older;
+use super::generate::generate_older;
 use super::{Mapping, NewVariants, Primitive, Schema, Shape, ShapeId, UNIT, encode_older};
 use crate::service::Message;
 
-/// Collects the default values of the fields that a schema change adds. Rows that were written
-/// without these fields get those values.
+/// Collects defaults for the fields that a schema change adds.
 #[derive(Clone, Debug)]
 pub(crate) struct Defaults {
     change: Mapping,
     found: Found,
 }
 
-/// The encoded default value of each field that a newer schema adds to a struct. The map's key is
-/// (index of the struct in the old-to-new schema mapping, position of the field). The value is
-/// `None` if decoding different old rows gave the field different values.
+/// Encoded defaults by step and field position. `None` if rows disagreed on the value.
 type Found = BTreeMap<(usize, usize), Option<Vec<u8>>>;
 
 impl Defaults {
-    /// Finds the default values of the fields that the schema `after` adds to the schema `before`,
-    /// by encoding generated values of `T`. `change` maps `before` to `after`. The two mappings in
-    /// `to_own` map `before` and `after` to the schema of `T`.
+    /// Starts from generated values of `T`. `change` maps `before` to `after`, and `to_own` maps
+    /// each of them to the schema of `T`.
     pub(crate) fn of<T: Message>(
         change: Mapping,
         [before, after]: [&Schema; 2],
@@ -36,41 +32,38 @@ impl Defaults {
             change,
             found: Found::new(),
         };
-        for sample in made_up_older::<T>(before, to_own[0]) {
-            encode_older(&sample, to_own[1], NewVariants::Kept, Vec::new())
-                .iter()
-                .for_each(|row| defaults.add(after, row));
+        for sample in generate_older::<T>(before, to_own[0]) {
+            if let Ok(row) = encode_older(&sample, to_own[1], NewVariants::Kept, Vec::new()) {
+                defaults.add(after, &row);
+            }
         }
         defaults
     }
 
-    /// Collects the default values of newly added fields from `row`. It is an old table row that
-    /// was decoded, and then encoded again with the new schema `after`.
+    /// Collects defaults from an old row that has been re-encoded in the schema `after`.
     pub(crate) fn add(&mut self, after: &Schema, row: &[u8]) {
-        Walk {
+        let mut walk = Walk {
             schema: after,
             change: &self.change,
             rest: row,
             found: &mut self.found,
-        }
-        .pass(Schema::ROOT, Some(0));
+        };
+        walk.visit(Schema::ROOT, Some(0));
     }
 
-    /// Returns the mapping from the old schema to the new one, with the default values found for
-    /// the new fields. A field gets no default if no examined value contained it, or if the type
-    /// computes it from other fields.
+    /// Returns the mapping with the defaults filled in. A field gets none if it never occurred, or
+    /// if it is computed from other fields.
     pub(crate) fn into_mapping(mut self) -> Mapping {
-        for (field, default) in self.found {
-            default
-                .into_iter()
-                .for_each(|default| self.change.set_default(field, default));
+        for ((step, position), default) in self.found {
+            if let Some(bytes) = default {
+                self.change.set_default(step, position, bytes);
+            }
         }
         self.change
     }
 }
 
-/// Walks through a postcard-encoded value, and records the bytes of the fields that a new version
-/// of the schema has added. Those bytes reveal the fields' default values.
+/// Scans an encoded value for the bytes of new fields.
 struct Walk<'a> {
     schema: &'a Schema,
     change: &'a Mapping,
@@ -80,15 +73,13 @@ struct Walk<'a> {
 
 impl Walk<'_> {
     fn take<T: Message>(&mut self) -> Option<T> {
-        let value;
-        (value, self.rest) = postcard::take_from_bytes(self.rest).ok()?;
+        let (value, rest) = postcard::take_from_bytes(self.rest).ok()?;
+        self.rest = rest;
         Some(value)
     }
 
-    /// Consumes one encoded value of the type `id`, and records the bytes of the fields that the
-    /// older schema lacks. `step` is the index of the type's entry in the mapping between the
-    /// schemas, or `None` within a part that the older schema lacks.
-    fn pass(&mut self, id: ShapeId, step: Option<usize>) -> Option<()> {
+    /// Consumes one value of type `id`. `step` is `None` inside a new part.
+    fn visit(&mut self, id: ShapeId, step: Option<usize>) -> Option<()> {
         let shape = self.schema.shape(id);
         let change = self.change;
         let step_of = |position| change.step_of_part(step?, position);
@@ -104,18 +95,20 @@ impl Walk<'_> {
                 return self.take::<Vec<u8>>().map(drop);
             }
             Shape::Primitive(_) => return self.take::<u128>().map(drop),
-            Shape::Newtype(_, inner) => return self.pass(*inner, step),
+            Shape::Newtype(_, inner) => return self.visit(*inner, step),
             Shape::Enum(_, variants) => {
                 let index: usize = self.take()?;
-                return self.pass(variants.get(index)?.shape.unwrap_or(UNIT), step_of(index));
+                return self.visit(variants.get(index)?.shape.unwrap_or(UNIT), step_of(index));
             }
             Shape::Option(_) | Shape::Seq(_) | Shape::Map(..) => self.take()?,
             Shape::Tuple(_) | Shape::Struct(..) => 1_usize,
         };
         for (position, part) in (0..count).flat_map(|_| shape.parts().enumerate()) {
             let start = self.rest;
-            self.pass(part, step_of(position))?;
-            if let (Some(step), None) = (step, step_of(position)) {
+            self.visit(part, step_of(position))?;
+            if let Some(step) = step
+                && step_of(position).is_none()
+            {
                 let bytes = &start[..start.len() - self.rest.len()];
                 self.found
                     .entry((step, position))

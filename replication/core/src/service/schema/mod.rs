@@ -1,22 +1,22 @@
-//! The structure of serde types: [`Schema`] (docs/internals/protocol/upgrades.md#rolling-upgrade).
+//! Schemas that describe the structure of serde types.
 //!
-//! Postcard writes values without names or tags, so bytes mean something only together with their
-//! type. A schema records that type, so that another program can tell whether it reads the same
-//! meaning.
+//! Postcard encodes no names or tags, so its bytes are meaningless without their type. A [`Schema`]
+//! records that type, which lets another binary check that it would interpret the bytes the same
+//! way (docs/internals/protocol/upgrades.md#rolling-upgrade).
 //!
-//! | module | task |
+//! | Module | Purpose |
 //! |---|---|
-//! | `trace` | finds the schema of a type through its `Deserialize` implementation |
-//! | `compare` | decides whether one schema extends another, and maps their parts |
-//! | `read`, `write` | decode and encode values of a type in the layout of an older schema |
-//! | `made_up`, `defaults` | make values to check the order of keys, and to find the defaults of new fields |
+//! | `trace` | Derives a schema from a type's `Deserialize` implementation |
+//! | `compare` | Checks that one schema extends another, and maps between them |
+//! | `read`, `write` | Decode and encode values in the layout of an older schema |
+//! | `generate`, `defaults` | Generate values to check key order and find the defaults of new fields |
 //!
-//! The crate serde-reflection traces types too. It needs a sample value from the user for each type
-//! that validates its input, and it does not find out which fields have defaults.
+//! The `serde-reflection` crate also traces types, but it needs a sample value for each type that
+//! validates its input, and can't tell which fields have defaults.
 
 mod compare;
 mod defaults;
-mod made_up;
+mod generate;
 mod read;
 #[cfg(test)]
 mod tests;
@@ -33,29 +33,27 @@ use super::Message;
 use crate::service::table::TableType;
 pub(crate) use compare::{Mapping, NewVariants, Rules, compare};
 pub(crate) use defaults::Defaults;
-pub(crate) use made_up::made_up;
+pub(crate) use generate::generate;
 pub(crate) use read::{decode_older, is_older};
 pub(crate) use write::encode_older;
 
-/// The structure of one serde type, as a graph of [`Shape`]s. A recursive type has a cycle.
+/// The structure of a serde type, as a graph of [`Shape`]s. Recursive types form cycles.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "Vec<Shape>", into = "Vec<Shape>")]
 pub struct Schema {
-    /// The nodes of the schema's type graph. The first describes the whole type, and the others
-    /// describe the types within it. Every [`ShapeId`] in a shape is an index into this list.
+    /// Indexed by [`ShapeId`], with the root first.
     shapes: Vec<Shape>,
 }
 
-/// Position of a [`Shape`] in its [`Schema`].
+/// The index of a [`Shape`] in its [`Schema`].
 pub type ShapeId = usize;
 
-/// The top-level structure of a serde type, such as a struct or a sequence. It refers to nested
-/// types by their ids.
+/// One node of a [`Schema`], such as a struct or a sequence, which refers to nested types by id.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Shape {
-    /// A type that could not be examined; see [`Schema::gaps`].
+    /// A type that couldn't be traced. See [`Schema::gaps`].
     Unknown,
-    /// A type without parts.
+    /// A primitive type.
     Primitive(Primitive),
     /// An optional value.
     Option(ShapeId),
@@ -65,8 +63,7 @@ pub enum Shape {
     Map(ShapeId, ShapeId),
     /// A tuple, an array, or the fields of a tuple struct or a tuple variant.
     Tuple(Vec<ShapeId>),
-    /// A newtype struct: its name and the type that it wraps. The wrapper adds nothing to the
-    /// encoding.
+    /// A newtype struct's name and inner type. It is encoded like the inner type.
     Newtype(String, ShapeId),
     /// A struct, or the fields of a struct variant.
     Struct(String, Vec<Field>),
@@ -74,7 +71,7 @@ pub enum Shape {
     Enum(String, Vec<Variant>),
 }
 
-/// A type of serde's data model that has no parts.
+/// A primitive type in serde's data model.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "each variant is the Rust type of that name")]
 pub enum Primitive {
@@ -100,44 +97,42 @@ pub enum Primitive {
 /// A field of a struct.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Field {
-    /// The name of the field, and its serde aliases.
+    /// The field's name and aliases.
     pub names: Names,
-    /// The type of the field.
+    /// The field's type.
     pub shape: ShapeId,
-    /// Whether the struct can be decoded without the field. `None` if this could not be tested,
-    /// because the fields before it accept no generated value.
+    /// Whether the field has a default. `None` if unknown, because an earlier field rejects all
+    /// generated values.
     pub has_default: Option<bool>,
 }
 
 /// A variant of an enum.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Variant {
-    /// The name of the enum variant, and its serde aliases.
+    /// The variant's name and aliases.
     pub names: Names,
-    /// The contents; `None` for a unit variant.
+    /// The variant's contents, or `None` for a unit variant.
     pub shape: Option<ShapeId>,
 }
 
-/// All names of a field or an enum variant: its primary name and its `#[serde(alias)]` names. Serde
-/// does not reveal which one is the primary name.
+/// The name and `#[serde(alias)]`es of a field or variant. Serde doesn't reveal which one is
+/// primary.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Names(Vec<String>);
 
 impl Names {
-    /// Iterates over the name and the serde aliases of this field or variant.
+    /// Iterates over all names.
     pub fn iter(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(String::as_str)
     }
 
-    /// Returns one name of the field or variant. It may be an alias, because serde does not tell
-    /// which name is the primary one.
+    /// Returns the first name, which may be an alias.
     pub fn first(&self) -> &str {
         self.iter().next().unwrap_or_default()
     }
 
-    /// Whether `self` and `other` have a name in common, and so stand for the same field or
-    /// variant.
-    fn meets(&self, other: &Self) -> bool {
+    /// Whether both refer to the same field or variant.
+    fn overlaps(&self, other: &Self) -> bool {
         self.iter()
             .any(|name| other.iter().any(|same| name == same))
     }
@@ -149,38 +144,33 @@ impl fmt::Display for Names {
     }
 }
 
-/// Special shape id for the contents of a unit variant, which is `()`.
+/// Stands for the `()` in a unit variant.
 const UNIT: ShapeId = ShapeId::MAX;
 
-/// Maximum number of names of a field or variant, including its aliases. It bounds the time to
-/// compare two schemas.
+/// Limits the names per field or variant, to bound the cost of comparing schemas.
 const NAMES_MAX: usize = 32;
 
-/// Maximum number of nested types (shapes) that the printed form of a type shows. Further ones
-/// appear as `…`.
+/// Shapes printed per type before the rest is elided with `…`.
 const TEXT_SHAPES_MAX: usize = 12;
 
 impl Schema {
-    /// Id of the root of a schema: the description (shape) of the top-level type, rather than of a
-    /// type nested in it.
+    /// The id of the top-level type.
     pub const ROOT: ShapeId = 0;
 
-    /// Finds the schema of `T` as postcard encodes it.
+    /// Traces the schema of `T` as postcard encodes it.
     ///
     /// # Errors
-    /// A sentence that names the part of `T` that postcard cannot encode, and the remedy.
+    /// If postcard can't encode part of `T`, the message says which part and how to fix it.
     pub fn of<T: Message>() -> Result<Self, String> {
         trace::binary::<T>(false).map(|(schema, _)| schema)
     }
 
-    /// Like [`of`](Self::of), for the type `T` of a service's state. Also checks the types of the
-    /// key-value tables in that state. Returns the schema, and each table type with the id of its
-    /// description in the schema.
+    /// Like [`of`](Self::of), but also checks and returns the table types in a service's state.
     pub(super) fn of_state<T: Message>() -> Result<(Self, Vec<(ShapeId, TableType)>), String> {
         trace::binary::<T>(true)
     }
 
-    /// The schemas of the keys and of the rows of the table with this id.
+    /// Returns the key and row schemas of `table`.
     pub(crate) fn pair_of(&self, table: ShapeId) -> Option<[Self; 2]> {
         let Shape::Newtype(_, map) = self.shape(table) else {
             return None;
@@ -188,59 +178,53 @@ impl Schema {
         let Shape::Map(key, row) = self.shape(*map) else {
             return None;
         };
-        // The root of a schema is its first shape. The shapes that it does not reach do no harm.
+
+        // Move the shape to the root position. Unreachable shapes are harmless.
         let rooted = |root: &ShapeId| {
             let mut shapes = self.shapes.clone();
             shapes[Self::ROOT] = shapes[*root].clone();
             shapes.push(self.shapes[Self::ROOT].clone());
             let former_root = shapes.len() - 1;
-            shapes
-                .iter_mut()
-                .flat_map(Shape::parts_mut)
-                .filter(|id| **id == Self::ROOT)
-                .for_each(|id| *id = former_root);
+            for id in shapes.iter_mut().flat_map(Shape::parts_mut) {
+                if *id == Self::ROOT {
+                    *id = former_root;
+                }
+            }
             Self { shapes }
         };
         Some([key, row].map(rooted))
     }
 
-    /// Iterates over the key-value tables in this schema. Yields the id of each table's type, and
-    /// the schema of the table's rows.
+    /// Iterates over the id and row schema of each table.
     pub(super) fn rows(&self) -> impl Iterator<Item = (ShapeId, Self)> {
         let tables = (0..self.shapes.len()).filter(|id| self.shapes[*id].is_table());
         tables.filter_map(|id| self.pair_of(id).map(|[_, rows]| (id, rows)))
     }
 
-    /// Names the fields whose type is the shape `id`, for messages to users. If there are none,
-    /// names the type itself.
+    /// Names the fields that contain shape `id` for an error message, falling back to the type.
     pub(crate) fn place_of(&self, id: ShapeId) -> String {
-        let mut inside = vec![id];
+        let mut queue = vec![id];
         let mut places = Vec::new();
-        let mut at = 0;
-        while let Some(&part) = inside.get(at) {
-            for (holder, shape) in self
-                .shapes
-                .iter()
-                .enumerate()
-                .filter(|(_, of)| of.parts().any(|of| of == part))
-            {
+        let mut next = 0;
+        while let Some(&inner) = queue.get(next) {
+            for (outer, shape) in self.shapes.iter().enumerate() {
+                if !shape.parts().any(|part| part == inner) {
+                    continue;
+                }
                 match shape {
-                    // The fields of a `MigratingTable` mean nothing to its user.
+                    // A `MigratingTable`'s fields are an implementation detail.
                     Shape::Struct(name, fields) if name != "MigratingTable" => {
-                        places.extend(
-                            fields
-                                .iter()
-                                .filter(|of| of.shape == part)
-                                .map(|of| format!("{name}::{}", of.names)),
-                        );
+                        let matching = fields.iter().filter(|field| field.shape == inner);
+                        places.extend(matching.map(|field| format!("{name}::{}", field.names)));
                     }
                     Shape::Newtype(name, _) if !shape.is_table() => places.push(name.clone()),
-                    _ if !inside.contains(&holder) => inside.push(holder),
+                    _ if !queue.contains(&outer) => queue.push(outer),
                     _ => {}
                 }
             }
-            at += 1;
+            next += 1;
         }
+
         if places.is_empty() {
             self.text(id)
         } else {
@@ -248,16 +232,16 @@ impl Schema {
         }
     }
 
-    /// Finds the schema of `T` in human-readable formats, such as JSON. A UUID, for example, is a
-    /// string there.
+    /// Traces the schema of `T` in human-readable formats such as JSON, where a UUID, for example,
+    /// is a string.
     pub fn of_text<T: DeserializeOwned>() -> Self {
         trace::text::<T>()
     }
 
-    /// The shape with this id.
+    /// Returns the shape with this id.
     ///
     /// # Panics
-    /// If the id is not one of this schema.
+    /// Panics if `id` is not part of this schema.
     pub fn shape(&self, id: ShapeId) -> &Shape {
         if id == UNIT {
             &Shape::Primitive(Primitive::Unit)
@@ -266,17 +250,16 @@ impl Schema {
         }
     }
 
-    /// Whether the type contains a [table](crate::table).
+    /// Returns whether the type contains a [table](crate::table).
     pub fn has_tables(&self) -> bool {
         self.shapes.iter().any(Shape::is_table)
     }
 
-    /// Names the types that have a part that could not be examined, so that changes of that part go
-    /// unnoticed.
+    /// Lists the types that could only be partly traced. Changes to the untraced parts go
+    /// undetected.
     ///
-    /// Types are examined by decoding generated values, and the elements of a tuple are decoded in
-    /// order. So an element cannot be reached if it follows a type that accepts no generated value,
-    /// such as a product code with a check digit.
+    /// Tracing decodes generated values in order, so it can't reach a tuple element that follows a
+    /// type which rejects them all, such as a product code with a check digit.
     pub fn gaps(&self) -> Vec<String> {
         let has_gap = |id: ShapeId| {
             self.shapes[id]
@@ -288,30 +271,30 @@ impl Schema {
                 let Shape::Enum(name, variants) = shape else {
                     return None;
                 };
-                variants
-                    .iter()
-                    .find(|of| of.shape == Some(id))
-                    .map(|of| format!("{name}::{}", of.names))
+                let variant = variants.iter().find(|variant| variant.shape == Some(id))?;
+                Some(format!("{name}::{}", variant.names))
             });
             variant.unwrap_or_else(|| self.text(id))
         };
+
         (0..self.shapes.len())
             .filter(|id| has_gap(*id))
             .map(name)
             .collect()
     }
 
-    /// Formats the type `id` in Rust syntax. Structs and enums appear by name, without their
-    /// contents.
+    /// Formats a type in Rust syntax, showing structs and enums by name only.
     pub(super) fn text(&self, id: ShapeId) -> String {
         self.text_within(id, &Cell::new(TEXT_SHAPES_MAX))
     }
 
-    fn text_within(&self, id: ShapeId, left: &Cell<usize>) -> String {
-        if left.replace(left.get().saturating_sub(1)) == 0 {
+    fn text_within(&self, id: ShapeId, budget: &Cell<usize>) -> String {
+        let Some(remaining) = budget.get().checked_sub(1) else {
             return "…".to_owned();
-        }
-        let part = |id: &ShapeId| self.text_within(*id, left);
+        };
+        budget.set(remaining);
+
+        let part = |id: &ShapeId| self.text_within(*id, budget);
         match self.shape(id) {
             Shape::Unknown => "?".to_owned(),
             Shape::Primitive(Primitive::Unit) => "()".to_owned(),
@@ -335,32 +318,37 @@ impl Schema {
     }
 }
 
-/// Lists the type, and then each named type in it on a line of its own.
+/// Prints the type, followed by one line for each named type in it.
 impl fmt::Display for Schema {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let field = |field: &Field| format!("{}: {}", field.names, self.text(field.shape));
+        let variant = |Variant { names, shape }: &Variant| {
+            let Some(id) = *shape else {
+                return names.to_string();
+            };
+            match &self.shapes[id] {
+                Shape::Struct(name, _) if name.contains("::") => format!("{names} {{ .. }}"),
+                Shape::Tuple(_) => format!("{names}{}", self.text(id)),
+                _ => format!("{names}({})", self.text(id)),
+            }
+        };
+
         f.write_str(&self.text(Self::ROOT))?;
         for shape in &self.shapes {
-            let field = |field: &Field| format!("{}: {}", field.names, self.text(field.shape));
-            let variant = |variant: &Variant| match variant.shape.map(|id| (id, &self.shapes[id])) {
-                None => variant.names.to_string(),
-                Some((_, Shape::Struct(name, _))) if name.contains("::") => {
-                    format!("{} {{ .. }}", variant.names)
-                }
-                Some((id, Shape::Tuple(_))) => format!("{}{}", variant.names, self.text(id)),
-                Some((id, _)) => format!("{}({})", variant.names, self.text(id)),
-            };
-            let (kind, name, parts): (_, _, Vec<_>) = match shape {
+            match shape {
                 Shape::Newtype(name, inner) if !shape.is_table() => {
                     write!(f, "\n  struct {name}({})", self.text(*inner))?;
-                    continue;
                 }
-                Shape::Struct(name, fields) => ("struct", name, fields.iter().map(field).collect()),
+                Shape::Struct(name, fields) => {
+                    let fields: Vec<_> = fields.iter().map(field).collect();
+                    write!(f, "\n  struct {name} {{ {} }}", fields.join(", "))?;
+                }
                 Shape::Enum(name, variants) => {
-                    ("enum", name, variants.iter().map(variant).collect())
+                    let variants: Vec<_> = variants.iter().map(variant).collect();
+                    write!(f, "\n  enum {name} {{ {} }}", variants.join(", "))?;
                 }
-                _ => continue,
-            };
-            write!(f, "\n  {kind} {name} {{ {} }}", parts.join(", "))?;
+                _ => {}
+            }
         }
         Ok(())
     }
@@ -385,8 +373,7 @@ impl Shape {
         }
     }
 
-    /// Iterates over the types that this type contains directly, such as those of its fields or
-    /// elements.
+    /// Iterates over the directly nested types.
     fn parts(&self) -> Box<dyn Iterator<Item = ShapeId> + '_> {
         match self {
             Self::Unknown | Self::Primitive(_) => Box::new([].into_iter()),
@@ -418,10 +405,11 @@ impl TryFrom<Vec<Shape>> for Schema {
             .iter()
             .flat_map(Shape::parts)
             .all(|part| part < shapes.len());
-        let is_valid = !shapes.is_empty() && is_closed && shapes.iter().all(has_few_names);
-        is_valid
-            .then_some(Self { shapes })
-            .ok_or("these shapes are no schema")
+
+        if shapes.is_empty() || !is_closed || !shapes.iter().all(has_few_names) {
+            return Err("the shapes do not form a valid schema");
+        }
+        Ok(Self { shapes })
     }
 }
 

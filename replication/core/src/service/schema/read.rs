@@ -1,8 +1,7 @@
-//! Decodes a value from the layout of an older schema: [`decode_older`].
+//! Decodes values from the layout of an older schema.
 //!
-//! A struct with new fields gets its old ones as a map from their names. Its derived implementation
-//! then fills in the defaults, unless the mapping has them. Parts without differences go to
-//! postcard directly.
+//! If a struct has new fields without recorded defaults, we present the old fields as a map, so
+//! that its derived implementation fills in the rest. Unchanged parts go straight to postcard.
 
 use std::marker::PhantomData;
 
@@ -16,11 +15,7 @@ use serde::de::{
 use super::compare::Cursor;
 use super::{Mapping, NewVariants};
 
-/// Decodes a value that must take up all bytes. Fields that the older schema lacks get their
-/// defaults.
-///
-/// # Errors
-/// A sentence that says what is wrong with the bytes.
+/// Decodes all of `bytes`, giving new fields their defaults.
 pub(crate) fn decode_older<T: DeserializeOwned>(
     bytes: &[u8],
     mapping: &Mapping,
@@ -28,7 +23,7 @@ pub(crate) fn decode_older<T: DeserializeOwned>(
     decode_seed(bytes, mapping, PhantomData)
 }
 
-/// Like [`decode_older`], for a type that is known only at run time.
+/// Like [`decode_older`], for a type only known at runtime.
 pub(super) fn decode_seed<'de, T: DeserializeSeed<'de>>(
     bytes: &'de [u8],
     mapping: &'de Mapping,
@@ -43,18 +38,16 @@ pub(super) fn decode_seed<'de, T: DeserializeSeed<'de>>(
     }
 }
 
-/// Whether `bytes` begin with an encoded `T` that uses only enum variants which the older of the
-/// two schemas in `mapping` has.
+/// Whether `bytes` start with a `T` that uses no new variants.
 ///
-/// This checks the bytes instead of the decoded value. If a key occurs twice in a map, decoding
-/// drops the first value, which could hide a newer variant.
+/// This checks the bytes rather than the decoded value, because a duplicate map key could hide a
+/// new variant in the value it overwrites.
 pub(crate) fn is_older<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> bool {
     let from = &mut postcard::Deserializer::from_bytes(bytes);
     read(from, mapping.root(NewVariants::Refused), PhantomData::<T>).is_ok()
 }
 
-/// Like [`decode_older`], but the error is the number of bytes that were consumed before decoding
-/// failed.
+/// Like [`decode_older`], but fails with the number of bytes consumed.
 pub(super) fn try_older<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> Result<T, usize> {
     let mut from = postcard::Deserializer::from_bytes(bytes);
     let value = read(&mut from, mapping.root(NewVariants::Kept), PhantomData);
@@ -75,25 +68,25 @@ fn read<'de, T: DeserializeSeed<'de>>(
     }
 }
 
-/// Deserializer for a value whose old and new layout differ somewhere inside.
+/// Deserializes a value whose layout has changed.
 struct Reader<'a, 'de> {
     from: &'a mut Input<'de>,
     at: Cursor<'de>,
 }
 
 impl<'a, 'de> Reader<'a, 'de> {
-    /// Reads a length, a flag or the index of a variant.
+    /// Reads a length, flag or variant index.
     fn number<T: Deserialize<'de>>(&mut self) -> Result<T, Error> {
         T::deserialize(&mut *self.from).map_err(Error::custom)
     }
 
-    fn parts(self, left: usize, kind: Kind) -> Parts<'a, 'de> {
+    fn parts(self, remaining: usize, kind: Kind) -> Parts<'a, 'de> {
         Parts {
             from: self.from,
             at: self.at,
             kind,
             next: 0,
-            left,
+            remaining,
         }
     }
 }
@@ -110,11 +103,11 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
     type Error = Error;
 
     forward! {
-        deserialize_any deserialize_ignored_any deserialize_identifier deserialize_unit deserialize_bool
-        deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
-        deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
-        deserialize_f32 deserialize_f64 deserialize_char deserialize_str deserialize_string
-        deserialize_bytes deserialize_byte_buf
+        deserialize_any deserialize_ignored_any deserialize_identifier deserialize_unit
+        deserialize_bool deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64
+        deserialize_i128 deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64
+        deserialize_u128 deserialize_f32 deserialize_f64 deserialize_char deserialize_str
+        deserialize_string deserialize_bytes deserialize_byte_buf
     }
 
     fn is_human_readable(&self) -> bool {
@@ -200,10 +193,8 @@ impl<'de> EnumAccess<'de> for Reader<'_, 'de> {
             .at
             .variant(index)
             .ok_or_else(|| Error::custom("a new variant"))?;
-        Ok((
-            seed.deserialize(U32Deserializer::new(index))?,
-            Self { at, ..self },
-        ))
+        let variant = seed.deserialize(U32Deserializer::new(index))?;
+        Ok((variant, Self { at, ..self }))
     }
 }
 
@@ -237,31 +228,25 @@ impl<'de> VariantAccess<'de> for Reader<'_, 'de> {
     }
 }
 
-/// Whether the parts of a value are items that share one shape, or fields that each have their own.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    /// Any number of items or entries, all of one shape.
+    /// A sequence or map, whose items share one shape.
     Items,
-    /// The value is a tuple or a struct: it has a fixed number of fields, each with its own type.
+    /// A tuple or struct.
     Fields,
 }
 
-/// Gives serde's visitors the items, entries or fields of one value that was written with an older
-/// definition of its type.
+/// Access to the items or fields of a value in an older layout.
 struct Parts<'a, 'de> {
     from: &'a mut Input<'de>,
     at: Cursor<'de>,
     kind: Kind,
-    /// Position of the next field or element to read, within the schema's description of the
-    /// enclosing type.
     next: usize,
-    /// Number of the items, entries or elements that are still to come.
-    left: usize,
+    remaining: usize,
 }
 
 impl<'de> Parts<'_, 'de> {
-    /// Decodes the field or element at `position` of a compound value from the input. If the older
-    /// schema of the input lacks it, decodes its default value instead.
+    /// Decodes the part at `position` from the input, or from its default if it is new.
     fn read<T: DeserializeSeed<'de>>(
         &mut self,
         position: usize,
@@ -281,11 +266,15 @@ impl<'de> SeqAccess<'de> for Parts<'_, 'de> {
         &mut self,
         seed: T,
     ) -> Result<Option<T::Value>, Error> {
-        let Some(left) = self.left.checked_sub(1) else {
+        let Some(remaining) = self.remaining.checked_sub(1) else {
             return Ok(None);
         };
+        self.remaining = remaining;
+
         let position = self.next;
-        (self.left, self.next) = (left, position + usize::from(self.kind == Kind::Fields));
+        if self.kind == Kind::Fields {
+            self.next += 1;
+        }
         self.read(position, seed).map(Some)
     }
 }
@@ -300,6 +289,7 @@ impl<'de> MapAccess<'de> for Parts<'_, 'de> {
         if self.kind == Kind::Items {
             return self.next_element_seed(seed);
         }
+        // Skip the new fields that serde has to default.
         while self.at.part(self.next).is_none() && self.at.default(self.next).is_none() {
             self.next += 1;
         }

@@ -1,4 +1,4 @@
-//! Encodes a value in the layout of an older schema: [`encode_older`].
+//! Encodes values in the layout of an older schema.
 
 use std::cell::Cell;
 
@@ -7,12 +7,10 @@ use serde::ser::{self, Serialize, Serializer};
 use super::compare::Cursor;
 use super::{Mapping, NewVariants};
 
-/// Encodes `value` in the layout of an older schema, and returns `to` with the bytes appended.
-/// `mapping` relates the two schemas, and fields that the older one lacks are left out.
-/// `new_variants` says whether an enum variant that the older schema lacks is encoded or refused.
+/// Appends `value` to `to` in the older layout, omitting new fields.
 ///
 /// # Errors
-/// A sentence that names a refused variant, or the error of the type's `Serialize` implementation.
+/// Fails on a refused variant, or if the type's `Serialize` implementation does.
 pub(crate) fn encode_older<T: Serialize>(
     value: &T,
     mapping: &Mapping,
@@ -30,27 +28,20 @@ pub(crate) fn encode_older<T: Serialize>(
     })
 }
 
-/// The position of the value being encoded, within the mapping between the current schema and an
-/// older one.
 #[derive(Clone, Copy)]
 struct Place<'a> {
     cursor: Cursor<'a>,
-    /// Names of the enum and the variant that the older schema lacks, if one was met. They are kept
-    /// here because postcard's errors carry no text.
+    /// The enum and variant that were refused. Kept here because postcard's errors carry no text.
     refused: &'a Cell<Option<(&'static str, &'static str)>>,
 }
 
 impl Place<'_> {
-    /// Descends to the field or variant at `position`, in the mapping between the new and the older
-    /// schema. `None` if the older schema lacks that part.
     fn part(self, position: usize) -> Option<Self> {
         self.cursor
             .part(position)
             .map(|cursor| Self { cursor, ..self })
     }
 
-    /// Moves the encoder's cursor into the field or variant at `position`. If that part also exists
-    /// in the older schema, it will be encoded in its old layout, and otherwise in its new one.
     fn kept(self, position: usize) -> Self {
         Self {
             cursor: self.cursor.kept(position),
@@ -72,7 +63,7 @@ impl Place<'_> {
     }
 }
 
-/// Wrapper that serializes a value as an older version of its type's schema would encode it.
+/// Serializes a value in the older layout.
 struct Older<'a, T: ?Sized>(&'a T, Place<'a>);
 
 impl<T: Serialize + ?Sized> Serialize for Older<'_, T> {
@@ -86,12 +77,10 @@ impl<T: Serialize + ?Sized> Serialize for Older<'_, T> {
     }
 }
 
-/// A serializer that forwards a value to the serializer `to`, and omits the fields that the older
-/// schema lacks.
+/// Forwards to the serializer `to`, omitting new fields.
 struct Writer<'a, S> {
     to: S,
     at: Place<'a>,
-    /// Position of the next element or field within the value that is being serialized.
     next: usize,
 }
 
@@ -100,21 +89,17 @@ impl<'a, S> Writer<'a, S> {
         Self { to, at, next: 0 }
     }
 
-    /// Advances to the next element or field of the value being encoded. Returns its position in
-    /// the mapping between the current and the older schema; `None` if the older schema lacks it.
+    /// Advances to the next element or field, returning `None` if it is new.
     fn advance(&mut self) -> Option<Place<'a>> {
         self.next += 1;
         self.at.part(self.next - 1)
     }
 }
 
-/// Serializes the items of a sequence or a map to `to`, in the layout of an older schema. All items
-/// have the same type, so they use the same part of the mapping between the two schemas.
+/// Like [`Writer`], for the items of a sequence or map.
 struct Collection<'a, S> {
     to: S,
-    /// Cursors into the mapping between the new and the older schema. For a sequence, the first
-    /// points to the item type. For a map, the first points to the key type and the second to the
-    /// value type.
+    /// The item's place, or the key's and the value's.
     parts: [Place<'a>; 2],
 }
 
@@ -147,10 +132,11 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
     type SerializeStructVariant = Writer<'a, S::SerializeStructVariant>;
 
     forward! {
-        serialize_unit() serialize_none() serialize_unit_struct(name: &'static str) serialize_bool(v: bool)
-        serialize_i8(v: i8) serialize_i16(v: i16) serialize_i32(v: i32) serialize_i64(v: i64) serialize_i128(v: i128)
-        serialize_u8(v: u8) serialize_u16(v: u16) serialize_u32(v: u32) serialize_u64(v: u64) serialize_u128(v: u128)
-        serialize_f32(v: f32) serialize_f64(v: f64) serialize_char(v: char) serialize_str(v: &str)
+        serialize_unit() serialize_none() serialize_unit_struct(name: &'static str)
+        serialize_bool(v: bool) serialize_i8(v: i8) serialize_i16(v: i16) serialize_i32(v: i32)
+        serialize_i64(v: i64) serialize_i128(v: i128) serialize_u8(v: u8) serialize_u16(v: u16)
+        serialize_u32(v: u32) serialize_u64(v: u64) serialize_u128(v: u128) serialize_f32(v: f32)
+        serialize_f64(v: f64) serialize_char(v: char) serialize_str(v: &str)
         serialize_bytes(v: &[u8])
     }
 
@@ -201,10 +187,8 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
         len: usize,
     ) -> Result<Self::SerializeTupleVariant, S::Error> {
         let at = self.at.variant(name, index, variant)?;
-        Ok(Writer::new(
-            self.to.serialize_tuple_variant(name, index, variant, len)?,
-            at,
-        ))
+        let to = self.to.serialize_tuple_variant(name, index, variant, len)?;
+        Ok(Writer::new(to, at))
     }
 
     fn serialize_struct_variant(
@@ -215,11 +199,10 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
         len: usize,
     ) -> Result<Self::SerializeStructVariant, S::Error> {
         let at = self.at.variant(name, index, variant)?;
-        Ok(Writer::new(
-            self.to
-                .serialize_struct_variant(name, index, variant, len)?,
-            at,
-        ))
+        let to = self
+            .to
+            .serialize_struct_variant(name, index, variant, len)?;
+        Ok(Writer::new(to, at))
     }
 
     fn serialize_seq(self, len: Option<usize>) -> Result<Self::SerializeSeq, S::Error> {
@@ -239,10 +222,8 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
         name: &'static str,
         len: usize,
     ) -> Result<Self::SerializeTupleStruct, S::Error> {
-        Ok(Writer::new(
-            self.to.serialize_tuple_struct(name, len)?,
-            self.at,
-        ))
+        let to = self.to.serialize_tuple_struct(name, len)?;
+        Ok(Writer::new(to, self.at))
     }
 
     fn serialize_struct(
@@ -254,16 +235,21 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
     }
 }
 
-/// Implements serde's traits for serializing the fields and elements of compound values. Each
-/// method is given an expression for the position of its field or element in the mapping to the
-/// older schema.
+/// Implements serde's compound traits. A part is skipped if its `$place` is `None`.
 macro_rules! parts {
-    ($writer:ident: $type:ident; $($kind:ident { $($method:ident($($key:ident)?) => $place:expr;)* })*) => {
+    (
+        $writer:ident: $type:ident;
+        $($kind:ident { $($method:ident($($key:ident)?) => $place:expr;)* })*
+    ) => {
         $(impl<S: ser::$kind> ser::$kind for $type<'_, S> {
             type Ok = S::Ok;
             type Error = S::Error;
 
-            $(fn $method<T: Serialize + ?Sized>(&mut self, $($key: &'static str,)? value: &T) -> Result<(), S::Error> {
+            $(fn $method<T: Serialize + ?Sized>(
+                &mut self,
+                $($key: &'static str,)?
+                value: &T,
+            ) -> Result<(), S::Error> {
                 let $writer = self;
                 $place.map_or(Ok(()), |at| $writer.to.$method($($key,)? &Older(value, at)))
             })*
@@ -277,7 +263,10 @@ macro_rules! parts {
 
 parts! { writer: Collection;
     SerializeSeq { serialize_element() => Some(writer.parts[0]); }
-    SerializeMap { serialize_key() => Some(writer.parts[0]); serialize_value() => Some(writer.parts[1]); }
+    SerializeMap {
+        serialize_key() => Some(writer.parts[0]);
+        serialize_value() => Some(writer.parts[1]);
+    }
 }
 
 parts! { writer: Writer;

@@ -1,5 +1,3 @@
-//! Tables of bytes: [`ByteTable`].
-
 use std::collections::VecDeque;
 use std::fmt;
 use std::ops::{Bound, Deref, RangeBounds};
@@ -14,37 +12,32 @@ use super::scope::{self, Read};
 use super::{Meter, Scan, undo};
 use crate::small_bytes::SmallBytes;
 
-/// Number of pairs in the first page that an iterator reads. Most ranges are short, or are not read
-/// to the end.
+/// Rows in an iterator's first page. Most ranges are small, or aren't read to the end.
 const PAGE_MIN: usize = 4;
-/// Factor by which the pages of an iterator grow. Each page costs a seek in every run on the disk.
+/// Pages grow quickly because each one costs a seek in every run on disk.
 const PAGE_GROWTH: usize = 4;
-/// Maximum number of pairs that an iterator reads at a time.
 const PAGE_MAX: usize = 256;
 
-/// Number of in-memory layers of changes at which a table stops offering a [copy for long
-/// reads](ByteTable::read_view).
+/// Layer count at which [`ByteTable::read_view`] starts returning `None`.
 const VIEW_DEPTH_MAX: usize = 4;
 
-/// Bytes that each row adds to the [usage](ByteTable::usage), for its header, index and filter on
-/// disk.
+/// Approximates a row's header, index and filter bytes on disk.
 const ROW_OVERHEAD: u64 = 32;
 
-/// A [`Table`](super::Table) whose keys and values are bytes, and whose keys sort byte by byte.
+/// A [`Table`](super::Table) of raw bytes, whose keys sort lexicographically.
 ///
-/// A [`StateMachine`](crate::StateMachine) passes its tables to [`encode`](crate::service::encode)
-/// within its `snapshot` or `view` method, and gets them from [`decode`](crate::service::decode)
-/// within `restore`. When a node calls these methods, a table is encoded as only a few bytes. The
-/// node stores the key-value pairs separately.
+/// To use tables in a [`StateMachine`](crate::StateMachine), [`encode`](crate::service::encode)
+/// them in `snapshot` or `view`, and [`decode`](crate::service::decode) them in `restore`. When a
+/// node calls those methods, each table encodes to just a few bytes, because the node stores the
+/// rows separately.
 #[derive(Default)]
 pub struct ByteTable(Arc<Shared>);
 
-/// The contents of a table, shared by all its handles, including those of checkpoints.
+/// Shared by all handles to a table, including those held by checkpoints.
 #[derive(Default)]
 struct Shared {
     layers: RwLock<Layers>,
-    /// Number of pairs. This field and `size` duplicate the totals in `layers`, so that a service
-    /// can read them without the lock.
+    /// `len` and `size` mirror the totals in `layers`, so that they can be read without the lock.
     len: AtomicU64,
     size: AtomicU64,
     meter: OnceLock<Meter>,
@@ -65,10 +58,8 @@ impl Drop for Shared {
     }
 }
 
-/// The start or the end of a range of keys.
 type End = Bound<Vec<u8>>;
 
-/// Refers to a table without keeping it in memory.
 pub(crate) struct WeakTable(Weak<Shared>);
 
 impl ByteTable {
@@ -77,29 +68,31 @@ impl ByteTable {
         Self::default()
     }
 
-    /// Returns the value of a key.
+    /// Returns the value for `key`.
     pub fn get(&self, key: &[u8]) -> Option<Bytes> {
         self.read().get(key).as_ref().map(SmallBytes::to_bytes)
     }
 
-    /// Like [`get`](Self::get), but needs no allocation for a value in memory. Later changes of the
-    /// table do not affect the result.
+    /// Like [`get`](Self::get), but doesn't allocate if the value is in memory. Later writes don't
+    /// affect the result.
     pub fn get_pinned(&self, key: &[u8]) -> Option<impl Deref<Target = [u8]> + use<>> {
         self.read().get(key)
     }
 
-    /// Sets the value of a key. The old value is overwritten in place, unless a caller or a frozen
-    /// copy of the table still refers to it. Saving the table to disk uses such a copy.
+    /// Sets the value for `key`.
+    ///
+    /// The old value is overwritten in place, unless a caller or a copy of the table, such as a
+    /// checkpoint's, still refers to it.
     pub fn set(&mut self, key: &[u8], value: &[u8]) {
         self.change(key, Some(value), |_| ());
     }
 
-    /// Sets the value of a key, and returns the old one.
+    /// Sets the value for `key`, and returns the old one.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Option<Bytes> {
         self.replace(key, Some(value))
     }
 
-    /// Deletes the value of a key, and returns it.
+    /// Deletes `key`, and returns its value.
     pub fn delete(&mut self, key: &[u8]) -> Option<Bytes> {
         self.replace(key, None)
     }
@@ -111,11 +104,12 @@ impl ByteTable {
     }
 
     #[inline(always)]
-    fn change(&mut self, key: &[u8], value: Option<&[u8]>, mut see_old: impl FnMut(&SmallBytes)) {
+    fn change(&mut self, key: &[u8], value: Option<&[u8]>, mut on_old: impl FnMut(&SmallBytes)) {
         if undo::is_recording() {
-            return self.change_undoably(key, value, &mut see_old);
+            self.change_undoably(key, value, &mut on_old);
+        } else {
+            self.change_layers(key, value, on_old);
         }
-        self.change_layers(key, value, see_old);
     }
 
     #[inline(never)]
@@ -123,22 +117,17 @@ impl ByteTable {
         &mut self,
         key: &[u8],
         value: Option<&[u8]>,
-        see_old: &mut dyn FnMut(&SmallBytes),
+        on_old: &mut dyn FnMut(&SmallBytes),
     ) {
         let mut replaced = None;
-        self.change_layers(key, value, |old| see_old(replaced.insert(old.clone())));
+        self.change_layers(key, value, |old| on_old(replaced.insert(old.clone())));
         undo::record(self, key, replaced);
     }
 
     #[inline(always)]
-    fn change_layers(
-        &mut self,
-        key: &[u8],
-        value: Option<&[u8]>,
-        see_old: impl FnMut(&SmallBytes),
-    ) {
+    fn change_layers(&mut self, key: &[u8], value: Option<&[u8]>, on_old: impl FnMut(&SmallBytes)) {
         let mut layers = self.write();
-        layers.change(key, value, see_old);
+        layers.change(key, value, on_old);
 
         let before = self.usage();
         self.0.len.store(layers.totals().len, Ordering::Relaxed);
@@ -149,7 +138,7 @@ impl ByteTable {
         }
     }
 
-    /// Counts this table in the thread's [`Meter`] from now on, unless it is counted already.
+    /// Starts counting this table in the thread's [`Meter`]. Idempotent.
     #[cold]
     pub(crate) fn attach_to_meter(&self) {
         if let Some(meter) = Meter::current()
@@ -159,8 +148,8 @@ impl ByteTable {
         }
     }
 
-    /// Iterates over the pairs in a range of keys, such as `&b"a"[..]..&b"b"[..]`. A range that
-    /// ends before its start is empty.
+    /// Iterates over the rows in a key range, such as `&b"a"[..]..&b"b"[..]`. An inverted range is
+    /// empty.
     pub fn range<'k>(&self, keys: impl RangeBounds<&'k [u8]>) -> Pairs<'_> {
         self.between(
             keys.start_bound().map(|key| key.to_vec()),
@@ -168,60 +157,64 @@ impl ByteTable {
         )
     }
 
-    /// Iterates over the pairs whose keys begin with `prefix`.
+    /// Iterates over the rows whose keys start with `prefix`.
     pub fn with_prefix(&self, prefix: &[u8]) -> Pairs<'_> {
-        let raised = prefix.iter().rposition(|byte| *byte < u8::MAX);
-        let end = raised.map_or(Bound::Unbounded, |at| {
-            Bound::Excluded([&prefix[..at], &[prefix[at] + 1]].concat())
-        });
+        let end = match prefix.iter().rposition(|byte| *byte < u8::MAX) {
+            Some(at) => Bound::Excluded([&prefix[..at], &[prefix[at] + 1]].concat()),
+            None => Bound::Unbounded,
+        };
         self.between(Bound::Included(prefix.to_vec()), end)
     }
 
-    /// Iterates over all pairs.
+    /// Iterates over all rows in key order.
     pub fn iter(&self) -> Pairs<'_> {
         self.range(..)
     }
 
-    /// Number of pairs.
+    /// Returns the number of rows.
     #[inline]
     pub fn len(&self) -> u64 {
         self.0.len.load(Ordering::Relaxed)
     }
 
-    /// Whether there is no pair.
+    /// Returns whether the table has no rows.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Length of all keys and values in bytes. It is equal on all replicas.
+    /// Returns the total size of all keys and values in bytes, which is the same on all replicas.
     #[inline]
     pub fn size(&self) -> u64 {
         self.0.size.load(Ordering::Relaxed)
     }
 
-    /// Bytes that count against the cluster's quota: the [size](Self::size), plus 32 for each row.
+    /// Returns the bytes counted against the cluster's quota: the [size](Self::size) plus 32 per
+    /// row.
     #[inline]
     pub fn usage(&self) -> u64 {
         self.0.usage()
     }
 
-    /// Hash of all pairs, for a [`state_hash`](crate::StateMachine::state_hash). It takes constant
-    /// time.
+    /// Returns a hash of all rows in constant time, for use in
+    /// [`state_hash`](crate::StateMachine::state_hash).
     pub fn state_hash(&self) -> u64 {
         self.read().totals().hash
     }
 
-    /// Asks another thread to read a key from the disk; see
+    /// Starts loading `key` from disk in the background. See
     /// [`Table::prefetch`](super::Table::prefetch).
     pub fn prefetch(&self, key: &[u8]) {
         self.read().prefetch(key);
     }
 
-    /// Returns a copy for a long read; see [`Table::read_view`](super::Table::read_view).
+    /// Returns a copy for a slow read. See [`Table::read_view`](super::Table::read_view).
     pub fn read_view(&self) -> Option<Self> {
         let layers = self.read();
-        (layers.depth() < VIEW_DEPTH_MAX).then(|| Self::of(layers.view()))
+        if layers.depth() >= VIEW_DEPTH_MAX {
+            return None;
+        }
+        Some(Self::of(layers.view()))
     }
 
     pub(crate) fn between(&self, start: End, end: End) -> Pairs<'_> {
@@ -230,7 +223,7 @@ impl ByteTable {
             unread: Some((start, end)),
             front: VecDeque::new(),
             back: VecDeque::new(),
-            count: PAGE_MIN,
+            page_len: PAGE_MIN,
         }
     }
 
@@ -244,12 +237,11 @@ impl ByteTable {
         }))
     }
 
-    /// Returns another handle of this same table.
     pub(crate) fn alias(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
 
-    /// Whether `self` and `other` are handles of the same table.
+    /// Whether both are handles to the same table.
     pub(crate) fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -258,8 +250,7 @@ impl ByteTable {
         WeakTable(Arc::downgrade(&self.0))
     }
 
-    /// Locks the table for reading. Poisoning is ignored: only a failed disk read unwinds while
-    /// holding the lock, and the node then stops.
+    /// Ignores poisoning: only a failed disk read unwinds under the lock, and that stops the node.
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Layers> {
         self.0.layers.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -279,9 +270,8 @@ impl WeakTable {
     }
 }
 
-/// Cloning takes constant time, because the clone shares its memory and its file with the original.
-/// If the clone becomes part of the service's state, all its key-value pairs are written the next
-/// time the tables are saved to disk.
+/// Cloning takes constant time, because the clone shares the original's memory and file. If the
+/// clone becomes part of the service's state, the next checkpoint writes all its rows.
 impl Clone for ByteTable {
     fn clone(&self) -> Self {
         let copy = Self::of(self.read().copy());
@@ -312,12 +302,8 @@ impl Serialize for ByteTable {
             self.iter()
                 .map(|(key, value)| (key.to_vec(), value.to_vec()))
         };
-        scope::serialize(
-            scope::register(self, &[], None),
-            self.len(),
-            pairs,
-            serializer,
-        )
+        let number = scope::register(self, &[], None);
+        scope::serialize(number, self.len(), pairs, serializer)
     }
 }
 
@@ -340,48 +326,44 @@ impl<'a> IntoIterator for &'a ByteTable {
     }
 }
 
-/// Iterator over pairs of a [`ByteTable`] in the order of their keys, from either end.
+/// A double-ended iterator over the rows of a [`ByteTable`], in key order.
 #[derive(Debug)]
 #[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct Pairs<'a> {
     table: &'a ByteTable,
-    /// The range of keys that this iterator has not read from the table yet, between the pairs
-    /// buffered in `front` and in `back`. `None` if no keys are left.
+    /// The range between `front` and `back`, or `None` once it is exhausted.
     unread: Option<(End, End)>,
     front: VecDeque<(Bytes, Bytes)>,
-    /// Pairs that were read from the end of the range and are not returned yet, in descending
-    /// order.
+    /// In descending order.
     back: VecDeque<(Bytes, Bytes)>,
-    /// Number of key-value pairs to read from the table when the iterator next refills its buffer.
-    count: usize,
+    /// Rows to read on the next refill.
+    page_len: usize,
 }
 
 impl Pairs<'_> {
-    /// Narrows the key range that this iterator has yet to return. Excludes `key` and all higher
-    /// keys if `is_end`, otherwise `key` and all lower keys.
+    /// Excludes `key` and everything above it if `is_end`, or else everything below it.
     pub(super) fn cut(&mut self, key: &[u8], is_end: bool) {
-        let is_left = |other: &[u8]| if is_end { other < key } else { other > key };
-        [&mut self.front, &mut self.back]
-            .into_iter()
-            .for_each(|read| read.retain(|(other, _)| is_left(other)));
+        let is_kept = |other: &[u8]| if is_end { other < key } else { other > key };
+        self.front.retain(|(other, _)| is_kept(other));
+        self.back.retain(|(other, _)| is_kept(other));
+
         let Some((start, end)) = &mut self.unread else {
             return;
         };
         let bound = if is_end { end } else { start };
-        if !matches!(bound, Bound::Included(other) | Bound::Excluded(other) if is_left(other)) {
+        if !matches!(bound, Bound::Included(other) | Bound::Excluded(other) if is_kept(other)) {
             *bound = Bound::Excluded(key.to_vec());
         }
     }
 
-    /// The key that [`Self::next_from`] returns next.
     pub(super) fn peek_from(&mut self, is_reversed: bool) -> Option<Bytes> {
         let (key, value) = self.next_from(is_reversed)?;
-        if is_reversed {
+        let near = if is_reversed {
             &mut self.back
         } else {
             &mut self.front
-        }
-        .push_front((key.clone(), value));
+        };
+        near.push_front((key.clone(), value));
         Some(key)
     }
 
@@ -391,37 +373,34 @@ impl Pairs<'_> {
         } else {
             (&mut self.front, &mut self.back)
         };
+
         while near.is_empty()
-            && let Some((start, end)) = self
-                .unread
-                .take()
-                .filter(|(start, end)| has_keys(start, end))
+            && let Some((start, end)) = self.unread.take()
+            && has_keys(&start, &end)
         {
             let keys = (
                 start.as_ref().map(Vec::as_slice),
                 end.as_ref().map(Vec::as_slice),
             );
-            let page = self
-                .table
-                .read()
-                .page(Scan { keys, is_reversed }, self.count);
-            let rest = page.last_key().map(|key| Bound::Excluded(key.to_vec()));
-            self.unread = rest.map(|rest| {
-                if is_reversed {
+            let scan = Scan { keys, is_reversed };
+            let page = self.table.read().page(scan, self.page_len);
+
+            if let Some(last) = page.last_key() {
+                let rest = Bound::Excluded(last.to_vec());
+                self.unread = Some(if is_reversed {
                     (start, rest)
                 } else {
                     (rest, end)
-                }
-            });
+                });
+            }
             *near = page.into_rows().into();
-            self.count = (self.count * PAGE_GROWTH).min(PAGE_MAX);
+            self.page_len = (self.page_len * PAGE_GROWTH).min(PAGE_MAX);
         }
         near.pop_front().or_else(|| far.pop_back())
     }
 }
 
-/// Whether the range from `start` to `end` can contain a key. Ordered maps panic on some ranges
-/// that cannot.
+/// Whether the range can contain a key. `BTreeMap::range` panics on some that can't.
 fn has_keys(start: &End, end: &End) -> bool {
     match (start, end) {
         (Bound::Included(start), Bound::Included(end)) => start <= end,

@@ -1,5 +1,4 @@
-//! The traits that a storage engine implements for tables. The runtime has one engine, and the
-//! simulator another.
+//! The storage engine traits behind tables, implemented by both the runtime and the simulator.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -11,81 +10,76 @@ use bytes::Bytes;
 
 use crate::storage::StorageError;
 
-/// Number of a table within one engine file, where it is never reused. Other nodes have other
-/// numbers for the same table.
+/// Identifies a table within one engine file. Ids are never reused, and differ between nodes.
 pub type TableId = u64;
 
-/// A directory of numbered files in which a storage [`Engine`] keeps its data. An engine may
-/// implement each of these files as a subdirectory.
+/// A directory of numbered [`Engine`] files, each of which may really be a subdirectory.
 pub trait EngineFiles: Debug + Send + Sync {
     /// Returns the numbers of all files, in any order.
     fn list(&self) -> Result<Vec<u64>, StorageError>;
 
-    /// Opens a file, or creates an empty one whose name survives a power loss.
+    /// Opens a file, or durably creates an empty one.
     fn open(&self, number: u64) -> Result<Arc<dyn Engine>, StorageError>;
 
     /// Removes a file that no engine has open.
     fn remove(&self, number: u64) -> Result<(), StorageError>;
 
-    /// Sets a file aside: renames it durably, so that [`list`](Self::list) no longer returns it.
-    /// Returns its new path.
+    /// Durably renames a file so that [`list`](Self::list) no longer returns it, and returns its
+    /// new path.
     fn set_aside(&self, number: u64) -> Result<String, StorageError>;
 
-    /// Removes the file that `set_aside` has renamed to hide it from the list of table files, if
-    /// there is one.
+    /// Removes the file that was set aside, if any.
     fn remove_set_aside(&self) -> Result<(), StorageError>;
 }
 
-/// Ordered maps from bytes to bytes in one file. A map that was never written is empty.
+/// A file of ordered byte maps. A map that was never written is empty.
 pub trait Engine: Debug + Send + Sync {
-    /// Returns the contents after the last commit. Later commits do not change the result.
+    /// Returns an immutable view of the last commit.
     fn version(&self) -> Arc<dyn Version>;
 
-    /// Applies the changes that `write` makes atomically, and syncs them.
+    /// Atomically applies and syncs the changes made by `write`.
     ///
-    /// A checkpoint calls [`Batch::retain`] first, and may use the disk's
-    /// [floor](crate::storage::DiskSpace::floor). An import fills a new file with commits of which
-    /// only the last calls it, and none of them may take the disk below the floor.
+    /// A checkpoint calls [`Batch::retain`] first, and may dip into the disk's
+    /// [floor](crate::storage::DiskSpace::floor). An import fills a new file and calls it only in
+    /// its last commit; none of its commits may go below the floor.
     ///
     /// # Errors
-    /// After [`StorageError::Full`] nothing has changed, and the call may be retried.
+    /// After [`StorageError::Full`], nothing has changed and the call may be retried.
     fn commit(
         &self,
         write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>,
     ) -> Result<(), StorageError>;
 
     /// Verifies the checksums of the next
-    /// [`SCRUB_STEP_BYTES`](crate::storage::journal::SCRUB_STEP_BYTES) on the disk, bypassing all
-    /// caches. Returns whether this step has completed a pass over all contents.
+    /// [`SCRUB_STEP_BYTES`](crate::storage::journal::SCRUB_STEP_BYTES) on disk, bypassing all
+    /// caches. Returns whether this completed a full pass.
     fn scrub(&self) -> Result<bool, StorageError>;
 
-    /// Whether the file has commits, but none of them has called [`Batch::retain`].
+    /// Returns whether the file has commits, but none that called [`Batch::retain`].
     fn is_unfinished_import(&self) -> bool {
         false
     }
 
-    /// Frees the space of garbage, and blocks until the disk is clear of its floor or nothing more
-    /// can be freed.
+    /// Collects garbage, blocking until free space is above the floor or nothing more can be freed.
     fn reclaim(&self) {}
 
-    /// Whether recent reads have waited for the disk, so that reading ahead is worth its cost.
+    /// Returns whether recent reads have waited for the disk, which makes prefetching worthwhile.
     fn is_cold(&self) -> bool {
         false
     }
 
-    /// Starts loading the entry for `key` into the cache, without blocking. This is only a hint,
-    /// which an engine may ignore.
+    /// Hints that `key` should be loaded into the cache. Must not block.
     fn prefetch(&self, table: TableId, key: &[u8]) {
         let _ = (table, key);
     }
 }
 
-/// The contents of an [`Engine`] after one commit. A read returns what was written, or an error.
+/// The contents of an [`Engine`] at one commit. Reads return either what was written or an error.
 pub trait Version: Send + Sync {
-    /// Returns the value of a key.
+    /// Returns the value for `key`.
     fn get(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
-    /// Passes the entries of a range to `each` in order, until that returns false.
+    /// Passes the entries in a range to `each` in order, until it returns `false`.
     fn scan(
         &self,
         table: TableId,
@@ -94,57 +88,51 @@ pub trait Version: Send + Sync {
     ) -> Result<(), StorageError>;
 }
 
-/// Receives one key of a [scan](Version::scan) with its value, and returns whether to continue.
+/// Receives each key and value of a [scan](Version::scan), and returns whether to continue.
 ///
-/// The value is `None` for a deleted key that the engine still stores. Reporting such tombstones
-/// lets the caller avoid them next time.
+/// The value is `None` for a tombstone, which lets the caller skip it next time.
 pub type Visit<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> bool + 'a;
 
-/// The changes of one [commit](Engine::commit).
+/// The changes in one [commit](Engine::commit).
 pub trait Batch {
-    /// Writes `changes` to `table`: a key with `Some` value is set, and a key with `None` is
-    /// deleted. Within one commit, the caller must pass the tables in ascending order, and likewise
-    /// the keys of each table.
+    /// Writes `changes` to `table`, where `None` deletes a key. Within a commit, both tables and
+    /// keys must be passed in ascending order.
     fn write(
         &mut self,
         table: TableId,
         changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>,
     ) -> Result<(), StorageError>;
 
-    /// Tells the storage engine which tables exist after this commit. The engine may drop the
-    /// key-value pairs of all other tables.
+    /// Declares which tables exist after this commit. The engine may drop all others.
     fn retain(&mut self, tables: &[TableSize]);
 }
 
-/// The size of a key-value table after a commit. The storage engine uses it to work out how much of
-/// its file is garbage.
+/// A table's size after a commit, from which the engine estimates its garbage.
 #[derive(Clone, Copy, Debug)]
 pub struct TableSize {
-    /// Id of the table whose size this is.
+    /// The table's id.
     pub id: TableId,
-    /// Number of key-value pairs in the table.
+    /// The number of rows.
     pub len: u64,
-    /// Total length in bytes of all keys and values in the table.
+    /// The total size of all keys and values, in bytes.
     pub bytes: u64,
 }
 
-/// A range of keys, and the direction in which it is read. The start is never greater than the end.
+/// A key range and the direction to read it in. The start never exceeds the end.
 #[derive(Clone, Copy, Debug)]
 pub struct Scan<'a> {
-    /// The lower and the upper bound.
+    /// The lower and upper bounds.
     pub keys: (Bound<&'a [u8]>, Bound<&'a [u8]>),
     /// Whether the highest key comes first.
     pub is_reversed: bool,
 }
 
 impl<'a> Scan<'a> {
-    /// An ascending scan of all keys from `key` on, or of all keys if it is `None`.
+    /// An ascending scan from `key`, or from the start if it is `None`.
     pub(crate) fn from(key: Option<&'a [u8]>) -> Self {
+        let start = key.map_or(Bound::Unbounded, Bound::Included);
         Self {
-            keys: (
-                key.map_or(Bound::Unbounded, Bound::Included),
-                Bound::Unbounded,
-            ),
+            keys: (start, Bound::Unbounded),
             is_reversed: false,
         }
     }
@@ -158,7 +146,7 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Iterates over `pairs`, which are in ascending order, in the direction of this scan.
+    /// Iterates over the ascending `pairs` in the direction of this scan.
     pub fn direct<I: DoubleEndedIterator>(
         self,
         mut pairs: I,
@@ -174,8 +162,7 @@ impl<'a> Scan<'a> {
     }
 }
 
-/// An engine's contents, held in memory. The simulated engine builds on it, and it is the reference
-/// model for the real engine.
+/// An in-memory [`Version`], used by the simulated engine and as the real engine's reference model.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MemoryVersion(BTreeMap<TableId, Arc<BTreeMap<Bytes, Bytes>>>);
 

@@ -1,4 +1,4 @@
-//! An open file of the storage engine, and the part of a table that is stored in it.
+//! Open engine files, and the on-disk part of a table.
 
 use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,32 +9,27 @@ use bytes::Bytes;
 use super::{Engine, EngineFiles, Scan, TableId, Version, Visit};
 use crate::storage::StorageError;
 
-/// The panic payload used to unwind out of the service's code when a table cannot be read from
-/// disk.
+/// The panic payload that unwinds out of the service when a table can't be read from disk.
 pub const UNREADABLE: &str = "the file of the tables cannot be read";
 
-/// The files of a node's tables, and the first failure to read one.
+/// A node's table files, and the first failure to read one.
 #[derive(Debug)]
 pub(crate) struct Directory {
     pub(crate) files: Box<dyn EngineFiles>,
     pub(crate) failure: OnceLock<StorageError>,
-    /// Lock held from the renaming of an unusable table file until `failure` records the reason.
-    /// The removal of renamed files also takes it.
+    /// Held from renaming a damaged file until `failure` is set, and while removing such a file.
     pub(crate) setting_aside: Mutex<()>,
 }
 
-/// An open file of the storage engine, which holds the service's key-value tables.
 #[derive(Debug)]
 pub(crate) struct TableFile {
     engine: Arc<dyn Engine>,
     last_id: AtomicU64,
-    /// Guard that identifies the file, and deletes it on drop if the file is obsolete. It must be
-    /// the last field, so that the storage engine closes the file first.
+    /// Must be the last field, so that the engine closes the file before it is deleted.
     name: Name,
 }
 
-/// Identifies an open file by its directory and number, and removes the file on drop if it is
-/// obsolete.
+/// Identifies a file, and deletes it on drop if it is obsolete.
 #[derive(Debug)]
 struct Name {
     directory: Arc<Directory>,
@@ -45,14 +40,13 @@ struct Name {
 impl Drop for Name {
     fn drop(&mut self) {
         if *self.is_obsolete.get_mut() {
-            // After a failure, the next process removes it.
+            // If this fails, the next start removes it.
             _ = self.directory.files.remove(self.number);
         }
     }
 }
 
 impl TableFile {
-    /// Opens or creates the file with this number.
     pub(crate) fn open(directory: &Arc<Directory>, number: u64) -> Result<Arc<Self>, StorageError> {
         let engine = directory.files.open(number)?;
         let name = Name {
@@ -71,7 +65,7 @@ impl TableFile {
         self.name.number
     }
 
-    /// Sets whether the file is to be deleted once its last reader is dropped.
+    /// An obsolete file is deleted once its last reader is dropped.
     pub(crate) fn set_obsolete(&self, is_obsolete: bool) {
         self.name.is_obsolete.store(is_obsolete, Ordering::Relaxed);
     }
@@ -80,35 +74,30 @@ impl TableFile {
         &*self.engine
     }
 
-    /// Returns an id above 0 that no table of this file has.
+    /// Allocates an unused, nonzero table id.
     pub(crate) fn new_id(&self) -> TableId {
         self.last_id.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// The highest table id used in this file so far.
     pub(crate) fn last_id(&self) -> TableId {
         self.last_id.load(Ordering::Relaxed)
     }
 
-    /// Notes that the table ids up to `id` have been used, so that `new_id` returns none of them.
+    /// Marks all ids up to `id` as used.
     pub(crate) fn reserve(&self, id: TableId) {
         self.last_id.fetch_max(id, Ordering::Relaxed);
     }
 
-    /// Records a failed read of the file with the service's tables, and returns the error with
-    /// which the node stops. A damaged file is renamed, because the next start would otherwise open
-    /// it and fail in the same way.
+    /// Records a read failure, and returns the error to stop the node with. A damaged file is set
+    /// aside so that the next start doesn't fail the same way.
     #[cold]
     pub(crate) fn fail(&self, error: &StorageError) -> StorageError {
+        let failure = &self.name.directory.failure;
         match error {
             StorageError::Damaged(what) => self.set_aside(format!("{UNREADABLE}: {what}")),
-            // An engine may refuse reads after a failed write, although its last commit is intact.
-            _ => self
-                .name
-                .directory
-                .failure
-                .get_or_init(|| error.clone())
-                .clone(),
+            // An engine may refuse reads after a failed write, even though its last commit is
+            // intact.
+            _ => failure.get_or_init(|| error.clone()).clone(),
         }
     }
 
@@ -117,6 +106,7 @@ impl TableFile {
             directory, number, ..
         } = &self.name;
         let _setting_aside = directory.setting_aside.lock();
+
         let describe = || {
             if let Ok(path) = directory.files.set_aside(*number) {
                 what += &format!("; it is now {path}");
@@ -127,20 +117,17 @@ impl TableFile {
     }
 }
 
-/// The part of a key-value table that is stored in a file, beneath the table's changes in memory.
+/// The on-disk part of a table, beneath its in-memory layers.
 #[derive(Clone)]
 pub(crate) struct Base {
     id: TableId,
-    /// The fixed version of the file that a copy of a table reads. It is `None` for the table
-    /// itself, which reads the newest version, because an old version keeps its disk space
-    /// occupied.
+    /// Set in copies only. The table itself reads the latest version, because old ones hold on to
+    /// disk space.
     pinned: Option<Arc<dyn Version>>,
     file: Arc<TableFile>,
 }
 
 impl Base {
-    /// Creates a handle for reading the table `id` from `file`. The handle always sees the file's
-    /// newest contents.
     pub(crate) fn new(file: &Arc<TableFile>, id: TableId) -> Self {
         Self {
             file: Arc::clone(file),
@@ -149,8 +136,7 @@ impl Base {
         }
     }
 
-    /// Returns a handle to the table's current on-disk contents. Reads through the handle do not
-    /// see changes that are saved later.
+    /// Returns a handle that doesn't see later commits.
     pub(super) fn pin(&self) -> Self {
         Self {
             pinned: Some(self.version()),
@@ -158,19 +144,18 @@ impl Base {
         }
     }
 
-    /// Returns the table's id in `file`, if this table reads the newest contents of that file.
-    /// `None` if it is in another file, or is pinned to an earlier version.
+    /// Returns the table's id if it reads the latest version of `file`.
     pub(crate) fn id_in(&self, file: &Arc<TableFile>) -> Option<TableId> {
-        (Arc::ptr_eq(&self.file, file) && self.pinned.is_none()).then_some(self.id)
+        if !Arc::ptr_eq(&self.file, file) || self.pinned.is_some() {
+            return None;
+        }
+        Some(self.id)
     }
 
-    /// Returns the value of a key. Unwinds if the file cannot be read.
     pub(super) fn get(&self, key: &[u8]) -> Option<Bytes> {
         self.or_unwind(self.version().get(self.id, key))
     }
 
-    /// Passes the entries of a range to `each`, until that returns false. Unwinds if the file
-    /// cannot be read.
     pub(super) fn scan(&self, scan: Scan<'_>, each: &mut Visit<'_>) {
         self.or_unwind(self.version().scan(self.id, scan, each));
     }
@@ -185,9 +170,8 @@ impl Base {
             .unwrap_or_else(|| self.file.engine.version())
     }
 
-    /// Returns the result of a read, or unwinds if it has failed. A service that saw the error
-    /// could answer differently from the other replicas. The unwinding bypasses the panic hook,
-    /// because the service has no bug.
+    /// A service that saw the error could diverge from the other replicas, so we unwind instead.
+    /// This bypasses the panic hook, since it isn't a bug in the service.
     fn or_unwind<T>(&self, read: Result<T, StorageError>) -> T {
         read.unwrap_or_else(|error| {
             self.file.fail(&error);

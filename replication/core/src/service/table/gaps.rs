@@ -1,25 +1,25 @@
-//! [`Gaps`]: the key ranges in which earlier scans have found only deleted rows.
+//! Remembers key ranges in which scans found only tombstones.
 //!
-//! A queue is read from its start, which is where its deleted rows pile up until a checkpoint and a
-//! compaction have removed them. Remembering that range lets the next scan jump over it, so each
-//! tombstone is visited about once. Gaps describe the logical contents of a table, so checkpoints
-//! and compactions leave them valid. They only save time, and are not replicated.
+//! A queue is read from the front, which is where its tombstones pile up until a checkpoint and a
+//! compaction remove them. Remembering that range lets the next scan skip it, so each tombstone is
+//! visited about once. Gaps describe a table's logical contents, so they survive checkpoints and
+//! compactions. They are only an optimization, and aren't replicated.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use super::Scan;
 
-/// Memory for the gaps of one table. Beyond it they are forgotten, and scans find them again.
+/// Memory limit per table. Beyond it, all gaps are dropped and scans rediscover them.
 const BYTES_MAX: usize = 128 << 10;
-/// Bytes that a gap takes in addition to its two keys.
+/// Bytes per gap, on top of its keys.
 const GAP_OVERHEAD: usize = 96;
 
 /// A half-open range of keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Span {
     start: Vec<u8>,
-    /// `None` if the range has no upper bound.
+    /// `None` if unbounded.
     end: Option<Vec<u8>>,
 }
 
@@ -53,8 +53,8 @@ impl Span {
         !self.ends_after(&self.start)
     }
 
-    /// Returns the part of this span that a scan has passed once it has visited `key`. A gap ends
-    /// at its last deleted key, so that rows which are appended to an empty queue do not split it.
+    /// Returns the part of this span scanned up to and including `key`. A gap ends at its last
+    /// tombstone, so that appending to an empty queue doesn't split it.
     pub(super) fn through(self, key: &[u8], is_reversed: bool) -> Self {
         if is_reversed {
             Self {
@@ -69,7 +69,7 @@ impl Span {
         }
     }
 
-    /// Returns the part of this span that is left once a scan has passed `inner`.
+    /// Returns what is left of this span once a scan has passed `inner`.
     pub(super) fn after(&self, inner: &Self, is_reversed: bool) -> Self {
         if is_reversed {
             self.below(inner)
@@ -112,7 +112,7 @@ fn successor(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 
-/// Disjoint spans that contain no row. See the [module](self).
+/// Disjoint spans that contain no rows.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Gaps {
     by_start: BTreeMap<Vec<u8>, Span>,
@@ -125,12 +125,16 @@ impl Gaps {
         if !is_reversed {
             return self.containing(&span.start);
         }
+
         let (_, end) = span.scan(true).keys;
         let (_, last) = self
             .by_start
             .range::<[u8], _>((Bound::Unbounded, end))
             .next_back()?;
-        span.above(last).is_empty().then_some(last)
+        if !span.above(last).is_empty() {
+            return None;
+        }
+        Some(last)
     }
 
     pub(super) fn containing(&self, key: &[u8]) -> Option<&Span> {
@@ -138,10 +142,13 @@ impl Gaps {
             .by_start
             .range::<[u8], _>((Bound::Unbounded, Bound::Included(key)))
             .next_back()?;
-        gap.ends_after(key).then_some(gap)
+        if !gap.ends_after(key) {
+            return None;
+        }
+        Some(gap)
     }
 
-    /// Records that `span` contains no row, and joins it with the gaps that it overlaps.
+    /// Adds a gap, merging it with any that it overlaps.
     pub(super) fn insert(&mut self, mut span: Span) {
         while let Some(old) = self.overlapping(&span).cloned() {
             self.remove(&old);
@@ -152,7 +159,7 @@ impl Gaps {
         self.enforce_limit();
     }
 
-    /// Records that `key` has a row now.
+    /// Splits the gap around a newly written `key`, if there is one.
     pub(super) fn fill(&mut self, key: &[u8]) {
         let Some(gap) = self.containing(key).cloned() else {
             return;
@@ -172,13 +179,14 @@ impl Gaps {
     }
 
     fn overlapping(&self, span: &Span) -> Option<&Span> {
-        let within = || {
-            self.by_start
-                .range::<[u8], _>(span.scan(false).keys)
-                .next()
-                .map(|(_, gap)| gap)
-        };
-        self.containing(&span.start).or_else(within)
+        if let Some(gap) = self.containing(&span.start) {
+            return Some(gap);
+        }
+        let (_, gap) = self
+            .by_start
+            .range::<[u8], _>(span.scan(false).keys)
+            .next()?;
+        Some(gap)
     }
 
     fn enforce_limit(&mut self) {

@@ -1,28 +1,24 @@
-//! [`Key`]: a key in memory that compares fast.
-
 use std::cmp::Ordering;
 
-/// Number of leading bytes of a key that are stored as integers, for fast comparison.
+/// Leading bytes stored as integers.
 const HEAD_LEN: usize = 16;
-/// Maximum number of key bytes after the first `HEAD_LEN` that are stored inline, without an
-/// allocation.
+/// Further bytes stored inline.
 const TAIL_LEN: usize = 22;
 
-/// A byte string that sorts lexicographically, and whose first 16 bytes are stored as integers.
+/// A lexicographically ordered byte string, optimized for fast comparison.
 ///
-/// The integers decide most comparisons, so a search reads only the nodes of its tree. PostgreSQL
-/// calls this an abbreviated key. A key of up to 38 bytes needs no allocation.
+/// The first 16 bytes are stored as integers, which decide most comparisons without leaving the
+/// tree node. PostgreSQL calls this an abbreviated key. Keys of up to 38 bytes don't allocate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Key {
-    /// The first 16 bytes of the key as two big-endian integers, padded with zeros.
+    /// Big-endian and zero-padded.
     head: (u64, u64),
     tail: Tail,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Tail {
-    /// The bytes of the key after its first 16, stored inline and padded with zeros. `len` is the
-    /// length of the whole key.
+    /// Zero-padded. `len` is the length of the whole key.
     Short {
         len: u8,
         bytes: [u8; TAIL_LEN],
@@ -31,9 +27,8 @@ enum Tail {
 }
 
 impl Tail {
-    /// Returns this tail, the last bytes of a key, as three integers that compare as the bytes do.
-    /// They hold the padded bytes and then the length, which breaks ties. `None` if the tail is too
-    /// long to be stored inline.
+    /// Returns an inline tail as integers that sort like its bytes, with the length as the
+    /// tiebreaker.
     #[inline]
     fn as_numbers(&self) -> Option<(u64, u64, u64)> {
         let Self::Short { len, bytes } = self else {
@@ -76,7 +71,7 @@ impl Key {
         bytes
     }
 
-    /// Replaces the contents of `bytes` by this key.
+    /// Overwrites `bytes` with this key.
     pub(super) fn copy_to(&self, bytes: &mut Vec<u8>) {
         let head = [self.head.0, self.head.1].map(u64::to_be_bytes);
         let (head_len, tail) = self.rest();
@@ -86,8 +81,7 @@ impl Key {
         bytes.extend_from_slice(tail);
     }
 
-    /// Returns the number of key bytes in `head`, the fixed-size prefix that is stored as integers,
-    /// and the remaining bytes of the key.
+    /// Returns how many bytes of `head` are in use, and the bytes after it.
     fn rest(&self) -> (usize, &[u8]) {
         match &self.tail {
             Tail::Short { len, bytes } => (
@@ -112,7 +106,8 @@ impl Ord for Key {
             Ordering::Greater
         } else if self.head != other.head {
             Ordering::Less
-        } else if let (Some(own), Some(others)) = (self.tail.as_numbers(), other.tail.as_numbers())
+        } else if let Some(own) = self.tail.as_numbers()
+            && let Some(others) = other.tail.as_numbers()
         {
             own.cmp(&others)
         } else {
@@ -141,9 +136,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn keys_sort_like_their_bytes(common in 0..45_usize, ends in any::<[([bool; 3], u8); 2]>()) {
-            let [a, b] = ends.map(|(end, len)| [&vec![0; common], &end.map(u8::from)[..usize::from(len % 4)]].concat());
-            prop_assert_eq!((Key::new(&a).cmp(&Key::new(&b)), Key::new(&a) == Key::new(&b)), (a.cmp(&b), a == b));
+        fn keys_sort_like_their_bytes(
+            common in 0..45_usize,
+            ends in any::<[([bool; 3], u8); 2]>(),
+        ) {
+            let [a, b] = ends.map(|(end, len)| {
+                [&vec![0; common], &end.map(u8::from)[..usize::from(len % 4)]].concat()
+            });
+            prop_assert_eq!(Key::new(&a).cmp(&Key::new(&b)), a.cmp(&b));
+            prop_assert_eq!(Key::new(&a) == Key::new(&b), a == b);
             prop_assert_eq!(Key::new(&a).to_vec(), a);
         }
     }

@@ -1,8 +1,7 @@
-//! The stored form of keys, whose bytes sort as the keys do, and the check of that order.
+//! The order-preserving encoding of table keys.
 //!
-//! The format is that of MyRocks, as the crate `memcomparable` writes it. That crate's deserializer
-//! claims to be human-readable, and cannot supply borrowed strings or bytes. So it is used only for
-//! primitive values.
+//! We use the MyRocks format, as written by the `memcomparable` crate. Its deserializer claims to
+//! be human-readable and can't supply borrowed strings or bytes, so we only use it for primitives.
 
 use std::cell::Cell;
 
@@ -12,10 +11,9 @@ use serde::de::{DeserializeSeed, Deserializer, EnumAccess, SeqAccess, VariantAcc
 use serde::{Deserialize, Serialize};
 
 use crate::panics::catch;
-use crate::service::schema::{Schema, made_up};
+use crate::service::schema::{Schema, generate};
 use crate::service::{Message, type_name};
 
-/// Advice for a type that cannot be a key.
 pub(super) const REMEDY: &str = "Build the key from numbers, strings, bytes, UUIDs and addresses, \
                                  with a derived `Ord` and no explicit discriminants. For a time, \
                                  a decimal or a descending order, use a number \
@@ -25,22 +23,23 @@ pub(crate) fn encode_key<K: Serialize + ?Sized>(key: &K) -> Vec<u8> {
     with_key(key, |key| key.clone())
 }
 
-/// Encodes `key`, and calls `using` with the bytes. The buffer is thread-local, and reused by the
-/// next call.
+/// Encodes `key` into a reused thread-local buffer, and passes that to `using`.
 pub(super) fn with_key<K: Serialize + ?Sized, R>(
     key: &K,
     using: impl FnOnce(&mut Vec<u8>) -> R,
 ) -> R {
-    /// Maximum capacity in bytes of the buffer that a thread keeps for reuse.
+    /// Larger buffers are freed instead of reused.
     const KEPT_MAX: usize = 64 << 10;
     thread_local! {
         static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
     }
+
     let mut buffer = BUFFER.take();
     buffer.clear();
     key.serialize(&mut memcomparable::Serializer::new(&mut buffer))
         .unwrap_or_else(|error| panic!("a key of a table cannot be encoded: {error}"));
     let result = using(&mut buffer);
+
     if buffer.capacity() <= KEPT_MAX {
         BUFFER.set(buffer);
     }
@@ -61,25 +60,27 @@ fn try_decode<K: Message>(bytes: &[u8]) -> Result<K, Error> {
     }
 }
 
-/// Checks with generated keys that the stored form of `K` sorts as its `Ord` does. The error
-/// completes a sentence that begins with the table's name.
+/// Checks that generated keys sort the same when encoded. The error is phrased to follow the
+/// table's name.
 pub(super) fn check_order<K: Message + Ord>(schema: &Schema) -> Result<(), String> {
-    let keys = made_up::<K>(schema);
+    let keys = generate::<K>(schema);
     if keys.is_empty() {
         tracing::warn!(
-            "the order of the keys `{}` of a table cannot be checked, because the type accepts no \
-             made-up value. Test the service in the simulator, which checks real keys",
+            "cannot check the order of table keys of type `{}`, because it rejects all generated \
+             values. Test the service in the simulator, which checks real keys",
             type_name::<K>()
         );
     }
-    let fault = catch(|| order_fault(keys))
-        .unwrap_or_else(|panic| Some(format!("a made-up key panics ({panic})")));
-    fault.map_or(Ok(()), |fault| {
-        Err(format!(
-            "cannot have keys of the type `{}`: {fault}. {REMEDY}",
-            type_name::<K>()
-        ))
-    })
+
+    let fault = match catch(|| order_fault(keys)) {
+        Ok(None) => return Ok(()),
+        Ok(Some(fault)) => fault,
+        Err(panic) => format!("a generated key panics ({panic})"),
+    };
+    Err(format!(
+        "cannot have keys of the type `{}`: {fault}. {REMEDY}",
+        type_name::<K>()
+    ))
 }
 
 fn order_fault<K: Message + Ord>(mut keys: Vec<(K, String)>) -> Option<String> {
@@ -94,11 +95,13 @@ fn order_fault<K: Message + Ord>(mut keys: Vec<(K, String)>) -> Option<String> {
             // The type itself refuses to write this value.
             Err(_) => continue,
         };
+
         if !try_decode::<K>(&bytes).is_ok_and(|read| read == *key) {
             return Some(format!(
-                "the key ({text}) is another one after it was written and read"
+                "the key ({text}) changes when it is written and read back"
             ));
         }
+
         if let Some((before, before_text, before_bytes)) = last
             && before.cmp(key) != before_bytes.cmp(&bytes)
         {
@@ -130,10 +133,11 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
     type Error = Error;
 
     forward! {
-        deserialize_any deserialize_ignored_any deserialize_identifier deserialize_map deserialize_unit
-        deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
-        deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
-        deserialize_bool deserialize_f32 deserialize_f64 deserialize_char deserialize_string deserialize_byte_buf
+        deserialize_any deserialize_ignored_any deserialize_identifier deserialize_map
+        deserialize_unit deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64
+        deserialize_i128 deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64
+        deserialize_u128 deserialize_bool deserialize_f32 deserialize_f64 deserialize_char
+        deserialize_string deserialize_byte_buf
     }
 
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -175,14 +179,14 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         visitor.visit_seq(Items {
             from: self,
-            left: None,
+            remaining: None,
         })
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Error> {
         visitor.visit_seq(Items {
             from: self,
-            left: Some(len),
+            remaining: Some(len),
         })
     }
 
@@ -220,10 +224,8 @@ impl<'de> EnumAccess<'de> for &mut Reader<'de> {
 
     fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self), Error> {
         let index = u8::deserialize(&mut *self)?;
-        Ok((
-            seed.deserialize(U32Deserializer::<Error>::new(index.into()))?,
-            self,
-        ))
+        let variant = seed.deserialize(U32Deserializer::<Error>::new(index.into()))?;
+        Ok((variant, self))
     }
 }
 
@@ -251,11 +253,11 @@ impl<'de> VariantAccess<'de> for &mut Reader<'de> {
     }
 }
 
-/// Serde's access to a tuple or a list within a key. For a tuple, `left` counts the remaining
-/// elements. For a list it is `None`, and a flag precedes each item.
+/// Access to a tuple or list within a key.
 struct Items<'a, 'de> {
     from: &'a mut Reader<'de>,
-    left: Option<usize>,
+    /// `None` for a list, where a flag precedes each item.
+    remaining: Option<usize>,
 }
 
 impl<'de> SeqAccess<'de> for Items<'_, 'de> {
@@ -265,12 +267,17 @@ impl<'de> SeqAccess<'de> for Items<'_, 'de> {
         &mut self,
         seed: T,
     ) -> Result<Option<T::Value>, Error> {
-        let has_next = match &mut self.left {
-            Some(left) => std::mem::replace(left, left.saturating_sub(1)) > 0,
+        let has_next = match &mut self.remaining {
+            Some(0) => false,
+            Some(remaining) => {
+                *remaining -= 1;
+                true
+            }
             None => bool::deserialize(&mut *self.from)?,
         };
-        has_next
-            .then(|| seed.deserialize(&mut *self.from))
-            .transpose()
+        if !has_next {
+            return Ok(None);
+        }
+        seed.deserialize(&mut *self.from).map(Some)
     }
 }

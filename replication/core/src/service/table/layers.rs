@@ -1,8 +1,8 @@
-//! The contents of one table: [`Layers`] of changes in memory, on top of a file or of nothing.
+//! Stores a table as layers of in-memory changes on top of an optional file.
 //!
-//! A copy of the table shares its layers, and a shared layer never changes. So the next write
-//! begins a new one. When the copy is gone, each write merges a few changes downwards. A checkpoint
-//! takes a copy too, and afterwards replaces the shared layers by the file.
+//! Copies share their layers with the table, and shared layers are immutable, so the next write
+//! starts a new one. Once the copy is dropped, each write merges a few changes downwards. A
+//! checkpoint also takes a copy, and then replaces the shared layers with the file.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -21,48 +21,43 @@ use super::{Scan, scope};
 use crate::panics::lock;
 use crate::small_bytes::SmallBytes;
 
-/// Number of changes that each write to a table moves from one in-memory layer into the layer
-/// below. It must exceed 1, so that merging catches up with the writes.
+/// Changes merged downwards per write. Must exceed 1 so that merging catches up.
 const MERGES_PER_CHANGE: usize = 4;
 
-/// Maximum size, in changes, up to which a copy of a table duplicates the newest in-memory layer of
-/// changes instead of sharing it. Sharing makes the next write start another layer, so this keeps a
-/// series of overlapping copies from adding many layers.
+/// A copy duplicates a top layer up to this size instead of sharing it, so that overlapping copies
+/// don't pile up layers.
 const COPIED_CHANGES_MAX: usize = 128;
 
-/// Memory overhead in bytes of one write or deletion that a table holds in memory, in addition to
-/// its key and value.
+/// Bytes of memory per change, on top of its key and value.
 const CHANGE_OVERHEAD: usize = 128;
 
-/// Maximum number of gaps that views have found, and that their table has not confirmed yet.
+/// Limits the gaps found by views that the table hasn't confirmed yet.
 const REPORTED_GAPS_MAX: usize = 16;
 
-/// Receives each key of a scan, with `None` for a deleted row.
+/// Receives each key of a scan, with `None` for a tombstone.
 type KeyCallback<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()> + 'a;
 
-/// Changes by key; `None` for a deleted key.
+/// Changes by key, with `None` for a tombstone.
 type Layer = BTreeMap<Key, Option<Value>>;
 
-/// A value in a table, with the cached hash of its key-value pair. The next change of that key then
-/// need not hash the old pair again.
+/// Caches the row's hash, so that the next write to this key needn't rehash the old row.
 #[derive(Clone)]
 struct Value {
     bytes: SmallBytes,
     hash: u64,
 }
 
-/// The number, the size and the combined hash of all pairs of a table.
+/// The count, size and combined hash of a table's rows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Totals {
     pub(crate) len: u64,
-    /// Length of all keys and values in bytes.
+    /// Keys plus values.
     pub(crate) bytes: u64,
     pub(crate) hash: u64,
 }
 
 impl Totals {
-    /// Adds a key-value pair to a table's totals (number of pairs, bytes and hash). Returns the
-    /// hash of the pair.
+    /// Adds a row, and returns its hash.
     pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) -> u64 {
         let hash = pair_hash(key, value);
         self.len += 1;
@@ -78,24 +73,22 @@ impl Totals {
     }
 }
 
-/// The contents of one table: layers of changes in memory, on top of an optional file. See the
-/// [module](self).
+/// The contents of one table. See the [module docs](self).
 #[derive(Default)]
 pub(crate) struct Layers {
-    /// The layers of changes in memory, the newest last.
+    /// Oldest first.
     layers: Vec<Arc<Layer>>,
     base: Option<Base>,
     totals: Totals,
-    /// Shared with the copies of this table until one of them changes it. `None` until a scan has
-    /// found a gap.
+    /// Copy-on-write, and `None` until a scan finds a gap.
     gaps: Mutex<Option<Arc<Gaps>>>,
-    /// The gaps that [views](Self::view) have found. A table shares this list with its views.
+    /// Gaps found by [views](Self::view), which share this list with the table.
     reported: Arc<Mutex<Vec<Span>>>,
     is_view: bool,
 }
 
 impl Layers {
-    /// A table that is completely in a file.
+    /// Creates a table that is entirely on disk.
     pub(crate) fn stored(base: Base, totals: Totals) -> Self {
         Self {
             base: Some(base),
@@ -112,7 +105,6 @@ impl Layers {
         self.base.as_ref()
     }
 
-    /// Number of layers that a read may have to search.
     pub(super) fn depth(&self) -> usize {
         self.layers.len()
     }
@@ -126,23 +118,20 @@ impl Layers {
 
     pub(super) fn prefetch(&self, bytes: &[u8]) {
         let key = Key::new(bytes);
-        if let Some(base) = self
-            .base
-            .as_ref()
-            .filter(|_| self.layers.iter().all(|layer| !layer.contains_key(&key)))
+        if let Some(base) = &self.base
+            && self.layers.iter().all(|layer| !layer.contains_key(&key))
         {
             base.prefetch(bytes);
         }
     }
 
-    /// Sets the value of the key `bytes`, or deletes it if `value` is `None`. `see_old` is called
-    /// with the old value before that is overwritten.
+    /// Sets the key `bytes` to `value`, or deletes it. Passes any old value to `on_old` first.
     #[inline(always)]
     pub(super) fn change(
         &mut self,
         bytes: &[u8],
         value: Option<&[u8]>,
-        mut see_old: impl FnMut(&SmallBytes),
+        mut on_old: impl FnMut(&SmallBytes),
     ) {
         if let Some(gaps) = self.gaps.get_mut().unwrap_or_else(PoisonError::into_inner)
             && value.is_some()
@@ -159,8 +148,12 @@ impl Layers {
         } else {
             take_newest(upper, &key)
         };
-        let (len, hash) =
-            value.map_or((0, 0), |value| (value.len(), self.totals.add(bytes, value)));
+
+        let len = value.map_or(0, <[u8]>::len);
+        let hash = match value {
+            Some(value) => self.totals.add(bytes, value),
+            None => 0,
+        };
         let new = || {
             value.map(|value| Value {
                 bytes: SmallBytes::new(value),
@@ -169,16 +162,17 @@ impl Layers {
         };
         let mut replace = |here: Option<&Value>| {
             if let Some(old) = above.as_ref().map_or(here, Option::as_ref) {
-                see_old(&old.bytes);
+                on_old(&old.bytes);
                 self.totals.remove(bytes, old);
             }
         };
+
         match unshared(layer).entry(key) {
             Entry::Occupied(mut entry) => {
                 replace(entry.get().as_ref());
-                scope::count_growth(
-                    len.saturating_sub(entry.get().as_ref().map_or(0, |old| old.bytes.len())),
-                );
+                let old_len = entry.get().as_ref().map_or(0, |old| old.bytes.len());
+                scope::count_growth(len.saturating_sub(old_len));
+
                 match (entry.get_mut(), value) {
                     (Some(old), Some(value)) => {
                         old.bytes.overwrite(value);
@@ -197,16 +191,16 @@ impl Layers {
             }
             Entry::Vacant(entry) => {
                 let in_layer = find(lower, entry.key());
-                let stored = self
-                    .base
-                    .as_ref()
-                    .filter(|_| in_layer.is_none())
-                    .and_then(|base| base.get(bytes));
+                let stored = match &self.base {
+                    Some(base) if in_layer.is_none() => base.get(bytes),
+                    _ => None,
+                };
                 let stored = stored.map(|old| Value {
                     hash: pair_hash(bytes, &old),
                     bytes: SmallBytes::Long(old),
                 });
                 let below = in_layer.unwrap_or(stored.as_ref());
+
                 replace(below);
                 if value.is_some() || below.is_some() {
                     scope::count_growth(bytes.len() + len + CHANGE_OVERHEAD);
@@ -216,10 +210,7 @@ impl Layers {
         }
     }
 
-    /// Returns the index of the layer that takes the next write. A table is a stack of in-memory
-    /// layers of changes, and layers shared with a copy of the table are immutable. So the result
-    /// is the lowest layer above all shared ones. Each call also merges a few changes into that
-    /// layer from the one above it, if any.
+    /// Returns the index of the layer to write to, which is the lowest one above all shared layers.
     #[inline]
     fn writable(&mut self) -> usize {
         if matches!(&self.layers[..], [only] if Arc::strong_count(only) == 1) {
@@ -229,9 +220,8 @@ impl Layers {
         }
     }
 
-    /// The slow path of [`writable`](Self::writable): returns the index of the in-memory layer that
-    /// takes the table's next write, for any number of layers. Adds a layer if a copy of the table
-    /// shares the top one.
+    /// Slow path of [`writable`](Self::writable). Adds a layer if the top one is shared, or else
+    /// merges a few changes into the writable one.
     #[inline(never)]
     fn merge(&mut self) -> usize {
         let at = self
@@ -240,6 +230,7 @@ impl Layers {
             .rposition(|layer| Arc::strong_count(layer) > 1)
             .map_or(0, |shared| shared + 1);
         let is_bottom = at == 0 && self.base.is_none();
+
         match &mut self.layers[at..] {
             [] => self.layers.push(Arc::default()),
             [_] => {}
@@ -248,11 +239,11 @@ impl Layers {
                 let next = unshared(next);
                 for (key, value) in std::iter::from_fn(|| next.pop_first()).take(MERGES_PER_CHANGE)
                 {
-                    _ = if is_bottom && value.is_none() {
-                        layer.remove(&key)
+                    if is_bottom && value.is_none() {
+                        layer.remove(&key);
                     } else {
-                        layer.insert(key, value)
-                    };
+                        layer.insert(key, value);
+                    }
                 }
                 if next.is_empty() {
                     self.layers.remove(at + 1);
@@ -262,7 +253,8 @@ impl Layers {
         at
     }
 
-    /// Returns the first rows of a range: at most `rows_max`, and at least one if there is any.
+    /// Returns up to `rows_max` rows from the start of a range, and at least one unless it is
+    /// empty.
     pub(super) fn page(&self, scan: Scan<'_>, rows_max: usize) -> Page {
         let mut page = Page::new(rows_max);
         let known = self.gaps().clone();
@@ -281,7 +273,7 @@ impl Layers {
         page
     }
 
-    /// Fills `page`, and jumps over the `gaps` that precede its first row.
+    /// Fills `page`, skipping the `gaps` before its first row.
     fn fill_page_around(&self, gaps: &Gaps, scan: Scan<'_>, page: &mut Page) {
         let mut rest = Span::of(scan);
         let mut jump = gaps.at_start_of(&rest, scan.is_reversed);
@@ -310,7 +302,7 @@ impl Layers {
         }
     }
 
-    /// Merges the file with the changes in memory, and passes each key to `each` until that breaks.
+    /// Merges the file with the in-memory layers, passing each key to `each` until it breaks.
     fn visit(&self, scan: Scan<'_>, each: &mut KeyCallback<'_>) -> ControlFlow<()> {
         let mut changes = self.newest_changes(scan).peekable();
         let mut buffer = Vec::new();
@@ -343,7 +335,7 @@ impl Layers {
         changes.try_for_each(|change| visit_change(each, change))
     }
 
-    /// Iterates over the newest change in memory of each key in the range.
+    /// Iterates over the latest in-memory change to each key in the range.
     fn newest_changes(&self, scan: Scan<'_>) -> impl Iterator<Item = (&Key, &Option<Value>)> {
         let keys = (scan.keys.0.map(Key::new), scan.keys.1.map(Key::new));
         let mut layers = Vec::from_iter(
@@ -354,10 +346,10 @@ impl Layers {
         std::iter::from_fn(move || {
             let heads = layers.iter_mut().filter_map(|layer| Some(layer.peek()?.0));
             let next = heads.min_by(|one, other| scan.order(one, other))?;
-            let of_key = layers
+            let matching = layers
                 .iter_mut()
                 .filter_map(|layer| layer.next_if(|(key, _)| *key == next));
-            of_key.last()
+            matching.last()
         })
     }
 
@@ -365,14 +357,15 @@ impl Layers {
         lock(&self.gaps)
     }
 
-    /// Returns a [copy](Self::copy) for one long read, which tells this table of the gaps that it
-    /// finds.
+    /// Returns a [copy](Self::copy) for a slow read, which reports the gaps it finds back to this
+    /// table.
     pub(super) fn view(&self) -> Self {
-        // Rows may have been inserted since, so only a scan of this table can confirm these gaps.
+        // Rows may have been inserted since, so rescan the gaps to confirm them.
         let reported = std::mem::take(&mut *lock(&self.reported));
         for gap in reported {
             self.page(gap.scan(false), 1);
         }
+
         Self {
             reported: Arc::clone(&self.reported),
             is_view: true,
@@ -387,23 +380,19 @@ impl Layers {
         }
     }
 
-    /// Returns a copy of the table's contents. Later writes to the table, and saving it to disk, do
-    /// not affect the copy.
+    /// Returns a copy that is unaffected by later writes and checkpoints.
     pub(crate) fn copy(&self) -> Self {
         let mut copy = self.share();
-        if let Some(top) = copy
-            .layers
-            .last_mut()
-            .filter(|top| top.len() <= COPIED_CHANGES_MAX)
+        if let Some(top) = copy.layers.last_mut()
+            && top.len() <= COPIED_CHANGES_MAX
         {
             *top = Arc::new(Layer::clone(top));
         }
         copy
     }
 
-    /// Returns a copy of the table that shares all in-memory layers of changes with the original.
-    /// The sharing lets [`settle`](Self::settle) recognise and drop these layers once they are
-    /// saved on disk. In contrast, [`copy`](Self::copy) may duplicate the top layer.
+    /// Like [`copy`](Self::copy), but always shares the top layer too, so that
+    /// [`settle`](Self::settle) can recognize it.
     pub(crate) fn share(&self) -> Self {
         Self {
             layers: self.layers.clone(),
@@ -414,27 +403,23 @@ impl Layers {
         }
     }
 
-    /// Overwrites the table's row count, size and hash. A test load of a snapshot needs this,
-    /// because it keeps only some of the rows.
+    /// For test loads of a snapshot, which keep only some of the rows.
     pub(crate) fn set_totals(&mut self, totals: Totals) {
         self.totals = totals;
     }
 
-    /// Pins the current version of this table's file, so that the table's contents stay readable.
-    /// Call it before saving the tables to disk if that save will remove these contents from the
-    /// file.
+    /// Pins the file's current version. Call this before a checkpoint that removes this table from
+    /// the file.
     pub(crate) fn pin(&mut self) {
         self.base = self.base.as_ref().map(Base::pin);
     }
 
-    /// Releases the version of the file that this copy pins. Only its changes and totals stay
-    /// valid.
+    /// Releases the pinned file version, leaving only the changes and totals valid.
     pub(crate) fn drop_base(&mut self) {
         self.base = None;
     }
 
-    /// Returns the newest in-memory change of each key of the table, in key order. `None` stands
-    /// for a deletion.
+    /// Returns the latest in-memory change to each key in order, with `None` for a deletion.
     pub(crate) fn changes(&self) -> impl Iterator<Item = (Vec<u8>, Option<Bytes>)> {
         let changes = self.newest_changes(Scan::from(None));
         changes.map(|(key, value)| {
@@ -445,9 +430,7 @@ impl Layers {
         })
     }
 
-    /// Drops the in-memory layers of changes that this table shares with `saved`, a copy of it that
-    /// has been written to disk. The file `base` now has the contents of `saved`, and replaces
-    /// those layers.
+    /// Replaces the layers shared with `saved` by `base`, which now stores its contents.
     pub(crate) fn settle(&mut self, saved: &Self, base: Base) {
         let is_saved =
             |layer: &Arc<Layer>| saved.layers.iter().any(|shared| Arc::ptr_eq(shared, layer));
@@ -457,8 +440,7 @@ impl Layers {
     }
 }
 
-/// Looks up `key` in `layers`, a table's in-memory sets of changes, from the newest to the oldest.
-/// Returns `Some(None)` for a deletion, and `None` if no layer has changed the key.
+/// Returns the latest change to `key`, which is `Some(None)` for a deletion.
 fn find<'a>(layers: &'a [Arc<Layer>], key: &Key) -> Option<Option<&'a Value>> {
     layers
         .iter()
@@ -467,7 +449,7 @@ fn find<'a>(layers: &'a [Arc<Layer>], key: &Key) -> Option<Option<&'a Value>> {
         .map(Option::as_ref)
 }
 
-/// Whether these layers or the file have a row for `key`, so that deleting it needs a tombstone.
+/// Whether deleting `key` needs a tombstone to hide a row in these layers or the file.
 #[inline(never)]
 fn has_row(layers: &[Arc<Layer>], base: Option<&Base>, key: &[u8]) -> bool {
     match find(layers, &Key::new(key)) {
@@ -484,7 +466,7 @@ fn fill_gap(gaps: &mut Arc<Gaps>, key: &[u8]) {
     }
 }
 
-/// Removes all changes of a key from these layers, and returns the newest one.
+/// Removes all changes to `key`, and returns the latest.
 #[inline(never)]
 fn take_newest(layers: &mut [Arc<Layer>], key: &Key) -> Option<Option<Value>> {
     layers
@@ -495,5 +477,5 @@ fn take_newest(layers: &mut [Arc<Layer>], key: &Key) -> Option<Option<Value>> {
 
 #[inline]
 fn unshared(layer: &mut Arc<Layer>) -> &mut Layer {
-    Arc::get_mut(layer).expect("only the table itself can share a layer that no copy has")
+    Arc::get_mut(layer).expect("no copy shares this layer")
 }

@@ -1,18 +1,17 @@
-//! The layouts in which a table stores its rows, as the versions of a service come and go
-//! (docs/internals/protocol/snapshots.md#tables).
+//! Tracks the row layouts that a table accumulates across service versions.
 //!
-//! # Contract
-//! A row has no tag. A table has one [`ByteTable`] for each layout instead, and each key is in one
-//! of them. A version with new fields begins a new one, and a `put` moves its row there. The others
-//! keep their bytes, and a *catalog* has for each the [`Mapping`] to the layout in force, with the
-//! defaults.
+//! Rows carry no version tag. Instead, a table has one [`ByteTable`] per layout, and each key is in
+//! exactly one of them. A version that adds fields starts a new one, and `put` moves rows there.
+//! The older ones keep their bytes, and a *catalog* stores the [`Mapping`] from each to the active
+//! layout, including defaults. See docs/internals/protocol/snapshots.md#tables.
 //!
 //! # Invariants
-//! 1. Only `put` encodes a row, in the layout of the version in force.
-//! 2. The catalog changes only at the entry that changes the version, and alike in all programs.
+//! 1. Only `put` encodes rows, always in the active version's layout.
+//! 2. The catalog changes only at the entry that changes the version, and identically in all
+//!    binaries.
 //!
-//! A table may be created during any call, and serde passes no argument down. So the layouts of an
-//! older version in force belong to the thread, and a table keeps the one that it has found there.
+//! Any call may create a table, and serde can't pass arguments down, so the layouts of an older
+//! active version are thread-local. Each table keeps the one it found there.
 
 use std::any::TypeId;
 use std::cell::RefCell;
@@ -27,14 +26,13 @@ use crate::service::schema::{
 };
 use crate::service::{Message, decode, encode, without_paths};
 
-/// Maximum number of rows per stored layout that are decoded as a sanity check. The check runs when
-/// the row type gets new fields, and on restore if a field has no recorded default.
+/// Rows per layout to sanity-check when the row type gains fields, and on restore if a field has no
+/// recorded default.
 pub(crate) const ROWS_CHECKED: usize = 64;
 
-const FITS: &str = "the state of this program extends that of the version in force";
+const COMPATIBLE: &str = "this build's state extends the active version's";
 
-/// The type-erased description of a `Table<K, V>`: its identity, and functions that know `K` and
-/// `V`.
+/// A type-erased description of a `Table<K, V>`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TableType {
     id: TypeId,
@@ -45,8 +43,7 @@ pub(crate) struct TableType {
     rewrite: Rewrite,
 }
 
-/// A function that re-encodes a table row for another service version. It decodes the row with the
-/// first schema mapping, and encodes it with the second.
+/// Decodes a row with the first mapping, and re-encodes it with the second.
 type Rewrite = fn(&[u8], [&Mapping; 2]) -> Result<Vec<u8>, String>;
 
 impl TableType {
@@ -58,31 +55,22 @@ impl TableType {
             check_order: check_order::<K>,
             defaults: Defaults::of::<V>,
             rewrite: |row, [from, to]| {
-                encode_older(
-                    &decode_older::<V>(row, from)?,
-                    to,
-                    NewVariants::Kept,
-                    Vec::new(),
-                )
+                let row = decode_older::<V>(row, from)?;
+                encode_older(&row, to, NewVariants::Kept, Vec::new())
             },
         }
     }
 
-    /// Checks that a table can store the key and value types that `self` describes. The error is a
-    /// sentence fragment meant to follow the table's name, such as "cannot store its pairs: ...".
+    /// Checks that a table can store these types. The error is phrased to follow the table's name.
     pub(crate) fn check(&self) -> Result<(), String> {
-        (self.check_order)(
-            &self
-                .schemas()
-                .map_err(|why| format!("cannot store its pairs: {why}"))?[0],
-        )
+        let schemas = self
+            .schemas()
+            .map_err(|why| format!("cannot store its rows: {why}"))?;
+        (self.check_order)(&schemas[0])
     }
 
-    /// Converts the first `ROWS_CHECKED` stored `rows` between schema versions: decodes each with
-    /// `mappings[0]`, and returns it encoded with `mappings[1]`.
-    ///
-    /// This tests a row type's new fields on real data. Generated test rows are not always enough,
-    /// because a type that validates its input may reject all of them.
+    /// Rewrites the first `ROWS_CHECKED` rows, to test new fields on real data. Generated rows
+    /// aren't enough, because a type that validates its input may reject them all.
     fn rewrite_first(
         &self,
         rows: &ByteTable,
@@ -91,19 +79,19 @@ impl TableType {
         let rewrite = |row: &[u8]| {
             let written = (self.rewrite)(row, mappings).map_err(|why| {
                 format!(
-                    "cannot be read: {why}. A new field needs `#[serde(default)]`, also an \
-                     `Option` with `#[serde(with)]`"
+                    "cannot be read: {why}. A new field needs `#[serde(default)]`, even if it is \
+                     an `Option` with `#[serde(with)]`"
                 )
             })?;
-            Some(written)
-                .filter(|written| (self.rewrite)(row, mappings).as_ref() == Ok(written))
-                .ok_or_else(|| {
-                    "is another one at each read. A default must be constant, and a row must \
-                     contain no `HashMap`"
-                        .to_owned()
-                })
+            if (self.rewrite)(row, mappings).as_ref() != Ok(&written) {
+                let why = "changes each time it is read. Defaults must be constant, and rows must \
+                                       not contain a `HashMap`";
+                return Err(why.to_owned());
+            }
+            Ok(written)
         };
-        // A row may have a table within it, which is a map.
+
+        // Tables nested in a row are encoded as plain maps.
         let rewritten: Result<_, String> = scope::provide(Vec::new(), || {
             rows.iter()
                 .take(ROWS_CHECKED)
@@ -114,18 +102,19 @@ impl TableType {
             .map_err(|why| format!("a stored row of a `{}` {why}", without_paths((self.name)())))
     }
 
-    /// Returns the schemas of the table's key type and value type, in that order.
+    /// Returns the key and row schemas.
     fn schemas(&self) -> Result<Arc<[Schema; 2]>, String> {
         static TRACED: Mutex<BTreeMap<TypeId, Arc<[Schema; 2]>>> = Mutex::new(BTreeMap::new());
-        let traced = || lock(&TRACED);
-        let known = traced().get(&self.id).cloned();
-        let schemas = known.map_or_else(|| (self.trace)().map(Arc::new), Ok)?;
-        Ok(Arc::clone(traced().entry(self.id).or_insert(schemas)))
+        if let Some(schemas) = lock(&TRACED).get(&self.id) {
+            return Ok(Arc::clone(schemas));
+        }
+
+        let schemas = Arc::new((self.trace)()?);
+        Ok(Arc::clone(lock(&TRACED).entry(self.id).or_insert(schemas)))
     }
 }
 
-/// How an older version of the service encodes one type of table, with the mappings of its keys and
-/// rows to this program's types.
+/// How an older version encodes one table type, with mappings to our key and row types.
 #[derive(Debug)]
 struct Layout {
     table: TableType,
@@ -135,13 +124,11 @@ struct Layout {
     rows: Mapping,
 }
 
-/// The row layouts of all table types in the service version that the cluster currently runs, which
-/// may be older than this program's.
+/// The table layouts of the active version, which may be older than ours.
 #[derive(Debug, Default)]
-pub(crate) struct InForce {
+pub(crate) struct ActiveLayouts {
     layouts: Vec<Arc<Layout>>,
-    /// The table types whose rows get new fields. Set only while the upgrade to this version is
-    /// being executed.
+    /// The table types that gain fields. Only set during the upgrade to this version.
     changes: Option<Vec<Change>>,
 }
 
@@ -153,57 +140,53 @@ struct Change {
 }
 
 impl Change {
-    /// Applies this change of a table's row layout to `stored`. Each element of `stored` holds the
-    /// rows written in one earlier layout, and a mapping that converts them. Every mapping is
-    /// extended to produce the new layout, with defaults for new fields.
+    /// Extends the mapping of each stored layout to the new one, recording defaults for the new
+    /// fields.
     fn make(&self, stored: &mut [(ByteTable, Mapping)]) -> Result<(), String> {
         let Self { before, after, .. } = self;
         let mut defaults = self.defaults.clone();
         for (rows, mapping) in &*stored {
-            let rewritten = before
-                .table
-                .rewrite_first(rows, [&mapping.then(&before.rows), &after.rows])?;
-            rewritten
-                .iter()
-                .for_each(|row| defaults.add(&after.row_schema, row));
+            let to_own = mapping.then(&before.rows);
+            for row in before.table.rewrite_first(rows, [&to_own, &after.rows])? {
+                defaults.add(&after.row_schema, &row);
+            }
         }
+
         let change = defaults.into_mapping();
-        if let Some(field) = change
-            .field_without_default()
-            .filter(|_| !stored.is_empty())
+        if let Some(field) = change.field_without_default()
+            && !stored.is_empty()
         {
             tracing::warn!(
                 "the default of the new field `{field}` in the table `{}` is not recorded, \
-                 because the rows that were tried show none, or different ones. Old rows get it \
-                 from the program, so later versions must keep it as it is",
+                 because the sampled rows gave none, or different ones. Old rows get it from the \
+                 running binary, so later versions must not change it",
                 before.name
             );
         }
-        stored
-            .iter_mut()
-            .for_each(|(_, mapping)| *mapping = mapping.then(&change));
+
+        for (_, mapping) in stored {
+            *mapping = mapping.then(&change);
+        }
         Ok(())
     }
 }
 
 thread_local! {
-    static IN_FORCE: RefCell<Option<Arc<InForce>>> = const { RefCell::new(None) };
+    static ACTIVE: RefCell<Option<Arc<ActiveLayouts>>> = const { RefCell::new(None) };
 }
 
-/// Guard that keeps an [`InForce`], the table row layouts of the active service version, installed
-/// on the current thread. Dropping it restores the previous one.
-pub(crate) struct Entered(Option<Arc<InForce>>);
+/// Restores the thread's previous [`ActiveLayouts`] on drop.
+pub(crate) struct Entered(Option<Arc<ActiveLayouts>>);
 
 impl Drop for Entered {
     fn drop(&mut self) {
-        IN_FORCE.set(self.0.take());
+        ACTIVE.set(self.0.take());
     }
 }
 
-impl InForce {
-    /// Finds the row layouts of the tables in the older service version that the cluster still
-    /// runs. `old` is the schema of that version's state. `own` is this program's schema, which
-    /// contains `tables`. `mapping` maps `old` to `own`.
+impl ActiveLayouts {
+    /// Derives the layouts from the active version's state schema `old`, and its `mapping` to our
+    /// `own`.
     pub(crate) fn new(
         [old, own]: [&Schema; 2],
         mapping: &Mapping,
@@ -212,8 +195,8 @@ impl InForce {
         let layout = |&(id, table): &(ShapeId, TableType)| {
             let [key_schema, row_schema] = old.pair_of(mapping.old_table(id)?)?;
             let schemas = table.schemas().ok()?;
-            let keys = compare(&key_schema, &schemas[0], Rules::State).expect(FITS);
-            let rows = compare(&row_schema, &schemas[1], Rules::State).expect(FITS);
+            let keys = compare(&key_schema, &schemas[0], Rules::State).expect(COMPATIBLE);
+            let rows = compare(&row_schema, &schemas[1], Rules::State).expect(COMPATIBLE);
             Some(Arc::new(Layout {
                 table,
                 name: own.place_of(id),
@@ -222,45 +205,45 @@ impl InForce {
                 rows,
             }))
         };
+
         Self {
             layouts: tables.iter().filter_map(layout).collect(),
             changes: None,
         }
     }
 
-    /// Whether any table's keys or rows have a different layout in this program than in the service
-    /// version that the cluster currently runs.
+    /// Whether any table's layout differs from ours.
     pub(crate) fn differs(&self) -> bool {
         self.layouts
             .iter()
             .any(|layout| self.find(layout.table.id).is_some())
     }
 
-    /// Prepares an upgrade of the service's tables from this version's row layouts to those of
-    /// `next`. Returns the new layouts, together with the conversions for existing rows. While the
-    /// result is set as the current thread's layouts, each table is converted as it is
-    /// deserialized.
+    /// Returns the layouts of `next`, plus the conversions from these. While the result is entered,
+    /// tables are converted as they are deserialized.
     pub(crate) fn change_to(&self, next: &Self) -> Self {
         let change = |before: &Arc<Layout>| {
-            // Both schemas are from the log, so that all programs write the same catalog.
+            // Both schemas come from the log, so all binaries write the same catalog.
             let after = next
                 .layouts
                 .iter()
                 .find(|after| after.table.id == before.table.id)?;
-            let change = compare(&before.row_schema, &after.row_schema, Rules::State).expect(FITS);
+            let change =
+                compare(&before.row_schema, &after.row_schema, Rules::State).expect(COMPATIBLE);
+            if !change.has_new_fields() {
+                return None;
+            }
+
             let schemas = [&before.row_schema, &after.row_schema];
             let to_own = [&before.rows, &after.rows];
-            let defaults = (before.table.defaults)(
-                Some(change).filter(Mapping::has_new_fields)?,
-                schemas,
-                to_own,
-            );
+            let defaults = (before.table.defaults)(change, schemas, to_own);
             Some(Change {
                 before: Arc::clone(before),
                 after: Arc::clone(after),
                 defaults,
             })
         };
+
         Self {
             layouts: next.layouts.clone(),
             changes: Some(self.layouts.iter().filter_map(change).collect()),
@@ -268,11 +251,10 @@ impl InForce {
     }
 
     pub(crate) fn enter(self: &Arc<Self>) -> Entered {
-        Entered(IN_FORCE.replace(Some(Arc::clone(self))))
+        Entered(ACTIVE.replace(Some(Arc::clone(self))))
     }
 
-    /// Returns the row layout that the cluster's active service version uses for the table type
-    /// `id`. `None` if it equals this program's layout.
+    /// Returns the layout of table type `id`, unless it equals ours.
     fn find(&self, id: TypeId) -> Option<&Arc<Layout>> {
         self.layouts.iter().find(|layout| {
             layout.table.id == id && layout.keys.added().or(layout.rows.added()).is_some()
@@ -280,49 +262,37 @@ impl InForce {
     }
 }
 
-/// Whether this thread is executing a call of the service while the cluster still runs an older
-/// version of the service than this program has.
+/// Whether this thread is in a service call under an older active version.
 #[inline]
-pub(super) fn is_older_in_force() -> bool {
-    IN_FORCE.with_borrow(Option::is_some)
+pub(super) fn is_older_active() -> bool {
+    ACTIVE.with_borrow(Option::is_some)
 }
 
-/// The extra state that a table needs when the row layout differs between service versions, such as
-/// rows in earlier layouts. Most tables need none of it.
+/// Extra state for a table whose row layout differs between versions. Most tables have none.
 #[derive(Clone, Default)]
 pub(super) struct Layouts {
-    /// The table's row layout in the service version that the cluster currently runs; `None` if it
-    /// equals this program's own layout.
-    in_force: Option<Arc<Layout>>,
-    /// The table's rows that are stored in the layouts of earlier service versions, newest layout
-    /// first. Each group has the mapping that converts its rows to this program's layout.
+    /// `None` if the active layout equals ours.
+    active: Option<Arc<Layout>>,
+    /// Rows in earlier layouts, newest first, each with its mapping to ours.
     earlier: Vec<(ByteTable, Arc<Mapping>)>,
-    /// For each earlier version of the row type, the encoded mapping that converts its rows to the
-    /// version that the cluster runs. The key of each mapping is the position of that earlier
-    /// version in the field `earlier`.
+    /// Encoded mappings from each earlier layout to the active one, keyed by index in `earlier`.
     catalog: ByteTable,
-    /// Keys of the rows that the cluster's active service version cannot decode, each with the
-    /// reason.
+    /// Keys of rows that the active version can't decode, with the reason.
     premature: ByteTable,
 }
 
 impl Layouts {
-    /// Creates the metadata that tracks in which versions of the row type a table's rows are
-    /// encoded. Called when the table gets its first row. Returns `None` if no metadata is needed,
-    /// because the cluster's active service version encodes rows exactly as this program does.
+    /// Called for a table's first row. Returns `None` if the active layout equals ours.
     pub(super) fn of_new(table: TableType) -> Option<Box<Self>> {
-        let in_force =
-            IN_FORCE.with_borrow(|in_force| in_force.as_ref()?.find(table.id).cloned())?;
+        let active = ACTIVE.with_borrow(|active| active.as_ref()?.find(table.id).cloned())?;
         Some(Box::new(Self {
-            in_force: Some(in_force),
+            active: Some(active),
             ..Self::default()
         }))
     }
 
-    /// Reassembles a table from the `parts` that [`Self::register`] has recorded. These hold the
-    /// table's rows, grouped by the version of the row type (layout) in which they are encoded. If
-    /// a service upgrade is adding fields to the row type, the existing rows are not re-encoded,
-    /// but become a group with an earlier layout.
+    /// Reassembles a table recorded by [`Self::register`]. If an upgrade is adding fields, the
+    /// existing rows become an earlier layout instead of being re-encoded.
     pub(super) fn restore(
         table: TableType,
         parts: scope::Parts,
@@ -333,19 +303,17 @@ impl Layouts {
             premature,
         } = parts;
         let mut others = others.into_iter();
-        let thread = IN_FORCE.with_borrow(Option::clone).unwrap_or_default();
-        let in_force = thread.find(table.id).cloned();
+        let thread = ACTIVE.with_borrow(Option::clone).unwrap_or_default();
+        let active = thread.find(table.id).cloned();
+
         let mut catalog = others.next().unwrap_or_default();
         let mapping =
             |at: u32| decode::<Mapping>(&catalog.get(&at.to_be_bytes()).unwrap_or_default());
         let stored = others.zip(0..).map(|(rows, at)| Ok((rows, mapping(at)?)));
         let mut stored = stored.collect::<Result<Vec<_>, String>>()?;
-        if let Some(change) = thread
-            .changes
-            .iter()
-            .flatten()
-            .find(|change| change.before.table.id == table.id)
-        {
+
+        let mut changes = thread.changes.iter().flatten();
+        if let Some(change) = changes.find(|change| change.before.table.id == table.id) {
             stored.insert(0, (std::mem::take(&mut pairs), Mapping::default()));
             stored.retain(|(rows, _)| !rows.is_empty());
             change.make(&mut stored)?;
@@ -354,32 +322,32 @@ impl Layouts {
                 catalog.set(&at.to_be_bytes(), &encode(mapping));
             }
         }
-        if in_force.is_none() && stored.is_empty() {
+        if active.is_none() && stored.is_empty() {
             return Ok((pairs, None));
         }
+
         let own = &table.schemas()?[1];
-        let to_own = in_force
-            .as_ref()
-            .map_or_else(|| compare(own, own, Rules::State), |it| Ok(it.rows.clone()))?;
+        let to_own = match &active {
+            Some(layout) => layout.rows.clone(),
+            None => compare(own, own, Rules::State)?,
+        };
         let earlier = stored
             .into_iter()
             .map(|(rows, mapping)| (rows, Arc::new(mapping.then(&to_own))))
             .collect();
-        let premature = premature
-            .filter(|_| in_force.is_some() && thread.changes.is_none())
-            .unwrap_or_default();
+        let premature = match premature {
+            Some(keys) if active.is_some() && thread.changes.is_none() => keys,
+            _ => ByteTable::new(),
+        };
         let layouts = Self {
-            in_force,
+            active,
             earlier,
             catalog,
             premature,
         };
-        for (rows, mapping) in layouts
-            .mapping()
-            .map(|mapping| (&pairs, mapping))
-            .into_iter()
-            .chain(layouts.earlier())
-        {
+
+        let current = layouts.mapping().map(|mapping| (&pairs, mapping));
+        for (rows, mapping) in current.into_iter().chain(layouts.earlier()) {
             if mapping.field_without_default().is_some() {
                 table.rewrite_first(rows, [mapping, &Mapping::default()])?;
             }
@@ -387,41 +355,40 @@ impl Layouts {
         Ok((pairs, Some(Box::new(layouts))))
     }
 
-    /// Registers a table with the thread-local [scope] that collects all tables while the service's
-    /// state is serialized. `pairs` are the table's rows; any further rows that `self` stores for
-    /// the table are registered with them. Returns the number to serialize in place of the table,
-    /// or `None` if no such scope is active.
+    /// Calls [`scope::register`] with `pairs` and the auxiliary tables.
     pub(super) fn register(&self, pairs: &ByteTable) -> Option<u64> {
-        let name = self.in_force.as_ref().map_or("", |layout| &layout.name);
-        scope::register(
-            pairs,
-            &Vec::from_iter(self.hashed()),
-            Some((name, &self.premature)).filter(|it| !it.1.is_empty()),
-        )
+        let name = self.active.as_ref().map_or("", |layout| &layout.name);
+        let premature = if self.premature.is_empty() {
+            None
+        } else {
+            Some((name, &self.premature))
+        };
+        scope::register(pairs, &Vec::from_iter(self.hashed()), premature)
     }
 
-    /// Iterates over the internal tables that the state hash must cover besides the main table.
-    /// They hold the rows that are still in the formats of earlier service versions, and the
-    /// mappings that convert those rows. Empty if there are no earlier formats.
+    /// Iterates over the auxiliary tables covered by the state hash: the catalog and the earlier
+    /// layouts, if there are any.
     pub(super) fn hashed(&self) -> impl Iterator<Item = &ByteTable> {
-        (!self.earlier.is_empty())
-            .then_some(&self.catalog)
+        let catalog = if self.earlier.is_empty() {
+            None
+        } else {
+            Some(&self.catalog)
+        };
+        catalog
             .into_iter()
             .chain(self.earlier.iter().map(|(rows, _)| rows))
     }
 
-    /// Returns the mapping between the row layout of the cluster's active service version and this
-    /// program's row type. `None` if both have the same fields.
+    /// Returns the mapping from the active row layout to ours, unless their fields are the same.
     #[inline]
     pub(super) fn mapping(&self) -> Option<&Mapping> {
-        self.in_force
+        self.active
             .as_ref()
             .map(|layout| &layout.rows)
             .filter(|rows| rows.has_new_fields())
     }
 
-    /// Returns the rows that are still encoded as in earlier versions of the service. Each group of
-    /// rows comes with the mapping from its schema to this program's.
+    /// Iterates over the nonempty earlier layouts.
     pub(super) fn earlier(&self) -> impl Iterator<Item = (&ByteTable, &Mapping)> {
         self.earlier
             .iter()
@@ -429,39 +396,38 @@ impl Layouts {
             .map(|(rows, mapping)| (rows, &**mapping))
     }
 
-    /// Returns a copy of the table's rows in earlier layouts and of their metadata, for a long read
-    /// that runs alongside writes. See [`ByteTable::read_view`].
+    /// See [`ByteTable::read_view`].
     pub(super) fn read_view(&self) -> Option<Self> {
         let earlier = self
             .earlier
             .iter()
             .map(|(rows, mapping)| Some((rows.read_view()?, Arc::clone(mapping))));
-        let in_force = self.in_force.clone();
+        let active = self.active.clone();
         let catalog = self.catalog.clone();
         Some(Self {
-            in_force,
+            active,
             earlier: earlier.collect::<Option<_>>()?,
             catalog,
             premature: ByteTable::new(),
         })
     }
 
-    /// Encodes a row in the format of the service version that the cluster currently runs, which
-    /// may be older than this program's. If that version would be unable to decode the key or the
-    /// row, also adds the key to the set `premature`.
+    /// Encodes a row in the active layout, marking it as premature if the active version couldn't
+    /// decode it or its key.
     pub(super) fn encode<K: serde::Serialize + ?Sized, V: Message>(
         &mut self,
-        (key, bytes): (&K, &[u8]),
+        key: &K,
+        encoded_key: &[u8],
         row: &V,
     ) -> Vec<u8> {
-        self.forget_premature(bytes);
-        let Some(layout) = &self.in_force else {
+        self.forget_premature(encoded_key);
+        let Some(layout) = &self.active else {
             return encode(row).into();
         };
         let checked = encode_older(&key, &layout.keys, NewVariants::Refused, Vec::new())
             .and_then(|_| encode_older(row, &layout.rows, NewVariants::Refused, Vec::new()));
         checked.unwrap_or_else(|why| {
-            self.premature.set(bytes, why.as_bytes());
+            self.premature.set(encoded_key, why.as_bytes());
             encode_older(row, &layout.rows, NewVariants::Kept, Vec::new())
                 .unwrap_or_else(|why| panic!("a row of a table cannot be encoded: {why}"))
         })
@@ -473,24 +439,20 @@ impl Layouts {
         }
     }
 
-    /// Looks up `key` among the rows that are still stored in the layout of an earlier service
-    /// version, and decodes its row.
     #[inline(never)]
     pub(super) fn get_earlier<V: Message>(&self, key: &[u8]) -> Option<V> {
         self.earlier()
             .find_map(|(rows, mapping)| Some(decode_older_row(&rows.get_pinned(key)?, mapping)))
     }
 
-    /// Deletes `key` from the rows that are still stored in the layout of an earlier service
-    /// version. Returns the encoded row, and the mapping that is needed to decode it.
+    /// Deletes `key` from the earlier layouts, and returns its encoded row and mapping.
     pub(super) fn delete_earlier(&mut self, key: &[u8]) -> Option<(bytes::Bytes, &Mapping)> {
         let mut filled = self.earlier.iter_mut().filter(|(rows, _)| !rows.is_empty());
         filled.find_map(|(rows, mapping)| Some((rows.delete(key)?, &**mapping)))
     }
 }
 
-/// Decodes a table row. Without a `mapping`, the row has this program's current type. With one, the
-/// row was written in an older layout, and `mapping` converts it.
+/// Decodes a row, from an older layout if there is a `mapping`.
 #[inline]
 pub(super) fn decode_row<V: Message>(bytes: &[u8], mapping: Option<&Mapping>) -> V {
     match mapping {

@@ -1,8 +1,8 @@
-//! [`Meter`]: the total size of a replica's tables, which the leader compares with the quota.
+//! Tracks the total size of a replica's tables, which the leader compares with the quota.
 //!
-//! Finding the tables in a state means serializing it, which is too slow after each write. So a
-//! table attaches itself to the meter of the thread that first changes it, and reports its size
-//! there until it is dropped.
+//! Finding the tables means serializing the state, which is too slow to do after every write.
+//! Instead, each table attaches itself to the meter of the thread that first changes it, and
+//! reports its size there until dropped.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -33,7 +33,6 @@ impl Meter {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Records that the usage of one table has changed.
     #[inline]
     pub(super) fn update(&self, before: u64, after: u64) {
         // Workers share the counter, so an overwrite of equal size should not contend for it.

@@ -1,5 +1,3 @@
-//! A table whose values change their type step by step: [`MigratingTable`].
-
 use std::fmt;
 use std::ops::{Bound, RangeBounds};
 use std::time::Duration;
@@ -13,37 +11,32 @@ use super::{ByteTable, Pairs, Range, StartsWith, Table, undo};
 use crate::mixing::mix;
 use crate::service::{Context, MIGRATION_TIMER, Message, encode};
 
-/// Maximum number of pairs that one migration step converts.
 const STEP_PAIRS_MAX: usize = 128;
-/// Size in bytes at which a migration step stops converting further pairs.
 const STEP_BYTES_MAX: usize = 128 << 10;
-/// Pause between two steps of converting a table's values to their new type, measured by the
-/// timestamps of log entries. The service executes requests meanwhile.
+/// Log time between steps, during which the service executes requests.
 const STEP_PAUSE: Duration = Duration::from_millis(5);
 
-/// A [`Table`] whose values are changing from the type `Old` to the type `New`.
+/// A [`Table`] whose rows are being converted from `Old` to `New` in the background.
 ///
-/// `docs/guide/tables.md` in the source repository has an example.
+/// A [migration](crate::Service::migration) runs within a single log entry, so it can't afford to
+/// read a large table. Instead, wrap the table in this type, which is instant. All rows then appear
+/// as `New`, while [`migrate`](Self::migrate) converts the stored ones in small steps. Progress is
+/// replicated state, so it survives restarts.
 ///
-/// A [migration](crate::Service::migration) runs within one log entry, so it must not read a large
-/// table. It wraps the table in this type instead, which takes no time. From then on all values
-/// appear as `New`, and [`migrate`](Self::migrate) converts the stored ones in steps. The progress
-/// is a part of the replicated state, so it survives a restart. A new field with a default needs
-/// none of this.
+/// You don't need this just to add a field with a default. For an example, see
+/// `docs/guide/tables.md` in the source repository.
 #[derive(Serialize, Deserialize)]
 #[serde(bound = "K: Message + Ord, Old: Message, New: Message")]
 pub struct MigratingTable<K, Old, New> {
-    /// The key-value pairs whose values are still to be converted from `Old` to `New`. No key is in
-    /// both `old` and `new`.
+    /// Rows not converted yet. Disjoint from `new`.
     old: Table<K, Old>,
     new: Table<K, New>,
-    /// The last converted key, from which the next step searches.
+    /// The last converted key, after which the next step resumes.
     last: Option<Vec<u8>>,
 }
 
 impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K, Old, New> {
-    /// Creates a table from `old`, the table of the service's previous version. Its values are
-    /// converted from `Old` to `New` later, step by step.
+    /// Wraps a table from the service's previous version, without converting any rows yet.
     pub fn new(old: Table<K, Old>) -> Self {
         Self {
             old,
@@ -52,20 +45,21 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
         }
     }
 
-    /// Runs one step of the migration if one is due: converts up to 128 values from the old type to
-    /// the new one. Then sets [`MIGRATION_TIMER`] for the next step.
+    /// Converts up to 128 rows if a step is due, and schedules the next step with
+    /// [`MIGRATION_TIMER`].
     ///
-    /// Call it in [`apply`](crate::Service::apply) to start the migration, and in
-    /// [`timer`](crate::Service::timer) to continue it. It does nothing while that timer is
-    /// pending, or once the migration is complete. All tables share the timer, so they migrate one
-    /// after the other.
+    /// Call this from [`apply`](crate::Service::apply) to start the migration, and from
+    /// [`timer`](crate::Service::timer) to continue it. It is a no-op while that timer is pending
+    /// and once the migration is complete. All tables share the timer, so they migrate one at a
+    /// time.
     pub fn migrate<E>(&mut self, context: &mut Context<'_, E>) {
         if self.is_complete() || context.effects().timers.get(MIGRATION_TIMER).is_some() {
             return;
         }
+
         self.step();
         if !self.is_complete() {
-            // Without room for a timer, each write takes a step.
+            // If we're out of timers, each write runs a step instead.
             _ = context.set_any_timer(MIGRATION_TIMER, context.now() + STEP_PAUSE);
         }
     }
@@ -84,29 +78,29 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
             bytes += key.len() + len;
             pairs.push((key, row));
         }
+
         for (key, row) in pairs {
             self.old.remove(&key);
             self.new.store(&decode_key::<K>(&key), &New::from(row));
-            // A failed transaction would bring the pair back, and leave this field as it is.
+            // A rollback would restore the row but not this field.
             if !guard!("migration-step-in-transaction", undo::is_recording()) {
                 self.last = Some(key.into());
             }
         }
     }
 
-    /// Number of pairs that are still to be converted.
+    /// Returns the number of rows that haven't been converted yet.
     pub fn remaining(&self) -> u64 {
         self.old.len()
     }
 
-    /// Whether all rows of the table have been converted from the `Old` value type to the `New`
-    /// one.
+    /// Returns whether all rows have been converted.
     pub fn is_complete(&self) -> bool {
         self.old.is_empty()
     }
 
-    /// Returns a plain table, for the migration to a later version. It converts the
-    /// [remaining](Self::remaining) pairs at once.
+    /// Converts all [remaining](Self::remaining) rows immediately and returns a plain table, for
+    /// use in a later version's migration.
     pub fn into_table(mut self) -> Table<K, New> {
         while !self.is_complete() {
             self.step();
@@ -114,42 +108,42 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
         self.new
     }
 
-    /// Returns a copy of the value of a key.
+    /// Returns a copy of the row for `key`.
     pub fn get<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> Option<New> {
         self.new
             .get(key)
             .or_else(|| self.old.get(key).map(New::from))
     }
 
-    /// Sets the value of a key.
+    /// Inserts or replaces the row for `key`.
     pub fn put<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&mut self, key: &Q, value: &New) {
         self.old.delete(key);
         self.new.put(key, value);
     }
 
-    /// Deletes the value of a key, and returns it.
+    /// Deletes the row for `key`, and returns it.
     pub fn delete<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&mut self, key: &Q) -> Option<New> {
         self.new
             .delete(key)
             .or_else(|| self.old.delete(key).map(New::from))
     }
 
-    /// Whether a key has a value.
+    /// Returns whether there is a row for `key`.
     pub fn contains<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> bool {
         self.new.contains(key) || self.old.contains(key)
     }
 
-    /// Iterates over the pairs in a range of keys, in their order.
+    /// Iterates over the rows in a key range, in key order.
     pub fn range(&self, keys: impl RangeBounds<K>) -> Range<'_, K, New> {
         self.select(between(keys))
     }
 
-    /// Iterates over all pairs, in the order of their keys.
+    /// Iterates over all rows in key order.
     pub fn iter(&self) -> Range<'_, K, New> {
         self.range(..)
     }
 
-    /// Iterates over the pairs whose keys begin with `prefix`; see [`Table::with_prefix`].
+    /// Iterates over the rows whose keys start with `prefix`. See [`Table::with_prefix`].
     pub fn with_prefix<Q: ToOwned + Serialize + ?Sized>(&self, prefix: &Q) -> Range<'_, K, New>
     where
         K: StartsWith<Q::Owned>,
@@ -165,19 +159,17 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
         Range::new(self.new.sources(&select, decode_row).chain(old))
     }
 
-    /// Length of all encoded keys and values in bytes, whether they still have the old value type
-    /// or the new one; see [`Table::size`].
+    /// Returns the encoded size of all keys and rows, converted or not. See [`Table::size`].
     pub fn size(&self) -> u64 {
         self.old.size() + self.new.size()
     }
 
-    /// Hash of all pairs; see [`Table::state_hash`].
+    /// Returns a hash of all rows. See [`Table::state_hash`].
     pub fn state_hash(&self) -> u64 {
         mix(&[self.old.state_hash(), self.new.state_hash()])
     }
 
-    /// Returns a frozen copy of this table for a long-running read, or `None` while earlier copies
-    /// are slowing the table down. See [`Table::read_view`].
+    /// Returns a copy for a slow read. See [`Table::read_view`].
     pub fn read_view(&self) -> Option<Self> {
         Some(Self {
             old: self.old.read_view()?,
@@ -186,17 +178,17 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
         })
     }
 
-    /// Number of pairs.
+    /// Returns the number of rows.
     pub fn len(&self) -> u64 {
         self.old.len() + self.new.len()
     }
 
-    /// Whether there is no pair.
+    /// Returns whether the table has no rows.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Asks another thread to read a key from the disk; see [`Table::prefetch`].
+    /// Starts loading `key` from disk in the background. See [`Table::prefetch`].
     pub fn prefetch<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) {
         self.old.prefetch(key);
         self.new.prefetch(key);
@@ -245,7 +237,7 @@ impl<'a, K: Message + Ord, Old: Message, New: Message + From<Old>> IntoIterator
     }
 }
 
-/// Tables are equal if their keys and converted values have equal encodings.
+/// Tables are equal if their keys and converted rows have the same encodings.
 impl<K: Message + Ord, Old: Message, New: Message + From<Old>> PartialEq
     for MigratingTable<K, Old, New>
 {

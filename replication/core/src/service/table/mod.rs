@@ -1,23 +1,23 @@
-//! Ordered maps in the state of a service, which may be larger than memory
-//! (docs/internals/protocol/snapshots.md#tables).
+//! Ordered maps in a service's state, which may be larger than memory.
 //!
-//! A [`Table`] is a field of a service. Without a data directory all its pairs are in memory. A
-//! durable node keeps only the recent changes there, and the rest in the file of an [`Engine`].
-//! [`crate::table`] writes that file, and has the invariants.
+//! A [`Table`] is a field of a service. Without a data directory, all its rows are in memory. A
+//! durable node keeps only recent changes there, and the rest in an [`Engine`] file.
+//! [`crate::table`] writes that file and documents the invariants. See
+//! docs/internals/protocol/snapshots.md#tables.
 //!
-//! Tables are a part of `service`, because each needs the other: the schema of a state names its
-//! tables, and a table has a schema for its rows.
+//! Tables live in `service` because the two depend on each other: a state's schema lists its
+//! tables, and each table has a row schema.
 //!
-//! | module | task |
+//! | Module | Purpose |
 //! |---|---|
-//! | `typed`, `migrating`, `bytewise`, `range` | the tables that a service uses |
-//! | `key_codec`, `layout` | the stored form of keys, and of the rows of each version |
-//! | `undo` | takes the changes of a failed transaction back |
-//! | `layers`, `key`, `file` | the changes in memory, on top of the file |
-//! | `page`, `gaps` | range scans, and the deleted rows that they can jump over |
-//! | `scope` | finds the tables of a service while serde writes or reads its state |
-//! | `meter` | adds up the sizes of the tables, for the quota |
-//! | `engine` | the traits that a storage engine implements |
+//! | `typed`, `migrating`, `bytewise`, `range` | The public API |
+//! | `key_codec`, `layout` | Encoding of keys, and of each version's rows |
+//! | `undo` | Transaction rollback |
+//! | `layers`, `key`, `file` | In-memory changes on top of the file |
+//! | `page`, `gaps` | Range scans that skip tombstones |
+//! | `scope` | Finding tables during (de)serialization |
+//! | `meter` | Quota accounting |
+//! | `engine` | Storage engine traits |
 
 pub(crate) mod bytewise;
 mod engine;
@@ -41,7 +41,7 @@ pub use engine::{
     Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, TableSize, Version, Visit,
 };
 pub use file::UNREADABLE;
-pub(crate) use layout::{Entered, InForce, TableType};
+pub(crate) use layout::{ActiveLayouts, Entered, TableType};
 pub(crate) use meter::Meter;
 pub use migrating::MigratingTable;
 pub use range::{Range, StartsWith};
@@ -49,5 +49,5 @@ pub use scope::{Summary, copy_state};
 pub use typed::Table;
 pub(crate) use undo::UndoLog;
 
-/// Name under which a table appears in the schema of a state.
+/// Identifies tables in a schema.
 pub(crate) const TYPE_NAME: &str = "hovercraft::Table";

@@ -1,20 +1,18 @@
-//! [`Page`]: the next rows of a range scan, and the deleted rows that the scan has passed.
-
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-/// Number of consecutive deleted rows that are worth a [gap](super::gaps). Jumping over one takes a
-/// seek, which costs about as much as visiting this many.
+/// Consecutive tombstones that justify a [gap](super::gaps). Skipping one takes a seek, which costs
+/// about as much as visiting this many.
 const GAP_ROWS_MIN: usize = 16;
 
-/// Bytes per requested row at which a page ends early, so that large rows are not read ahead.
+/// Ends a page early at this many bytes per requested row, to avoid reading large rows ahead.
 const BYTES_PER_ROW_MAX: usize = 4 << 10;
 
-/// Collects the first rows of a range, in the direction of the scan.
+/// Collects the next rows of a range scan.
 ///
-/// The caller may need only one row. So a page that has any ends where deleted rows begin, and the
-/// cost of passing them falls on the caller that asks for more.
+/// The caller may need only one row, so a nonempty page stops at a run of tombstones rather than
+/// paying to skip it.
 #[derive(Debug)]
 pub(super) struct Page {
     rows: Vec<(Bytes, Bytes)>,
@@ -22,9 +20,9 @@ pub(super) struct Page {
     bytes: usize,
     /// Whether the range may have more rows.
     is_cut: bool,
-    /// Number of deleted rows since the last row.
+    /// Tombstones since the last row.
     deleted: usize,
-    /// Number of deleted rows before the first row, and the key of the last one.
+    /// Tombstones before the first row.
     skipped: usize,
     last_skipped: Vec<u8>,
 }
@@ -42,8 +40,7 @@ impl Page {
         }
     }
 
-    /// Adds the next key, whose `value` is `None` if its row is deleted. Breaks if the page is
-    /// complete.
+    /// Adds a row, or a tombstone if `value` is `None`. Breaks once the page is complete.
     pub(super) fn visit(&mut self, key: &[u8], value: Option<&[u8]>) -> ControlFlow<()> {
         match value {
             Some(value) => {
@@ -63,6 +60,7 @@ impl Page {
                 self.is_cut = self.deleted >= GAP_ROWS_MIN;
             }
         }
+
         if self.is_cut {
             ControlFlow::Break(())
         } else {
@@ -70,20 +68,25 @@ impl Page {
         }
     }
 
-    /// Whether the scan has just passed enough deleted rows to look for a known gap.
+    /// Whether we've just passed enough tombstones to look for a known gap.
     pub(super) fn should_jump(&self) -> bool {
         self.rows.is_empty() && self.skipped.is_multiple_of(GAP_ROWS_MIN)
     }
 
-    /// The last deleted key before the first row, if those rows are worth a gap.
+    /// Returns the last tombstone before the first row, if there were enough for a gap.
     pub(super) fn gap_end(&self) -> Option<&[u8]> {
-        (self.skipped >= GAP_ROWS_MIN).then_some(&self.last_skipped)
+        if self.skipped < GAP_ROWS_MIN {
+            return None;
+        }
+        Some(&self.last_skipped)
     }
 
-    /// The key after which the scan continues, or `None` if this page completes the range.
+    /// Returns the key to resume after, or `None` if the range is exhausted.
     pub(super) fn last_key(&self) -> Option<&[u8]> {
-        let (key, _) = self.rows.last()?;
-        self.is_cut.then_some(&key[..])
+        if !self.is_cut {
+            return None;
+        }
+        self.rows.last().map(|(key, _)| &key[..])
     }
 
     pub(super) fn into_rows(self) -> Vec<(Bytes, Bytes)> {

@@ -1,10 +1,9 @@
-//! The hash of a key with its value: SipHash-1-3 of both, keyed by the length of the key.
+//! Hashes a row with SipHash-1-3, keyed by the length of its key.
 //!
-//! It is written by hand because every replica computes it for every write. A library's hasher
-//! buffers its input between calls, and so needs 50 % more instructions for a short pair.
+//! This is handwritten because every replica runs it on every write. A library hasher buffers input
+//! between calls, which takes 50% more instructions for a small row.
 
-/// Returns the hash of a key-value pair. Replicas compare this hash and backups contain it, so the
-/// function must never change.
+/// Replicas compare this hash and backups store it, so it must never change.
 pub(super) fn pair_hash(key: &[u8], value: &[u8]) -> u64 {
     let k0 = key.len() as u64;
     let mut state = [
@@ -14,12 +13,13 @@ pub(super) fn pair_hash(key: &[u8], value: &[u8]) -> u64 {
         0x7465_6462_7974_6573,
     ];
     let mut last = ((key.len() + value.len()) as u64) << 56;
+
     let end = absorb_words(&mut state, key);
     let mut value = value;
     if !end.is_empty() {
-        // The value completes the last word of the key, if it is long enough.
-        let front;
-        (front, value) = value.split_at(value.len().min(8 - end.len()));
+        // Fill up the key's last word from the value.
+        let (front, rest) = value.split_at(value.len().min(8 - end.len()));
+        value = rest;
         let word = word_of(end) | word_of(front) << (8 * end.len());
         if end.len() + front.len() == 8 {
             absorb(&mut state, word)
@@ -28,19 +28,22 @@ pub(super) fn pair_hash(key: &[u8], value: &[u8]) -> u64 {
         }
     }
     last |= word_of(absorb_words(&mut state, value));
+
     absorb(&mut state, last);
     state[2] ^= 0xff;
-    (0..3).for_each(|_| round(&mut state));
+    for _ in 0..3 {
+        round(&mut state);
+    }
     state.into_iter().fold(0, |all, one| all ^ one)
 }
 
-/// Feeds all whole 8-byte words of `bytes` into the hash state, and returns the remaining bytes.
+/// Absorbs all whole 8-byte words, and returns the remainder.
 #[inline(always)]
 fn absorb_words<'a>(state: &mut [u64; 4], bytes: &'a [u8]) -> &'a [u8] {
     let (words, rest) = bytes.as_chunks();
-    words
-        .iter()
-        .for_each(|word| absorb(state, u64::from_le_bytes(*word)));
+    for word in words {
+        absorb(state, u64::from_le_bytes(*word));
+    }
     rest
 }
 
@@ -53,10 +56,15 @@ fn absorb(state: &mut [u64; 4], word: u64) {
 
 #[inline(always)]
 fn round([a, b, c, d]: &mut [u64; 4]) {
-    (*a, *c) = (a.wrapping_add(*b), c.wrapping_add(*d));
-    (*b, *d) = (b.rotate_left(13) ^ *a, d.rotate_left(16) ^ *c);
-    (*a, *c) = (a.rotate_left(32).wrapping_add(*d), c.wrapping_add(*b));
-    (*b, *d) = (b.rotate_left(17) ^ *c, d.rotate_left(21) ^ *a);
+    *a = a.wrapping_add(*b);
+    *c = c.wrapping_add(*d);
+    *b = b.rotate_left(13) ^ *a;
+    *d = d.rotate_left(16) ^ *c;
+
+    *a = a.rotate_left(32).wrapping_add(*d);
+    *c = c.wrapping_add(*b);
+    *b = b.rotate_left(17) ^ *c;
+    *d = d.rotate_left(21) ^ *a;
     *c = c.rotate_left(32);
 }
 

@@ -1,5 +1,3 @@
-//! Iteration over the pairs of a table: [`Range`].
-
 use std::fmt;
 use std::marker::PhantomData;
 
@@ -10,11 +8,12 @@ use super::key_codec::{decode_key, encode_key};
 use crate::service::Message;
 use crate::service::schema::Mapping;
 
-/// A key that begins with a `Prefix`, for [`Table::with_prefix`](super::Table::with_prefix).
+/// Marks a key type that starts with `Prefix`, for
+/// [`Table::with_prefix`](super::Table::with_prefix).
 ///
-/// A tuple of up to five parts begins with its first part, and with the tuple of its first two or
-/// more. Implement it for a struct of your own with the type of its first field, or a tuple of its
-/// first fields.
+/// Tuples of up to five elements implement this for their first element and for each longer prefix.
+/// For your own struct, implement it with the type of the first field, or a tuple of the leading
+/// fields.
 pub trait StartsWith<Prefix> {}
 
 macro_rules! starts_with {
@@ -31,28 +30,28 @@ starts_with!(A, B, C: A, (A, B));
 starts_with!(A, B, C, D: A, (A, B), (A, B, C));
 starts_with!(A, B, C, D, E: A, (A, B), (A, B, C), (A, B, C, D));
 
-/// Iterator over pairs of a table in the order of their keys, from either end. It reads only as
-/// many as are taken from it.
+/// A lazy, double-ended iterator over the rows of a table, in key order.
 ///
 /// ```
 /// # use hovercraft_core::table::Table;
-/// let orders: Table<(String, u64), ()> = (1..=5).map(|number| (("ada".to_owned(), number), ())).collect();
-/// let page = |last| Vec::from_iter(orders.with_prefix("ada").after(last).take(2).map(|(key, ())| key));
+/// let orders: Table<(String, u64), ()> =
+///     (1..=5).map(|number| (("ada".to_owned(), number), ())).collect();
+/// let page = |last| {
+///     let rows = orders.with_prefix("ada").after(last).take(2);
+///     Vec::from_iter(rows.map(|(key, ())| key))
+/// };
 /// let last = page(None).pop();
 /// assert_eq!(page(last), [("ada".to_owned(), 3), ("ada".to_owned(), 4)]);
 /// ```
 #[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct Range<'a, K, V> {
     first: Source<'a, V>,
-    /// Further iterators over the table's rows, such as those still stored in the encoding of an
-    /// earlier version. Their rows are merged with those of `first`. No key occurs in two
-    /// iterators.
+    /// Merged with `first`, such as rows in earlier layouts. No key occurs in two sources.
     others: Vec<Source<'a, V>>,
     key: PhantomData<fn() -> K>,
 }
 
-/// An iterator over those rows of a table that are stored in one version of the row format,
-/// together with their decoder.
+/// The rows stored in one layout, and how to decode them.
 pub(super) struct Source<'a, V> {
     pairs: Pairs<'a>,
     mapping: Option<&'a Mapping>,
@@ -73,7 +72,7 @@ impl<'a, V> Source<'a, V> {
 
 impl<'a, K: Message, V> Range<'a, K, V> {
     pub(super) fn new(mut sources: impl Iterator<Item = Source<'a, V>>) -> Self {
-        let first = sources.next().expect("every table has the layout in force");
+        let first = sources.next().expect("every table has the active layout");
         Self {
             first,
             others: sources.collect(),
@@ -81,22 +80,25 @@ impl<'a, K: Message, V> Range<'a, K, V> {
         }
     }
 
-    /// Leaves out `key` and all lower ones, or nothing for `None`. Pass the last key of a page to
-    /// get the next page.
+    /// Skips all rows up to and including `key`, or none if it is `None`.
+    ///
+    /// Pass the last key of a page to get the next page.
     pub fn after(self, key: impl Into<Option<K>>) -> Self {
         self.narrow(key.into(), false)
     }
 
-    /// Leaves out `key` and all higher ones, or nothing for `None`. With [`rev`](Iterator::rev)
-    /// this pages backwards.
+    /// Skips all rows from `key` onwards, or none if it is `None`.
+    ///
+    /// Combine this with [`rev`](Iterator::rev) to page backwards.
     pub fn before(self, key: impl Into<Option<K>>) -> Self {
         self.narrow(key.into(), true)
     }
 
     fn narrow(mut self, key: Option<K>, is_end: bool) -> Self {
         if let Some(key) = key.as_ref().map(encode_key) {
-            self.sources()
-                .for_each(|source| source.pairs.cut(&key, is_end));
+            for source in self.sources() {
+                source.pairs.cut(&key, is_end);
+            }
         }
         self
     }
@@ -105,8 +107,7 @@ impl<'a, K: Message, V> Range<'a, K, V> {
         std::iter::once(&mut self.first).chain(&mut self.others)
     }
 
-    /// Takes the next row from the front of the range, or from the back if `is_reversed`. Returns
-    /// the row's encoded key, the length in bytes of its encoded value, and the decoded value.
+    /// Returns the next row's encoded key, encoded length and decoded value.
     pub(super) fn next_from(&mut self, is_reversed: bool) -> Option<(Bytes, usize, V)> {
         let source = if self.others.is_empty() {
             &mut self.first
@@ -114,16 +115,16 @@ impl<'a, K: Message, V> Range<'a, K, V> {
             let heads = self
                 .sources()
                 .filter_map(|source| Some((source.pairs.peek_from(is_reversed)?, source)));
-            heads
-                .reduce(|one, other| {
-                    if (one.0 < other.0) == is_reversed {
-                        other
-                    } else {
-                        one
-                    }
-                })?
-                .1
+            let (_, source) = heads.reduce(|one, other| {
+                if (one.0 < other.0) == is_reversed {
+                    other
+                } else {
+                    one
+                }
+            })?;
+            source
         };
+
         let (key, row) = source.pairs.next_from(is_reversed)?;
         Some((key, row.len(), (source.decode)(&row, source.mapping)))
     }

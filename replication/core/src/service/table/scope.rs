@@ -1,10 +1,10 @@
-//! Connects the applier with the tables of its service, which may be anywhere in the state.
+//! Lets the applier find a service's tables, which may be anywhere in its state.
 //!
-//! Only serde can find all of them. Within [`collect`] a table serializes itself as its position in
-//! a list, and within [`provide`] it takes its place from such a list. Everywhere else a table is a
-//! map with all its pairs, as tools and tests expect.
+//! Only serde can find them all. Within [`collect`], a table adds itself to a list and serializes
+//! as its index; within [`provide`], it is deserialized from such a list. Everywhere else it is a
+//! plain map, as tools and tests expect.
 //!
-//! Serde passes no argument down to a field, so the list belongs to the thread.
+//! The list is thread-local because serde can't pass arguments down to a field.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -26,15 +26,12 @@ enum Scope {
     Inspecting(Summary),
 }
 
-/// A summary, including a hash, of all key-value tables in a service's state. Every version of the
-/// executable computes the same summary for the same tables.
+/// Summarizes all tables in a service's state, identically in every binary.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Summary {
-    /// Hash of the key-value pairs of all tables. It does not depend on the order of the tables,
-    /// because the service may keep them in a hash map.
+    /// A hash of all rows. It ignores the order of the tables, which may be kept in a hash map.
     pub hash: u64,
-    /// If a table holds a key-value pair that the cluster's active version of the service cannot
-    /// decode, a text that describes the pair and the reason. Otherwise `None`.
+    /// Describes a row that the active version can't decode, if there is one.
     pub premature: Option<String>,
 }
 
@@ -45,8 +42,7 @@ thread_local! {
     static GROWTH: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Guard that restores the thread's previous mode of serializing tables (its scope) when dropped,
-/// also after a panic of the service.
+/// Restores the previous scope on drop, even if the service panics.
 struct Outer(Scope);
 
 impl Drop for Outer {
@@ -55,8 +51,7 @@ impl Drop for Outer {
     }
 }
 
-/// Runs `write`, which serializes a service's state. Returns its result, and handles of all
-/// key-value tables that it has met in that state.
+/// Runs `write`, and returns its result with handles to the tables that it serialized.
 pub(crate) fn collect<R>(write: impl FnOnce() -> R) -> (R, Vec<ByteTable>) {
     let _outer = Outer(SCOPE.replace(Scope::Collecting(Vec::new())));
     let written = write();
@@ -66,8 +61,7 @@ pub(crate) fn collect<R>(write: impl FnOnce() -> R) -> (R, Vec<ByteTable>) {
     (written, tables)
 }
 
-/// Runs `write`, which serializes a service's state, and returns a summary with the hash of all
-/// key-value tables in that state. Returns `None` if `write` fails.
+/// Runs `write`, and summarizes the tables that it serialized. Returns `None` if it fails.
 pub(crate) fn inspect<T, E>(write: impl FnOnce() -> Result<T, E>) -> Option<Summary> {
     let _outer = Outer(SCOPE.replace(Scope::Inspecting(Summary::default())));
     write().ok()?;
@@ -77,12 +71,11 @@ pub(crate) fn inspect<T, E>(write: impl FnOnce() -> Result<T, E>) -> Option<Summ
     Some(summary)
 }
 
-/// Copies the state of the [`Service`](crate::Service) `from` into `to`, as a node does when it
-/// restores a snapshot. The rows of its key-value tables are carried over as they are stored,
-/// without being encoded again.
+/// Copies a [`Service`](crate::Service)'s state from one machine to another, as a snapshot would.
+/// Table rows are carried over without being re-encoded.
 ///
 /// # Errors
-/// The error says why the state cannot be serialized or restored.
+/// Fails if the state can't be serialized or restored.
 pub fn copy_state(from: &dyn Machine, to: &mut dyn Machine) -> Result<(), String> {
     let mut state = Vec::new();
     let (written, tables) = collect(|| from.view().write(&mut state));
@@ -90,10 +83,8 @@ pub fn copy_state(from: &dyn Machine, to: &mut dyn Machine) -> Result<(), String
     provide(tables.clone(), || to.restore_from(&mut &state[..]))
 }
 
-/// Runs `read`, which deserializes a service's state, and supplies it with the state's key-value
-/// `tables`. A state that was serialized within [`collect`] contains only the position of each
-/// table in that list. If `tables` is empty, `read` expects each table inline as a plain map, which
-/// is how tables are serialized outside `collect`.
+/// Runs `read` on a state serialized within [`collect`], supplying its `tables`. If there are none,
+/// tables are read as plain maps.
 pub(crate) fn provide<R>(tables: Vec<ByteTable>, read: impl FnOnce() -> R) -> R {
     let scope = if tables.is_empty() {
         Scope::None
@@ -104,8 +95,8 @@ pub(crate) fn provide<R>(tables: Vec<ByteTable>, read: impl FnOnce() -> R) -> R 
     read()
 }
 
-/// Returns a running total of the bytes that this thread's writes have added to the in-memory write
-/// buffers of all tables. Read it before and after a service call to find how much that call added.
+/// Returns the total bytes that this thread has added to tables' in-memory layers. Sample it around
+/// a call to measure that call.
 #[inline]
 pub(crate) fn growth() -> u64 {
     GROWTH.get()
@@ -116,55 +107,45 @@ pub(super) fn count_growth(bytes: usize) {
     GROWTH.set(GROWTH.get() + bytes as u64);
 }
 
-/// The underlying tables of raw bytes that together store one typed `Table` of a service.
+/// The byte tables that make up one `Table`.
 pub(super) struct Parts {
     pub(super) pairs: ByteTable,
-    /// Auxiliary tables, if the row type has changed between versions. They hold the rows still in
-    /// earlier encodings, and the catalog that maps those encodings to the current one.
+    /// The catalog and the rows in earlier layouts, if any.
     pub(super) others: Vec<ByteTable>,
-    /// Keys of the rows that are too new for the service version that the cluster currently runs:
-    /// that version cannot decode them.
+    /// Keys of rows that the active version can't decode.
     pub(super) premature: Option<ByteTable>,
 }
 
-/// Registers a table in the thread-local list that collects all tables while the service's state is
-/// serialized. The table's [parts](Parts) are appended in this order: its main rows (`pairs`),
-/// `others`, and the keys in `premature`. Those keys belong to rows that the cluster's active
-/// service version cannot decode; the string beside them is the table's name.
+/// Adds a table's [parts](Parts) to the current scope. `premature` includes the table's name.
 ///
-/// Returns the number to serialize in place of the table. Its low 32 bits are the position of
-/// `pairs` in the list. The next bit says whether `premature` is set, and the remaining bits hold
-/// the length of `others`. Within `inspect`, the table is added to the summary instead, and the
-/// number is 0. Returns `None` outside `collect` and `inspect`.
+/// Returns the number to serialize in the table's place: the index of `pairs` in the low 32 bits,
+/// then one bit for `premature`, then the length of `others`. The number is 0 within `inspect`, and
+/// `None` outside `collect` and `inspect`.
 pub(super) fn register(
     pairs: &ByteTable,
     others: &[&ByteTable],
     premature: Option<(&str, &ByteTable)>,
 ) -> Option<u64> {
-    let compared = [pairs].into_iter().chain(others.iter().copied());
+    let hashed = [pairs].into_iter().chain(others.iter().copied());
     SCOPE.with_borrow_mut(|scope| match scope {
         Scope::Collecting(tables) => {
             let number = tables.len() as u64
                 | u64::from(premature.is_some()) << 32
                 | (others.len() as u64) << 33;
-            tables.extend(
-                compared
-                    .chain(premature.map(|(_, keys)| keys))
-                    .map(ByteTable::alias),
-            );
+            let parts = hashed.chain(premature.map(|(_, keys)| keys));
+            tables.extend(parts.map(ByteTable::alias));
             Some(number)
         }
         Scope::Inspecting(summary) => {
-            summary.hash = compared
+            summary.hash = hashed
                 .map(|table| mix(&[table.state_hash()]))
                 .fold(summary.hash, u64::wrapping_add);
-            if let Some((name, keys)) = premature.filter(|_| summary.premature.is_none()) {
-                let why = keys
-                    .iter()
-                    .next()
-                    .map(|(_, why)| String::from_utf8_lossy(&why).into_owned());
-                summary.premature =
-                    why.map(|why| format!("a pair in the table `{name}`, because {why}"));
+            if summary.premature.is_none()
+                && let Some((name, keys)) = premature
+                && let Some((_, why)) = keys.iter().next()
+            {
+                let why = String::from_utf8_lossy(&why);
+                summary.premature = Some(format!("a pair in the table `{name}`, because {why}"));
             }
             Some(0)
         }
@@ -172,32 +153,28 @@ pub(super) fn register(
     })
 }
 
-/// Removes and returns the storage of one table while the service's state is being deserialized.
-/// The storage comes from a thread-local list that exists for that time. `number` is the value that
-/// [`register`] returned when the table was serialized.
+/// Takes the parts of the table that [`register`] returned `number` for.
 fn take(number: u64) -> Option<Parts> {
     SCOPE.with_borrow_mut(|scope| {
         let Scope::Providing(tables) = scope else {
             return None;
         };
+
         let mut tables = tables.iter_mut().skip(number as u32 as usize);
         let mut next = || tables.next()?.take();
         let pairs = next()?;
         let others = (0..number >> 33).map(|_| next()).collect::<Option<_>>()?;
+        let has_premature = number >> 32 & 1 == 1;
+        let premature = if has_premature { Some(next()?) } else { None };
         Some(Parts {
             pairs,
             others,
-            premature: if number >> 32 & 1 == 1 {
-                Some(next()?)
-            } else {
-                None
-            },
+            premature,
         })
     })
 }
 
-/// Serializes a table either by reference or by value. If `number`, the result of `register`, is
-/// given, writes only that number. Otherwise writes the table's `len` key-value `pairs` as a map.
+/// Serializes a table as its registered `number`, or else as a map.
 pub(super) fn serialize<K: Serialize, V: Serialize, I: Iterator<Item = (K, V)>, S: Serializer>(
     number: Option<u64>,
     len: u64,
@@ -216,10 +193,8 @@ pub(super) enum Read<T> {
     Parts(Parts),
 }
 
-/// Deserializes a key-value table of the service's state. The input is normally a map, whose pairs
-/// are inserted with `put`. Inside a call of `provide`, which supplies a list of existing tables,
-/// the input is only a position in that list. `table` describes the key and value types, or is
-/// `None` for a `ByteTable`.
+/// Inverse of [`serialize`]. `put` inserts the rows of a map, and `table` is `None` for a
+/// `ByteTable`.
 pub(super) fn deserialize<
     'de,
     T: Default,
@@ -235,22 +210,19 @@ pub(super) fn deserialize<
     deserializer.deserialize_newtype_struct(TYPE_NAME, TableVisitor { put })
 }
 
-/// Returns the serde error for a table that cannot be restored. Postcard drops the text of errors,
-/// so `why` is also saved for [`explain`].
+/// Creates a serde error, and saves `why` for [`explain`] because postcard discards error messages.
 pub(super) fn refuse<E: serde::de::Error>(why: String) -> E {
     let error = E::custom(&why);
     REFUSAL.set(Some(why));
     error
 }
 
-/// Returns the detailed reason why a table could not be deserialized, or `error` if no reason was
-/// saved. `refuse` saves the reason in a thread-local, because postcard discards the text of
-/// errors.
+/// Returns the reason saved by `refuse`, falling back to `error`.
 pub(crate) fn explain(error: impl Into<String>) -> String {
     REFUSAL.take().unwrap_or_else(|| error.into())
 }
 
-/// The type of the table that this thread has last begun to deserialize; `None` for a
+/// Returns the type of the table this thread last started deserializing, or `None` for a
 /// [`ByteTable`].
 pub(crate) fn deserialized() -> Option<TableType> {
     DESERIALIZED.get()
@@ -264,7 +236,9 @@ struct AsMap<F> {
 impl<K: Serialize, V: Serialize, I: Iterator<Item = (K, V)>, F: Fn() -> I> Serialize for AsMap<F> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(Some(self.len as usize))?;
-        (self.pairs)().try_for_each(|(key, value)| map.serialize_entry(&key, &value))?;
+        for (key, value) in (self.pairs)() {
+            map.serialize_entry(&key, &value)?;
+        }
         map.end()
     }
 }

@@ -1,5 +1,3 @@
-//! Tables of serde values: [`Table`].
-
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds};
@@ -8,26 +6,26 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::key_codec::{REMEDY, decode_key, encode_key, with_key};
-use super::layout::{Layouts, TableType, decode_row, is_older_in_force};
+use super::layout::{Layouts, TableType, decode_row, is_older_active};
 use super::range::{Decode, Source};
 use super::scope::{self, Read};
 use super::{ByteTable, Pairs, Range, StartsWith};
 use crate::service::audit::{self, Mistake};
 use crate::service::schema::Mapping;
-use crate::service::{Message, encode, encode_behind, type_name};
+use crate::service::{Message, encode, encode_append, type_name};
 
-/// An ordered map in the state of a service, which may be larger than memory.
+/// An ordered map in a service's state, which may be larger than memory.
 ///
-/// `docs/guide/tables.md` in the source repository explains indexes, transactions and disk space.
+/// Make it a field of your [`Service`](crate::Service). A node with a data directory keeps the rows
+/// on disk, and saves them together with the other fields, sessions and timers. Other nodes, tests
+/// and the simulator keep them in memory, with the same results.
 ///
-/// Make it a field of your [`Service`](crate::Service). A node with a data directory keeps the
-/// pairs on its disk, and saves them together with the other fields, the sessions and the timers.
-/// Other nodes, tests and the simulator keep them in memory. The results are the same.
+/// Keys sort by their `Ord`, and may be built from numbers, strings, bytes, UUIDs, addresses,
+/// lists, options, tuples, structs and enums. The application checks this at startup with generated
+/// keys, and refuses to run if their encoding sorts differently, as it does for times, decimals and
+/// `Reverse`. Values are called *rows*, and may gain fields in later versions.
 ///
-/// Keys sort as their `Ord` does. They may consist of numbers, strings, bytes, UUIDs, addresses,
-/// lists, options, tuples, structs and enums. A program refuses to start if made-up keys sort
-/// otherwise in their stored form, as times, decimals and `Reverse` do. The value of a key is its
-/// *row*, and may get new fields in a later version.
+/// See `docs/guide/tables.md` in the source repository for indexes, transactions and disk space.
 ///
 /// ```
 /// # use hovercraft_core::table::Table;
@@ -38,14 +36,14 @@ use crate::service::{Message, encode, encode_behind, type_name};
 /// assert_eq!(balances.range("b".to_owned()..).next(), Some(("bob".to_owned(), 5)));
 /// ```
 ///
-/// # Errors of the disk
-/// No method returns one. If the disk fails, the call of the service is abandoned and the node
-/// stops. Its next start fetches the state from another member.
+/// # Disk errors
+/// Table methods never return I/O errors. If the disk fails, the node abandons the call and stops,
+/// then fetches the state from another member on its next start.
 ///
 /// # Panics
-/// If a type fails to serialize a value, or cannot deserialize what it has serialized.
+/// Methods panic if a key or row fails to serialize, or can't be deserialized again.
 pub struct Table<K, V> {
-    /// The rows that are encoded with the schema of the cluster's active service version.
+    /// The rows in the active version's layout.
     pairs: ByteTable,
     layouts: Option<Box<Layouts>>,
     types: PhantomData<fn() -> (K, V)>,
@@ -57,28 +55,24 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         Self::default()
     }
 
-    /// Returns a copy of the row of a key. To change the row, [`put`](Self::put) it back.
+    /// Returns a copy of the row for `key`. To modify the row, [`put`](Self::put) it back.
     pub fn get<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> Option<V> {
-        match with_key(key, |key| self.pairs.get_pinned(key)) {
-            Some(row) => Some(decode_row(
-                &row,
-                self.layouts.as_deref().and_then(Layouts::mapping),
-            )),
-            None => self
-                .layouts
-                .as_ref()
-                .and_then(|layouts| with_key(key, |key| layouts.get_earlier(key))),
+        if let Some(row) = with_key(key, |key| self.pairs.get_pinned(key)) {
+            return Some(decode_row(&row, self.mapping()));
         }
+
+        let layouts = self.layouts.as_ref()?;
+        with_key(key, |key| layouts.get_earlier(key))
     }
 
-    /// Whether a key has a row.
+    /// Returns whether there is a row for `key`.
     pub fn contains<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> bool {
         with_key(key, |key| {
             self.parts().any(|rows| rows.get_pinned(key).is_some())
         })
     }
 
-    /// Sets the row of a key.
+    /// Inserts or replaces the row for `key`.
     pub fn put<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&mut self, key: &Q, row: &V) {
         self.store(key, row);
         if audit::is_on() {
@@ -89,32 +83,29 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
     #[inline]
     pub(super) fn store<Q: Serialize + ?Sized>(&mut self, key: &Q, row: &V) {
         with_key(key, |buffer| {
-            if self.layouts.is_none() && is_older_in_force() && self.pairs.is_empty() {
+            if self.layouts.is_none() && is_older_active() && self.pairs.is_empty() {
                 self.layouts = Layouts::of_new(TableType::of::<K, V>());
             }
-            if let Some(layouts) = &mut self.layouts {
-                if self
-                    .pairs
-                    .put(buffer, &layouts.encode((key, buffer), row))
-                    .is_none()
-                {
-                    let was_earlier = layouts.delete_earlier(buffer).is_some();
-                    guard!("row-stays-in-earlier-layout", was_earlier);
-                }
-            } else {
+
+            let Some(layouts) = &mut self.layouts else {
                 let key_len = buffer.len();
-                encode_behind(buffer, row);
+                encode_append(buffer, row);
                 self.pairs.set(&buffer[..key_len], &buffer[key_len..]);
+                return;
+            };
+
+            let encoded = layouts.encode(key, buffer, row);
+            if self.pairs.put(buffer, &encoded).is_none() {
+                let was_earlier = layouts.delete_earlier(buffer).is_some();
+                guard!("row-stays-in-earlier-layout", was_earlier);
             }
         });
     }
 
-    /// Checks that a newly stored key survives encoding and decoding, and that its `Ord` puts it
-    /// between its stored neighbours.
+    /// Checks that a new key round-trips, and that its `Ord` puts it between its stored neighbours.
     #[cold]
     fn audit_order(&self, key: &K) {
         let stored = encode_key(key);
-        let all = || self.iter().map(|(key, _)| key);
         let below = self
             .select(|rows| rows.between(Bound::Unbounded, Bound::Excluded(stored.clone())))
             .next_back();
@@ -123,11 +114,12 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
             .next();
         let is_between = below.is_none_or(|(below, _)| below < *key)
             && above.is_none_or(|(above, _)| *key < above);
+
         if !is_between || decode_key::<K>(&stored) != *key {
-            let rank = all()
-                .take_while(|other| encode_key(other) != stored)
-                .count()
-                + 1;
+            let lower = self
+                .iter()
+                .take_while(|(other, _)| encode_key(other) != stored);
+            let rank = lower.count() + 1;
             audit::report(Mistake::KeyOrder(format!(
                 "a new key of a `Table<{}, {}>` is number {rank} of {} in its stored form, which \
                  contradicts its `Ord`. {REMEDY}",
@@ -138,7 +130,7 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         }
     }
 
-    /// Deletes the row of a key, and returns it.
+    /// Deletes the row for `key`, and returns it.
     pub fn delete<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&mut self, key: &Q) -> Option<V> {
         with_key(key, |key| {
             self.remove(key)
@@ -146,13 +138,13 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         })
     }
 
-    /// Deletes the row of an encoded key. Returns the encoded row, and the mapping needed to decode
-    /// it.
+    /// Like [`Self::delete`], but the key and the returned row are encoded.
     pub(super) fn remove(&mut self, key: &[u8]) -> Option<(Bytes, Option<&Mapping>)> {
         let row = self.pairs.delete(key);
         let Some(layouts) = &mut self.layouts else {
             return row.map(|row| (row, None));
         };
+
         layouts.forget_premature(key);
         match row {
             Some(row) => Some((row, layouts.mapping())),
@@ -162,18 +154,20 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         }
     }
 
-    /// Iterates over the pairs in a range of keys.
+    /// Iterates over the rows in a key range, in key order.
     pub fn range(&self, keys: impl RangeBounds<K>) -> Range<'_, K, V> {
         self.select(between(keys))
     }
 
-    /// Iterates over all pairs, in the order of their keys.
+    /// Iterates over all rows in key order.
     pub fn iter(&self) -> Range<'_, K, V> {
         self.range(..)
     }
 
-    /// Iterates over the pairs whose keys [begin with](StartsWith) `prefix`, such as the orders of
-    /// one customer. Use [`Range::after`] to continue after a given key.
+    /// Iterates over the rows whose keys [start with](StartsWith) `prefix`, such as one customer's
+    /// orders.
+    ///
+    /// Use [`Range::after`] to resume after a given key.
     pub fn with_prefix<Q: ToOwned + Serialize + ?Sized>(&self, prefix: &Q) -> Range<'_, K, V>
     where
         K: StartsWith<Q::Owned>,
@@ -189,46 +183,35 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         Range::new(self.sources(&select, decode_row))
     }
 
-    /// Returns one row iterator for each encoding in which this table has stored rows, since
-    /// service versions encode rows differently. `select` chooses the key range of each iterator,
-    /// and `decode` converts its rows to `T`.
+    /// Returns one source per stored layout, over the range chosen by `select`.
     pub(super) fn sources<'a, T>(
         &'a self,
         select: &impl Fn(&'a ByteTable) -> Pairs<'a>,
         decode: Decode<T>,
     ) -> impl Iterator<Item = Source<'a, T>> {
-        let earlier = self
-            .layouts
-            .iter()
-            .flat_map(|layouts| layouts.earlier())
-            .map(|(rows, of)| (rows, Some(of)));
-        let all = [(
-            &self.pairs,
-            self.layouts.as_deref().and_then(Layouts::mapping),
-        )]
-        .into_iter()
-        .chain(earlier);
-        all.map(move |(rows, mapping)| Source::new(select(rows), mapping, decode))
+        let earlier = self.layouts.iter().flat_map(|layouts| layouts.earlier());
+        std::iter::once((&self.pairs, self.mapping()))
+            .chain(earlier.map(|(rows, mapping)| (rows, Some(mapping))))
+            .map(move |(rows, mapping)| Source::new(select(rows), mapping, decode))
     }
 
-    /// Number of pairs.
+    /// Returns the number of rows.
     pub fn len(&self) -> u64 {
         self.parts().map(ByteTable::len).sum()
     }
 
-    /// Whether the table contains no key-value pairs.
+    /// Returns whether the table has no rows.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Length of all encoded keys and rows in bytes, as they were written. It is equal on all
-    /// replicas.
+    /// Returns the total size of all keys and rows as they were encoded, in bytes. This is the same
+    /// on all replicas.
     pub fn size(&self) -> u64 {
         self.parts().map(ByteTable::size).sum()
     }
 
-    /// Returns a hash of all key-value pairs in this table. A service can use it in its own
-    /// implementation of [`state_hash`](crate::Service::state_hash).
+    /// Returns a hash of all rows, for use in your own [`state_hash`](crate::Service::state_hash).
     pub fn state_hash(&self) -> u64 {
         let others = self.layouts.iter().flat_map(|layouts| layouts.hashed());
         others.fold(self.pairs.state_hash(), |hash, other| {
@@ -236,29 +219,42 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         })
     }
 
-    /// Asks another thread to read a key from the disk, so that a later call finds it in memory. It
-    /// returns at once, and changes no result. Call it in
+    /// Starts loading `key` from disk in the background, so that a later call finds it in memory.
+    ///
+    /// This returns immediately and never affects results. Call it from
     /// [`Service::prefetch`](crate::Service::prefetch).
     pub fn prefetch<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) {
-        with_key(key, |key| self.parts().for_each(|rows| rows.prefetch(key)));
+        with_key(key, |key| {
+            for rows in self.parts() {
+                rows.prefetch(key);
+            }
+        });
     }
 
-    /// Returns a copy of the table, made in constant time, for a [long
-    /// read](crate::service::ParallelService::read_view). Copies make the table keep its changes in
-    /// additional layers. Returns `None` while there are so many layers that the table is slow.
+    /// Returns a constant-time copy of the table for a [slow
+    /// read](crate::service::ParallelService::read_view).
+    ///
+    /// Live copies make the table keep its changes in extra layers. Returns `None` while there are
+    /// enough of those to slow it down.
     pub fn read_view(&self) -> Option<Self> {
-        let layouts = self.layouts.as_ref().map_or(Some(None), |layouts| {
-            Some(Some(Box::new(layouts.read_view()?)))
-        })?;
+        let layouts = match &self.layouts {
+            Some(layouts) => Some(Box::new(layouts.read_view()?)),
+            None => None,
+        };
         Some(Self::of(self.pairs.read_view()?, layouts))
     }
 
-    /// The byte tables that hold the rows: one for the current encoding of the row type, and one
-    /// for each encoding of an earlier service version.
+    /// Iterates over the byte table of each stored layout.
     #[inline]
     fn parts(&self) -> impl Iterator<Item = &ByteTable> {
         let earlier = self.layouts.iter().flat_map(|layouts| layouts.earlier());
         std::iter::once(&self.pairs).chain(earlier.map(|(rows, _)| rows))
+    }
+
+    /// Returns the mapping needed to decode `pairs`, if any.
+    #[inline]
+    fn mapping(&self) -> Option<&Mapping> {
+        self.layouts.as_deref().and_then(Layouts::mapping)
     }
 }
 
@@ -272,8 +268,6 @@ impl<K, V> Table<K, V> {
     }
 }
 
-/// Returns a closure that takes a table and iterates over its rows whose keys lie in the range
-/// `keys`.
 pub(super) fn between<'a, K: Serialize>(
     keys: impl RangeBounds<K>,
 ) -> impl Fn(&'a ByteTable) -> Pairs<'a> {
@@ -291,16 +285,15 @@ impl<K, V> Default for Table<K, V> {
     }
 }
 
-/// A clone shares memory and the file with the original, so cloning takes constant time. If the
-/// clone becomes part of the service's state, the next save to disk (checkpoint) writes all its
-/// rows.
+/// Cloning takes constant time, because the clone shares the original's memory and file. If the
+/// clone becomes part of the service's state, the next checkpoint writes all its rows.
 impl<K, V> Clone for Table<K, V> {
     fn clone(&self) -> Self {
         Self::of(self.pairs.clone(), self.layouts.clone())
     }
 }
 
-/// Tables are equal if their keys and rows have equal encodings.
+/// Tables are equal if their keys and rows have the same encodings.
 impl<K: Message + Ord, V: Message> PartialEq for Table<K, V> {
     fn eq(&self, other: &Self) -> bool {
         self.len() == other.len()
@@ -329,8 +322,9 @@ impl<K: Message + Ord, V: Message> FromIterator<(K, V)> for Table<K, V> {
 
 impl<K: Message + Ord, V: Message> Extend<(K, V)> for Table<K, V> {
     fn extend<I: IntoIterator<Item = (K, V)>>(&mut self, rows: I) {
-        rows.into_iter()
-            .for_each(|(key, row)| self.store(&key, &row));
+        for (key, row) in rows {
+            self.store(&key, &row);
+        }
     }
 }
 
@@ -356,11 +350,8 @@ impl<K: Message + Ord, V: Message> Serialize for Table<K, V> {
 impl<'de, K: Message + Ord, V: Message> Deserialize<'de> for Table<K, V> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let table = TableType::of::<K, V>();
-        match scope::deserialize(
-            Some(table),
-            |to: &mut Self, key: K, row: V| to.store(&key, &row),
-            deserializer,
-        )? {
+        let put = |table: &mut Self, key: K, row: V| table.store(&key, &row);
+        match scope::deserialize(Some(table), put, deserializer)? {
             Read::Map(table) => Ok(table),
             Read::Parts(parts) => Layouts::restore(table, parts)
                 .map(|(pairs, layouts)| Self::of(pairs, layouts))

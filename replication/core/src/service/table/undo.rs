@@ -1,5 +1,5 @@
-//! The undo log of a [transaction](crate::Context::transaction): the old pairs of all tables that
-//! its thread changes. One thread executes a write from its start to its end.
+//! The undo log for [transactions](crate::Context::transaction). It can be thread-local because a
+//! write never changes threads.
 
 use std::cell::{Cell, RefCell};
 
@@ -8,14 +8,20 @@ use crate::small_bytes::SmallBytes;
 
 thread_local! {
     static IS_RECORDING: Cell<bool> = const { Cell::new(false) };
-    static LOG: RefCell<Vec<(ByteTable, SmallBytes, Option<SmallBytes>)>> = const { RefCell::new(Vec::new()) };
+    static LOG: RefCell<Vec<Change>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Maximum capacity, in changes, that the undo log keeps allocated between transactions.
+struct Change {
+    table: ByteTable,
+    key: SmallBytes,
+    old: Option<SmallBytes>,
+}
+
+/// Capacity retained between transactions.
 const KEPT_MAX: usize = 1024;
 
-/// Guard that records this thread's table changes until it is dropped, so that they can be undone.
-/// When a nested guard is dropped, its changes belong to the enclosing one.
+/// Records this thread's table changes until dropped. A nested log hands its changes to the
+/// enclosing one.
 pub(crate) struct UndoLog {
     start: usize,
     is_inner: bool,
@@ -29,11 +35,21 @@ impl UndoLog {
         }
     }
 
-    /// Restores all pairs that have changed since [`Self::begin`].
+    /// Reverts all changes since [`Self::begin`].
     pub(crate) fn undo(self) {
         IS_RECORDING.set(false);
-        while let Some((mut table, key, old)) =
-            LOG.with_borrow_mut(|log| (log.len() > self.start).then(|| log.pop())?)
+        let pop = |log: &mut Vec<Change>| {
+            if log.len() > self.start {
+                log.pop()
+            } else {
+                None
+            }
+        };
+        while let Some(Change {
+            mut table,
+            key,
+            old,
+        }) = LOG.with_borrow_mut(pop)
         {
             guard!("rollback-of-changed-row", old.is_some());
             guard!("rollback-of-inserted-row", old.is_none());
@@ -63,5 +79,10 @@ pub(super) fn is_recording() -> bool {
 }
 
 pub(super) fn record(table: &ByteTable, key: &[u8], old: Option<SmallBytes>) {
-    LOG.with_borrow_mut(|log| log.push((table.alias(), SmallBytes::new(key), old)));
+    let change = Change {
+        table: table.alias(),
+        key: SmallBytes::new(key),
+        old,
+    };
+    LOG.with_borrow_mut(|log| log.push(change));
 }

@@ -1,15 +1,15 @@
-//! Versions of a service, and whether they fit together
-//! (docs/internals/protocol/upgrades.md#rolling-upgrade).
+//! Service versions and their compatibility. See
+//! docs/internals/protocol/upgrades.md#rolling-upgrade.
 //!
-//! | type | describes | is found in |
+//! | Type | Describes | Found in |
 //! |---|---|---|
-//! | [`Descriptor`] | one version of a service | the settings, and so the log and every snapshot |
-//! | [`Versions`] | the versions that a program can execute | the configuration of a node |
-//! | [`ClientHello`] | the service that a client expects | the request that opens its session |
+//! | [`Descriptor`] | One version of a service | The settings, hence the log and snapshots |
+//! | [`Versions`] | The versions that a binary can execute | A node's configuration |
+//! | [`ClientHello`] | The service that a client expects | The request that opens a session |
 //!
-//! [`Versions::check`] decides whether a program may execute a log, and [`ClientHello::fit`]
-//! whether a client's requests are executed. The second decision is replicated state, so it depends
-//! only on bytes of the log and never on the program.
+//! [`Versions::check`] decides whether a binary may execute a log, and [`ClientHello::fit`] whether
+//! a client's requests are executed. The latter is replicated state, so it must depend only on the
+//! log and never on the binary.
 
 mod client_hello;
 mod descriptor;

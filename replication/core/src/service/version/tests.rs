@@ -1,4 +1,4 @@
-//! Programs of several versions of one service, without a cluster.
+//! Tests several versions of one service, without a cluster.
 
 use std::time::Duration;
 
@@ -12,9 +12,13 @@ use crate::service::{
     Reply, Service, decode, encode, with_key,
 };
 
-/// Declares a version of a counter. Its first request reads, and each other one adds its number.
+/// Declares a version of a counter, whose first request reads and whose others add.
 macro_rules! counter {
-    ($name:ident $version:literal { $($fields:tt)* } $request:ident { $($write:ident),* } $reply:ty, $($more:item)*) => {
+    (
+        $name:ident $version:literal { $($fields:tt)* }
+        $request:ident { $($write:ident),* } $reply:ty,
+        $($more:item)*
+    ) => {
         #[derive(Default, Serialize, Deserialize)]
         struct $name { $($fields)* }
 
@@ -66,7 +70,9 @@ counter!(V2 2 { sum: u32, #[serde(default)] writes: u32 } Request2 { Add, Bump }
 counter!(Forgetful 1 { sum: u32 } RequestF { Add, Bump } u32,);
 counter!(V3 3 { text: String } Request3 { Append, Add } String,
     fn migration() -> Option<Migration<Self>> {
-        Some(Migration::new(V2::default, |old| Self { text: format!("{} in {}", old.sum, old.writes) }))
+        Some(Migration::new(V2::default, |old| Self {
+            text: format!("{} in {}", old.sum, old.writes),
+        }))
     }
 );
 counter!(V4 4 { text: String } Request4 { Append, Add } String,);
@@ -89,7 +95,8 @@ impl Counter<u32> for Forgetful {
 
 impl Counter<u32> for V2 {
     fn add(&mut self, amount: u8) {
-        (self.sum, self.writes) = (self.sum + u32::from(amount), self.writes + 1);
+        self.sum += u32::from(amount);
+        self.writes += 1;
     }
     fn get(&self) -> u32 {
         self.sum
@@ -124,11 +131,11 @@ fn descriptor<S: Service + Default>() -> Descriptor {
     Descriptor::clone(versions::<S>().own())
 }
 
-/// A program of `S` in its initial state, while `InForce` is in force.
-fn running<S: Service + Default, InForce: Service + Default>() -> Box<dyn Machine> {
+/// Returns `S` in its initial state, with `Active` as the active version.
+fn running<S: Service + Default, Active: Service + Default>() -> Box<dyn Machine> {
     let mut machine = machine::<S>();
-    assert_eq!(versions::<S>().check(&descriptor::<InForce>()), Ok(()));
-    machine.follow(&descriptor::<InForce>());
+    assert_eq!(versions::<S>().check(&descriptor::<Active>()), Ok(()));
+    machine.follow(&descriptor::<Active>());
     machine
 }
 
@@ -150,18 +157,18 @@ fn snapshot(machine: &dyn Machine) -> Vec<u8> {
 
 #[test]
 fn a_program_fits_the_versions_that_it_extends_or_contains() {
-    let fits = |program: Versions, in_force: Descriptor| {
-        program.check(&in_force).map_err(|why| why.to_string())
-    };
-    for in_force in [
+    let fits =
+        |binary: Versions, active: Descriptor| binary.check(&active).map_err(|why| why.to_string());
+    for active in [
         descriptor::<V1>(),
         descriptor::<V2>(),
         descriptor::<V3>(),
         Descriptor::default(),
     ] {
-        assert_eq!(fits(versions::<V3>(), in_force), Ok(()));
+        assert_eq!(fits(versions::<V3>(), active), Ok(()));
     }
     assert_eq!(fits(versions::<V4>(), descriptor::<V3>()), Ok(()));
+
     for (refused, expected) in [
         (
             fits(versions::<V1>(), descriptor::<V2>()),
@@ -185,7 +192,7 @@ fn a_program_fits_the_versions_that_it_extends_or_contains() {
         ),
         (
             fits(versions::<V2>(), Descriptor::bytewise("counter", 1)),
-            "not of one kind",
+            "of different kinds",
         ),
         (
             fits(versions::<Parallel<V2>>(), descriptor::<V1>()),
@@ -201,10 +208,8 @@ fn a_program_fits_the_versions_that_it_extends_or_contains() {
 
 #[test]
 fn a_change_needs_the_migration_that_the_cluster_has_run() {
-    let (to, dropped) = (
-        descriptor::<V3>(),
-        Incompatibility::Migration { from: 2, to: 3 },
-    );
+    let to = descriptor::<V3>();
+    let dropped = Incompatibility::Migration { from: 2, to: 3 };
     assert_eq!(
         [1, 2, 3].map(|from| versions::<V3>().check_change(from, &to)),
         [Ok(()), Ok(()), Ok(())]
@@ -263,6 +268,7 @@ fn until_the_change_all_programs_give_the_same_replies_refusals_and_snapshots() 
         encode(&Request2::Bump(1)),
         with_key(&encode(&Request1::Add(1)), "k"),
     ];
+
     for (request, is_refused) in requests.into_iter().zip([false, true, false]) {
         let replies = all
             .each_mut()
@@ -271,6 +277,7 @@ fn until_the_change_all_programs_give_the_same_replies_refusals_and_snapshots() 
             |reply| (reply.as_bytes(), reply.refused()) == (replies[0].as_bytes(), is_refused)
         ));
     }
+
     let written = snapshot(&*all[0]);
     for machine in &mut all {
         assert_eq!(snapshot(&**machine), written);
@@ -284,9 +291,11 @@ fn until_the_change_all_programs_give_the_same_replies_refusals_and_snapshots() 
 
 #[test]
 fn new_fields_have_their_defaults_after_the_change_wherever_a_replica_began() {
-    let (mut early, mut late) = (running::<V2, V1>(), running::<V2, V1>());
+    let mut early = running::<V2, V1>();
+    let mut late = running::<V2, V1>();
     apply(&mut early, encode(&Request1::Add(5)));
     late.restore_from(&mut &snapshot(&*early)[..]).unwrap();
+
     for machine in [&mut early, &mut late] {
         machine
             .upgrade(&descriptor::<V2>(), &QueryContext::at(1))
@@ -298,12 +307,11 @@ fn new_fields_have_their_defaults_after_the_change_wherever_a_replica_began() {
 
 #[test]
 fn a_migration_gets_the_state_of_the_previous_service_and_keeps_idempotency_keys() {
-    let (mut machine, keyed) = (
-        running::<V3, V1>(),
-        with_key(&encode(&Request1::Add(b'!')), "k"),
-    );
+    let mut machine = running::<V3, V1>();
+    let keyed = with_key(&encode(&Request1::Add(b'!')), "k");
     apply(&mut machine, keyed.clone());
     assert_eq!((machine.classifier())(1, &[0]), Class::Read);
+
     machine
         .upgrade(&descriptor::<V3>(), &QueryContext::at(1))
         .unwrap();
@@ -328,17 +336,17 @@ fn a_migration_gets_the_state_of_the_previous_service_and_keeps_idempotency_keys
 
 #[test]
 fn workers_get_no_request_that_the_version_in_force_does_not_know() {
-    let (mut machine, bump) = (
-        running::<Parallel<V2>, Parallel<V1>>(),
-        encode(&Request2::Bump(1)),
-    );
+    let mut machine = running::<Parallel<V2>, Parallel<V1>>();
+    let bump = encode(&Request2::Bump(1));
     assert!(versions::<Parallel<V2>>().warnings().is_empty());
     machine.restore_from(&mut &snapshot(&*machine)[..]).unwrap();
+
     let partitions = machine.partitions().unwrap();
     assert!(
         partitions.of_request(&bump).is_none()
             && partitions.of_request(&encode(&Request2::Add(1))).is_some()
     );
+
     machine
         .upgrade(&descriptor::<Parallel<V2>>(), &QueryContext::at(1))
         .unwrap();
@@ -381,10 +389,14 @@ proptest! {
     #[test]
     fn damaged_descriptors_and_client_hellos_are_safe(at: prop::sample::Index, byte in 0..12u8) {
         let descriptor = descriptor::<V2>();
-        let [mut of_service, mut of_client] = [descriptor.emit(), descriptor.client_hello().emit()].map(Vec::from);
+        let mut of_service = Vec::from(descriptor.emit());
+        let mut of_client = Vec::from(descriptor.client_hello().emit());
         prop_assert_eq!(Descriptor::parse(&of_service), Some(descriptor.clone()));
-        (*at.get_mut(&mut of_service), *at.get_mut(&mut of_client)) = (byte, byte);
-        let _ = Descriptor::parse(&of_service).map(|damaged| (versions::<V2>().check(&damaged), damaged.to_string()));
+        *at.get_mut(&mut of_service) = byte;
+        *at.get_mut(&mut of_client) = byte;
+        if let Some(damaged) = Descriptor::parse(&of_service) {
+            let _ = (versions::<V2>().check(&damaged), damaged.to_string());
+        }
         let _ = ClientHello::parse(&of_client).map(|damaged| damaged.fit(&descriptor));
     }
 }
@@ -392,9 +404,9 @@ proptest! {
 #[test]
 fn a_node_with_another_engine_does_not_fit_and_the_error_names_both() {
     let on = |engine| Versions::bytewise("redis", 1).with_engine(engine);
-    let in_force = Descriptor::parse(&on("Redis 7.0").own().emit()).unwrap();
-    assert_eq!(on("Redis 7.0").check(&in_force), Ok(()));
-    let error = on("Redis 8.8").check(&in_force).unwrap_err().to_string();
+    let active = Descriptor::parse(&on("Redis 7.0").own().emit()).unwrap();
+    assert_eq!(on("Redis 7.0").check(&active), Ok(()));
+    let error = on("Redis 8.8").check(&active).unwrap_err().to_string();
     assert!(
         error.contains("Redis 7.0") && error.contains("Redis 8.8"),
         "{error}"

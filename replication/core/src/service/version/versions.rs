@@ -1,5 +1,3 @@
-//! The versions that a program can execute: [`Versions`].
-
 use std::sync::Arc;
 
 use super::{DESCRIPTOR_LEN_MAX, Descriptor};
@@ -7,118 +5,102 @@ use crate::Format;
 use crate::service::Service;
 use crate::service::schema::{Rules, Schema, compare};
 
-/// The versions of a service that are compiled into a program: the newest one, and earlier ones
-/// kept for [migrations](super::Migration).
+/// The versions of a service compiled into a binary: its own, and earlier ones kept for
+/// [migrations](super::Migration).
 ///
-/// If the cluster currently runs version N, the program executes the oldest of these versions whose
-/// number is at least N.
+/// While version N is active, the binary runs the oldest of these that is at least N.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Versions {
-    /// Descriptors of the service versions whose code this program contains, oldest first. The last
-    /// one is the program's own version.
+    /// Oldest first, ending with the binary's own version.
     contained: Vec<Arc<Descriptor>>,
 }
 
-/// Reason why this program cannot execute the service version that a log, a snapshot or a running
-/// cluster uses.
+/// Why this binary can't execute the version used by a log, snapshot or running cluster.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Incompatibility {
-    /// The cluster and this program have services with different names.
+    /// The service names differ.
     #[error(
-        "the cluster has the service `{theirs}`, but this program has `{ours}`. Start the program \
-         of that service, or give this one a cluster and a data directory of its own"
+        "the cluster runs the service `{theirs}`, but this build has `{ours}`. Start a build of \
+         that service, or give this one its own cluster and data directory"
     )]
     OtherService {
-        /// Name of the service in this program.
+        /// This binary's service.
         ours: String,
-        /// Name of the service that the cluster runs, according to its log or snapshot.
+        /// The cluster's service.
         theirs: String,
     },
-    /// The cluster and this node use different [engines](crate::StateMachine::engine): external
-    /// programs that execute the requests, such as `Redis 7.0`.
+    /// The [engines](crate::StateMachine::engine) differ.
     #[error(
         "the cluster executes its requests with `{theirs}`, but this node has `{ours}`. Replicas \
          with different versions could diverge. Install the cluster's version on this machine"
     )]
     OtherEngine {
-        /// Name and version of the external program with which this node executes requests, such as
-        /// `Redis 7.0`.
+        /// This node's engine, such as `Redis 7.0`.
         ours: String,
-        /// Name and version of the external program with which the cluster executes its requests,
-        /// such as `Redis 7.0`. The log or snapshot records it.
+        /// The cluster's engine.
         theirs: String,
     },
-    /// The cluster runs a higher version of the service than this program has.
+    /// The active version is newer than this binary.
     #[error(
-        "the cluster executes version {needed} of the service, but this program has only version \
-         {has}. Start the same program as on the other nodes: an upgraded cluster never goes back \
+        "the cluster executes version {needed} of the service, but this build has only version \
+         {has}. Start the same build as on the other nodes: an upgraded cluster never goes back \
          to an earlier version"
     )]
     TooOld {
-        /// The version of this program.
+        /// This binary's version.
         has: u32,
-        /// The version of the service that the cluster executes, which is newer than this
-        /// program's.
+        /// The active version.
         needed: u32,
     },
-    /// The cluster has upgraded to the message and file formats of a later HovercRaft release,
-    /// which this program does not support.
+    /// The cluster uses the wire and file formats of a later HovercRaft release.
     #[error(
-        "the cluster has changed to {needed} of HovercRaft, but this program knows only up to \
-         {has}. Start the same program as on the other nodes: an upgraded cluster never goes back \
+        "the cluster has changed to {needed} of HovercRaft, but this build supports only up to \
+         {has}. Start the same build as on the other nodes: an upgraded cluster never goes back \
          to an earlier format"
     )]
     UnknownFormat {
-        /// The latest version of HovercRaft's message and file formats that this program supports.
+        /// The latest format that this binary supports.
         has: Format,
-        /// Version of the data and message layouts that the cluster uses, which is newer than any
-        /// that this program knows.
+        /// The cluster's format.
         needed: Format,
     },
-    /// The program has extended a type of the service without raising its `VERSION`.
+    /// This binary extends one of the service's types without raising `VERSION`.
     #[error(
-        "this program and the cluster both have version {version} of the service, but their \
-         {role} differ: {difference}. A changed schema needs a higher `VERSION`: raise it in the \
-         program that has the change"
+        "this build and the cluster both have version {version} of the service, but their {role} \
+         differ: {difference}. A changed schema needs a higher `VERSION`: raise it in the build \
+         that has the change"
     )]
     SameVersion {
-        /// The service version that both the program and the cluster have.
+        /// The version that both claim.
         version: u32,
-        /// The kind of values whose types differ: requests, replies, events or states.
+        /// Which types differ: requests, replies, events or states.
         role: &'static str,
-        /// Description of the first difference between the program's types and the cluster's.
+        /// The first difference.
         difference: String,
     },
-    /// This program would misread, or fail to decode, values of the service version that the
-    /// cluster currently runs.
+    /// This binary would misread or fail to decode the active version's values.
     #[error(
-        "this program does not fit the {role} of version {version} of the service: {difference}. \
-         To keep the change, {}give the service a `migration` from version {version}. If an \
-         earlier program had that migration, use that program first",
+        "this build is incompatible with the {role} of version {version} of the service: \
+         {difference}. To keep the change, {}give the service a `migration` from version \
+         {version}. If an earlier build had that migration, run that build first",
         if *.is_raised { "" } else { "raise `VERSION` and " }
     )]
     Incompatible {
-        /// The version of the service that is active in the log, snapshot or cluster that the
-        /// program was checked against.
+        /// The active version.
         version: u32,
-        /// The kind of values whose types differ between this program and the cluster: requests,
-        /// replies, events or state.
+        /// Which types differ: requests, replies, events or state.
         role: &'static str,
-        /// Describes the first difference between this program's types and those of the cluster's
-        /// service version, with a remedy if there is a simple one.
+        /// The first difference, with a fix if there is a simple one.
         difference: String,
-        /// Whether the service in this program has a higher version number than the one that the
-        /// cluster runs. If not, the error message advises raising `VERSION`.
+        /// Whether this binary's `VERSION` is already higher than the active one.
         is_raised: bool,
     },
-    /// The program and the log disagree about the state migration for a version change that this
-    /// node has yet to execute. The program has dropped a migration that the log still needs, or
-    /// has one that the log lacks.
+    /// This node has yet to execute a version change, and this binary has either dropped its
+    /// migration or added one that the cluster didn't run.
     #[error(
         "this node has yet to execute the change from version {from} to version {to} of the \
-         service, and this program does not have the same migration for it as the cluster had. \
-         Start the program of version {to} first, and wait until `cluster upgrade` shows its \
-         snapshot"
+         service, and this build does not have the same migration for it as the cluster had. \
+         Start the version {to} build first, and wait until `cluster upgrade` shows its snapshot"
     )]
     Migration {
         /// The version before the change.
@@ -126,36 +108,32 @@ pub enum Incompatibility {
         /// The version after the change.
         to: u32,
     },
-    /// The numbers of partitions differ.
+    /// The partition counts differ.
     #[error(
-        "the cluster has the service with {theirs} partitions, but this program has it with \
-         {ours} (0 stands for a service that is not parallel). That number cannot change during \
-         the life of a cluster; restore it"
+        "the cluster runs the service with {theirs} partitions, but this build has {ours} (0 \
+         means that the service is not parallel). That number cannot change during the life of a \
+         cluster; restore it"
     )]
     Partitions {
-        /// Number of partitions into which this program's service splits its state; 0 if the
-        /// service is not parallel.
+        /// This binary's count, or 0 if its service isn't parallel.
         ours: usize,
-        /// Number of partitions into which the service version that the cluster runs splits its
-        /// state.
+        /// The cluster's count.
         theirs: usize,
     },
-    /// The cluster's service and this program's service implement different traits: one is a
-    /// `Service`, and the other a `StateMachine`.
+    /// One side implements `Service`, and the other `StateMachine`.
     #[error(
-        "version {version} of the service, which the cluster has, and this program are not of one \
-         kind: one is a `Service` and the other a `StateMachine`. Only a `StateMachine` with a \
-         higher `VERSION` can follow a `Service`"
+        "the cluster's version {version} of the service and this build are of different kinds: \
+         one is a `Service` and the other a `StateMachine`. Only a `StateMachine` with a higher \
+         `VERSION` can follow a `Service`"
     )]
     OtherKind {
-        /// The version of the service that the cluster currently executes.
+        /// The active version.
         version: u32,
     },
 }
 
 impl Versions {
-    /// Creates the set of executable versions for a [`StateMachine`](crate::StateMachine), which
-    /// works on raw bytes. The set contains only `version`.
+    /// Returns the single version of a [`StateMachine`](crate::StateMachine).
     pub fn bytewise(name: &str, version: u32) -> Self {
         Self::only(Descriptor::bytewise(name, version))
     }
@@ -166,8 +144,7 @@ impl Versions {
         }
     }
 
-    /// Returns the versions that a program with the service `S` contains: that of `S`, and those of
-    /// the previous services in its migrations. The error says why no node can run the service.
+    /// Returns the versions of `S` and its chain of migrations, or why no node could run it.
     pub(in crate::service) fn of<S: Service>(name: &str) -> Result<Self, String> {
         let own = Descriptor::of::<S>(name)?;
         let version = own.version();
@@ -179,6 +156,7 @@ impl Versions {
                  `StateMachine`"
             ));
         }
+
         let Some(migration) = S::migration() else {
             return Ok(Self::only(own));
         };
@@ -189,6 +167,7 @@ impl Versions {
                 migration.version()
             ));
         }
+
         let mut versions = migration.initial().versions(name)?;
         if versions.own().partitions() != own.partitions() {
             return Err(
@@ -199,27 +178,20 @@ impl Versions {
         Ok(versions)
     }
 
-    /// Returns a copy in which this program's own version of the service has the number `version`.
-    /// Older supported versions are kept if their numbers are lower. Used by tests.
+    /// For tests: renumbers the binary's own version, keeping only the lower ones.
     #[must_use]
     pub fn with_version(&self, version: u32) -> Self {
-        let previous = self
-            .contained
+        let previous = &self.contained[..self.contained.len() - 1];
+        let lower = previous
             .iter()
-            .rev()
-            .skip(1)
-            .rev()
             .filter(|previous| previous.version() < version);
+        let own = Arc::new(self.own().with_version(version));
         Self {
-            contained: previous
-                .cloned()
-                .chain([Arc::new(self.own().with_version(version))])
-                .collect(),
+            contained: lower.cloned().chain([own]).collect(),
         }
     }
 
-    /// Returns a copy of these service versions for a program that supports the message and file
-    /// formats up to `format`.
+    /// Returns a copy for a binary that supports formats up to `format`.
     #[must_use]
     pub fn with_format(&self, format: Format) -> Self {
         Self {
@@ -241,63 +213,76 @@ impl Versions {
         }
     }
 
-    /// The program's own version.
+    /// Returns the binary's own version.
     pub fn own(&self) -> &Arc<Descriptor> {
         self.contained
             .last()
-            .expect("a program has its own version")
+            .expect("a binary contains its own version")
     }
 
-    /// Returns the newest version of the service that this program implements.
+    /// Returns the number of the binary's own version.
     #[inline]
     pub fn version(&self) -> u32 {
         self.own().version()
     }
 
-    /// Decides whether the program can execute entries and restore snapshots of the version
-    /// `in_force`. Every program is compatible with version 0, which stands for an empty log.
+    /// Checks that this binary can execute entries and restore snapshots of the `active` version.
+    /// Version 0 stands for an empty log, and is always compatible.
     ///
     /// # Errors
-    /// The first reason why it cannot.
-    pub fn check(&self, in_force: &Descriptor) -> Result<(), Incompatibility> {
-        let version = in_force.version();
+    /// Returns the first incompatibility.
+    pub fn check(&self, active: &Descriptor) -> Result<(), Incompatibility> {
+        let version = active.version();
         if version == 0 {
             return Ok(());
         }
-        if in_force.format() > self.own().format() {
+
+        let own = self.own();
+        if active.format() > own.format() {
             return Err(Incompatibility::UnknownFormat {
-                has: self.own().format(),
-                needed: in_force.format(),
+                has: own.format(),
+                needed: active.format(),
             });
         }
-        if in_force.name() != self.own().name() {
+        if active.name() != own.name() {
             return Err(Incompatibility::OtherService {
-                ours: self.own().name().to_owned(),
-                theirs: in_force.name().to_owned(),
+                ours: own.name().to_owned(),
+                theirs: active.name().to_owned(),
             });
         }
-        if in_force.engine() != self.own().engine() {
-            let [ours, theirs] = [self.own().engine(), in_force.engine()].map(str::to_owned);
-            return Err(Incompatibility::OtherEngine { ours, theirs });
+        if active.engine() != own.engine() {
+            return Err(Incompatibility::OtherEngine {
+                ours: own.engine().to_owned(),
+                theirs: active.engine().to_owned(),
+            });
         }
+
         let ours = self.contained.iter().find(|ours| ours.version() >= version);
         let ours = ours.ok_or(Incompatibility::TooOld {
             has: self.version(),
             needed: version,
         })?;
-        if ours.partitions() != in_force.partitions() {
+        if ours.partitions() != active.partitions() {
             return Err(Incompatibility::Partitions {
                 ours: ours.partitions(),
-                theirs: in_force.partitions(),
+                theirs: active.partitions(),
             });
         }
+
+        self.check_schemas(active, ours)
+    }
+
+    /// Checks that `ours` extends the schemas of `active`, and only under a higher version.
+    fn check_schemas(&self, active: &Descriptor, ours: &Descriptor) -> Result<(), Incompatibility> {
+        let version = active.version();
         let is_same_version = ours.version() == version;
-        let (old, new) = match (in_force.schemas(), ours.schemas()) {
+        let (old, new) = match (active.schemas(), ours.schemas()) {
             (Some(old), Some(new)) => (old, new),
             (None, None) => return Ok(()),
             (Some(_), None) if !is_same_version => return Ok(()),
             _ => return Err(Incompatibility::OtherKind { version }),
         };
+
         let mut extended = None;
         for (((role, rules), old), (_, new)) in old.all().zip(new.all()) {
             let incompatible = |difference| Incompatibility::Incompatible {
@@ -310,28 +295,32 @@ impl Versions {
             if let Some(removed) = mapping.removed() {
                 return Err(incompatible(format!("{removed} is gone; keep it")));
             }
-            extended = extended.or(mapping
-                .added()
-                .map(|added| (role, format!("{added} is new"))));
+            if extended.is_none()
+                && let Some(added) = mapping.added()
+            {
+                extended = Some((role, format!("{added} is new")));
+            }
         }
-        match extended.filter(|_| is_same_version) {
-            Some((role, difference)) => Err(Incompatibility::SameVersion {
+
+        match extended {
+            Some((role, difference)) if is_same_version => Err(Incompatibility::SameVersion {
                 version,
                 role: plural(role),
                 difference,
             }),
-            None => Ok(()),
+            _ => Ok(()),
         }
     }
 
-    /// Checks that this program can execute the log entry that changes the service version from
-    /// `from` to `to`. The program that introduced version `to` decided whether this change
-    /// migrates the service's state. This program must come to the same decision.
+    /// Checks that this binary can execute the entry that changes the version from `from` to `to`.
+    ///
+    /// It must agree with the binary that introduced `to` on whether the change runs a migration.
     ///
     /// # Errors
-    /// The first reason why this program cannot execute the entry.
+    /// Returns the first incompatibility.
     pub fn check_change(&self, from: u32, to: &Descriptor) -> Result<(), Incompatibility> {
         self.check(to)?;
+
         let executor = |version| {
             self.contained
                 .iter()
@@ -352,6 +341,7 @@ impl Versions {
             to.migrates(from) != (executor(from) != executor(to.version()))
                 || moves_later_rows() == Some(true)
         };
+
         if is_change && is_other() {
             guard!("change-with-other-migration");
             return Err(Incompatibility::Migration {
@@ -362,65 +352,60 @@ impl Versions {
         Ok(())
     }
 
-    /// Checks that this program can execute a log that was written under the service versions in
-    /// `stored`, which lists them oldest first.
+    /// Checks that this binary can execute a log written under the `stored` versions, oldest first.
     ///
     /// # Errors
-    /// The reason why the program cannot execute one of the versions, or the upgrade between two of
-    /// them. If several versions are incompatible, the error is about the latest.
+    /// Fails if a version, or an upgrade between two, is incompatible. Later versions are reported
+    /// first.
     pub fn check_log(&self, stored: &[Arc<Descriptor>]) -> Result<(), Incompatibility> {
-        stored
-            .iter()
-            .rev()
-            .try_for_each(|in_force| self.check(in_force))?;
-        stored
-            .windows(2)
-            .try_for_each(|pair| self.check_change(pair[0].version(), &pair[1]))
+        for descriptor in stored.iter().rev() {
+            self.check(descriptor)?;
+        }
+        for pair in stored.windows(2) {
+            self.check_change(pair[0].version(), &pair[1])?;
+        }
+        Ok(())
     }
 
-    /// Sentences about the parts of the service's types whose changes [`check`](Self::check) cannot
-    /// see. A node logs them when it starts.
+    /// Returns a warning for each part of the service's types whose changes [`check`](Self::check)
+    /// can't detect. A node logs these at startup.
     pub fn warnings(&self) -> Vec<String> {
-        let schemas = self
-            .own()
-            .schemas()
-            .into_iter()
-            .flat_map(|schemas| schemas.all());
-        let gaps = schemas
-            .flat_map(|((role, _), schema)| schema.gaps().into_iter().map(move |gap| (role, gap)));
-        let warning = |(role, gap)| {
-            format!(
-                "a part of `{gap}` in the {role} of the service cannot be examined, so a change \
-                 of it would go unnoticed. If it follows a type that validates its input in a \
-                 tuple, give the fields names"
-            )
+        let Some(schemas) = self.own().schemas() else {
+            return Vec::new();
         };
-        gaps.map(warning).collect()
+
+        let mut warnings = Vec::new();
+        for ((role, _), schema) in schemas.all() {
+            for gap in schema.gaps() {
+                warnings.push(format!(
+        "a part of `{gap}` in the {role} of the service cannot be examined, so a change to it \
+         would go unnoticed. If it follows a type that validates its input in a tuple, give the \
+         fields names"
+        ));
+            }
+        }
+        warnings
     }
 }
 
-/// Detects a row type that would make a migration give different results on different nodes. The
-/// migration converts the state from the schema `previous` to the schema `to`; `own` is this
-/// program's schema.
+/// Whether a row type has gained fields since `to`, and this binary uses the extended type in both
+/// `own` and `previous`.
 ///
-/// Returns true if a table's row type has gained fields since `to`, and this program uses the same
-/// extended type in `previous`. A table carried over by the migration would then have a newer
-/// layout here than on nodes whose program has version `to`.
+/// A table carried over by the migration from `previous` to `to` would then have a newer layout
+/// here than on nodes that run version `to`.
 fn shares_extended_rows(previous: &Schema, own: &Schema, to: &Schema) -> bool {
     let Ok(tables) = compare(to, own, Rules::State) else {
         return false;
     };
     own.rows().any(|(id, rows)| {
-        let gets_fields = |from: &Schema| {
-            compare(from, &rows, Rules::State)
-                .ok()
-                .map(|it| it.has_new_fields())
+        let gains_fields = |from: &Schema| {
+            compare(from, &rows, Rules::State).map(|mapping| mapping.has_new_fields())
         };
-        let in_force = tables.old_table(id).and_then(|table| to.pair_of(table));
-        in_force.is_some_and(|[_, before]| gets_fields(&before) == Some(true))
+        let logged = tables.old_table(id).and_then(|table| to.pair_of(table));
+        logged.is_some_and(|[_, before]| gains_fields(&before) == Ok(true))
             && previous
                 .rows()
-                .any(|(_, shared)| gets_fields(&shared) == Some(false))
+                .any(|(_, shared)| gains_fields(&shared) == Ok(false))
     })
 }
 

@@ -1,4 +1,4 @@
-//! Changes of derived types: which are accepted, and what becomes of old values.
+//! Which changes to derived types are accepted, and how old values are converted.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ fn change<Old: Message, New: Message>(rules: Rules) -> Result<Mapping, String> {
     )
 }
 
-/// Declares types in a module of their own, so that two versions can have the same names.
+/// Declares types in their own module, so that two versions can use the same names.
 macro_rules! version {
     ($module:ident { $($item:item)* }) => {
         mod $module {
@@ -30,7 +30,10 @@ macro_rules! version {
 }
 
 version!(v1 {
-    pub(super) struct Queue { pub(super) jobs: BTreeMap<Uuid, Job>, pub(super) last: Option<(u8, Job)> }
+    pub(super) struct Queue {
+        pub(super) jobs: BTreeMap<Uuid, Job>,
+        pub(super) last: Option<(u8, Job)>,
+    }
     pub(super) struct Job { pub(super) code: Sku, pub(super) state: State }
     pub(super) enum State { Waiting, Taken { by: u64 }, Split(u8, Vec<Job>) }
 });
@@ -43,8 +46,17 @@ version!(v2 {
         #[serde(alias = "last")]
         pub(super) newest: Option<(u8, Task)>,
     }
-    pub(super) struct Task { pub(super) code: Sku, pub(super) state: State, #[serde(default)] pub(super) tries: u32 }
-    pub(super) enum State { Waiting, Taken { by: Worker, note: Option<String> }, Split(u8, Vec<Task>), Failed }
+    pub(super) struct Task {
+        pub(super) code: Sku,
+        pub(super) state: State,
+        #[serde(default)] pub(super) tries: u32,
+    }
+    pub(super) enum State {
+        Waiting,
+        Taken { by: Worker, note: Option<String> },
+        Split(u8, Vec<Task>),
+        Failed,
+    }
     pub(super) struct Worker(pub(super) u64);
 });
 
@@ -93,6 +105,7 @@ fn new_fields_at_any_depth_get_their_defaults_and_are_not_written() {
     let mapping = change::<v1::Queue, v2::Queue>(Rules::State).unwrap();
     let old = encode(&old_queue());
     assert_eq!(decode_older(&old, &mapping), Ok(new_queue(7, 0, None)));
+
     let written = encode_older(
         &new_queue(9, 3, Some("late")),
         &mapping,
@@ -100,22 +113,23 @@ fn new_fields_at_any_depth_get_their_defaults_and_are_not_written() {
         Vec::new(),
     );
     assert_eq!(written.unwrap(), old);
+
     assert!(decode_older::<v2::Queue>(&old[..old.len() - 1], &mapping).is_err());
     assert!(decode_older::<v2::Queue>(&[&old[..], &[0]].concat(), &mapping).is_err());
 }
 
 #[test]
 fn a_new_variant_cannot_be_written_for_the_old_program() {
-    let (mapping, mut queue) = (
-        change::<v1::Queue, v2::Queue>(Rules::State).unwrap(),
-        new_queue(7, 0, None),
-    );
+    let mapping = change::<v1::Queue, v2::Queue>(Rules::State).unwrap();
+    let mut queue = new_queue(7, 0, None);
     queue.newest.as_mut().unwrap().1.state = v2::State::Failed;
+
     let refused = encode_older(&queue, &mapping, NewVariants::Refused, Vec::new());
     assert_eq!(
         refused,
         Err("it contains the new variant `State::Failed`".to_owned())
     );
+
     let kept = encode_older(&queue, &mapping, NewVariants::Kept, Vec::new()).unwrap();
     assert_eq!(decode_older(&kept, &mapping), Ok(queue));
 }
@@ -133,23 +147,32 @@ fn each_incompatible_change_is_named_with_its_remedy() {
     }
     refused!(Message, { Add { name: String, count: u32 }, Take, Peek, Drop(u64) },
         "`Request::Drop` was variant 2 and is now variant 3; append new variants at the end");
-    refused!(Message, { Add { name: String, count: u32 }, Pop, Drop(u64) }, "the variant `Request::Take` is gone");
+    refused!(Message, { Add { name: String, count: u32 }, Pop, Drop(u64) },
+        "the variant `Request::Take` is gone");
     refused!(Message, { Add { name: String, count: u64 }, Take, Drop(u64) },
         "in `Request::Add::count`, `u32` has become `u64`");
-    refused!(Message, { Add { name: String, count: u32 }, Take(u8), Drop(u64) }, "in `Request::Take`, `()` has become `u8`");
-    refused!(Message, { Add { name: String, count: u32, #[serde(default)] at: u8 }, Take, Drop(u64) },
+    refused!(Message, { Add { name: String, count: u32 }, Take(u8), Drop(u64) },
+        "in `Request::Take`, `()` has become `u8`");
+    refused!(Message,
+        { Add { name: String, count: u32, #[serde(default)] at: u8 }, Take, Drop(u64) },
         "the field `Request::Add::at` is new, and requests");
     refused!(State, { Add { name: String, count: u32, at: u8 }, Take, Drop(u64) },
         "the new field `Request::Add::at` has no default");
-    refused!(State, { Add { count: u32, name: String }, Take, Drop(u64) }, "the field `Request::Add::count` has moved");
-    refused!(State, { Add { name: String }, Take, Drop(u64) }, "the field `Request::Add::count` is gone");
+    refused!(State, { Add { count: u32, name: String }, Take, Drop(u64) },
+        "the field `Request::Add::count` has moved");
+    refused!(State, { Add { name: String }, Take, Drop(u64) },
+        "the field `Request::Add::count` is gone");
     refused!(State, { Add { name: String, count: u32 }, Take, Drop(Option<u64>) },
         "in `Request::Drop`, `u64` has become `Option<u64>`");
 }
 
 #[test]
 fn a_newtype_may_get_another_name_but_not_the_place_of_another() {
-    version!(ids { pub(super) struct User(u64); pub(super) struct Order(u64); pub(super) struct Customer(u64); });
+    version!(ids {
+        pub(super) struct User(u64);
+        pub(super) struct Order(u64);
+        pub(super) struct Customer(u64);
+    });
     use ids::{Customer, Order, User};
     assert!(change::<(User, Order), (Customer, Order)>(Rules::Message).is_ok());
     assert_eq!(
@@ -161,7 +184,9 @@ fn a_newtype_may_get_another_name_but_not_the_place_of_another() {
 #[test]
 fn elements_may_get_names_and_a_unit_variant_of_the_state_fields() {
     version!(old { pub(super) enum State { Waiting, Taken(u8, u8) } });
-    version!(new { pub(super) enum State { Waiting { #[serde(default)] since: u8 }, Taken { by: u8, at: u8 } } });
+    version!(new {
+        pub(super) enum State { Waiting { #[serde(default)] since: u8 }, Taken { by: u8, at: u8 } }
+    });
     let mapping = change::<[old::State; 2], [new::State; 2]>(Rules::State).unwrap();
     let bytes = encode(&[old::State::Waiting, old::State::Taken(1, 2)]);
     let new = [
@@ -178,18 +203,10 @@ fn elements_may_get_names_and_a_unit_variant_of_the_state_fields() {
 
 #[test]
 fn a_service_without_events_may_begin_to_have_some() {
-    assert!(
-        change::<(), v1::State>(Rules::Event)
-            .unwrap()
-            .added()
-            .is_some()
-    );
-    assert!(
-        change::<v1::State, ()>(Rules::Event)
-            .unwrap()
-            .removed()
-            .is_some()
-    );
+    let introduced = change::<(), v1::State>(Rules::Event).unwrap();
+    assert!(introduced.added().is_some());
+    let dropped = change::<v1::State, ()>(Rules::Event).unwrap();
+    assert!(dropped.removed().is_some());
     assert!(change::<(), v1::State>(Rules::Message).is_err());
 }
 

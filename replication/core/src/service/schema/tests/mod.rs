@@ -1,4 +1,4 @@
-//! Tests of schemas: `tracing` and `changes` use derived types, and `pairs` draws types at random.
+//! `tracing` and `changes` test derived types, and `pairs` generates random ones.
 
 mod changes;
 mod pairs;
@@ -7,7 +7,7 @@ mod tracing;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Sixteen bytes, encoded as the crate `uuid` does.
+/// Sixteen bytes, encoded as in the `uuid` crate.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 struct Uuid([u8; 16]);
 
@@ -33,7 +33,7 @@ impl<'de> Deserialize<'de> for Uuid {
     }
 }
 
-/// A text in a form that no made-up value has.
+/// A string in a format that no sample matches.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 struct Sku(String);

@@ -1,7 +1,7 @@
-//! Draws pairs of types. If the comparison accepts a pair, old values keep their meaning.
+//! Generates pairs of types, and checks that old values keep their meaning if the pair is accepted.
 //!
-//! The meaning of a value is a tree in which fields and variants appear by name. The types exist
-//! only at run time, so this file implements serde for them as the derive macros would.
+//! A value's meaning is a tree of named fields and variants. The types only exist at runtime, so we
+//! implement serde for them the way the derive macros would.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -41,7 +41,7 @@ enum Value {
     Number(i64),
     /// The items of an option, a list or a tuple, or the entries of a map.
     Items(Vec<Self>),
-    /// The fields that do not have their default.
+    /// Omits fields that have their default.
     Fields(BTreeMap<&'static str, Self>),
     Variant(&'static str, Box<Self>),
 }
@@ -55,10 +55,13 @@ proptest! {
     }
 
     #[test]
-    fn any_schema_that_parses_can_be_compared_and_shown(bytes in prop::collection::vec(0..9u8, 0..24)) {
+    fn any_schema_that_parses_can_be_compared_and_shown(
+        bytes in prop::collection::vec(0..9u8, 0..24),
+    ) {
         if let Ok((schema, _)) = postcard::take_from_bytes::<Schema>(&bytes) {
             let other = Schema::of::<(Vec<u8>, Option<bool>)>().unwrap();
-            let _ = (compare(&schema, &other, Rules::State), compare(&schema, &schema, Rules::Message));
+            let _ = compare(&schema, &other, Rules::State);
+            let _ = compare(&schema, &schema, Rules::Message);
             let _ = (schema.to_string(), schema.gaps());
         }
     }
@@ -76,12 +79,15 @@ fn drawn_pairs_are_often_accepted_with_a_difference_and_often_refused() {
     );
 }
 
-/// Returns `None` if the pair is refused, and otherwise whether the new type has more than the old.
+/// Returns whether the new type adds anything, or `None` if the pair is refused.
 fn try_pair(seed: u64) -> Option<bool> {
     let rng = &mut SmallRng::seed_from_u64(seed);
     let old = Type::draw(rng, 4);
     let mut new = old.clone();
-    (0..rng.random_range(1..3)).for_each(|_| new.change(rng));
+    for _ in 0..rng.random_range(1..3) {
+        new.change(rng);
+    }
+
     let rules = *[Rules::State, Rules::State, Rules::Message]
         .choose(rng)
         .unwrap();
@@ -94,6 +100,7 @@ fn try_pair(seed: u64) -> Option<bool> {
     } else {
         Default::default()
     };
+
     for _ in 0..8 {
         let value = old.value(rng);
         let bytes = encode(&Of(&old, &value));
@@ -102,7 +109,8 @@ fn try_pair(seed: u64) -> Option<bool> {
             Ok(&value),
             "{old:?}\n{new:?}"
         );
-        // The old program reads what the new one writes, unless that is refused for a new variant.
+
+        // The old binary can read what the new one writes, except for new variants.
         let newer = new.value(rng);
         if let Ok(written) = encode_older(
             &Of(&new, &newer),
@@ -139,8 +147,8 @@ impl Type {
             1 => Self::Option(Self::draw(rng, depth - 1).into()),
             2 => Self::Seq(Self::draw(rng, depth - 1).into()),
             3 => Self::Map([(); 2].map(|()| Self::draw(rng, depth - 1)).into()),
-            // No struct gets so many fields. One of equal length may name the elements of a tuple,
-            // and a meaning by names cannot express that.
+            // Longer than any struct, because a struct of equal length may name a tuple's elements,
+            // which a meaning based on names can't express.
             4 => Self::Tuple(
                 (0..rng.random_range(6..8))
                     .map(|_| Self::draw(rng, depth / 2))
@@ -259,7 +267,7 @@ impl Type {
         }
     }
 
-    /// Removes the fields that this type lacks from a value of a newer type.
+    /// Strips a newer value of the fields that this type doesn't have.
     fn part_of(&self, value: Value) -> Value {
         match (self, value) {
             (Self::Newtype(inner), value) => inner.part_of(value),
@@ -269,16 +277,10 @@ impl Type {
                     .map(|(name, of, _)| (*name, of.part_of(all.remove(name).unwrap())))
                     .collect(),
             ),
-            (Self::Enum(parts), Value::Variant(name, value)) => Value::Variant(
-                name,
-                parts
-                    .iter()
-                    .find(|part| part.0 == name)
-                    .unwrap()
-                    .1
-                    .part_of(*value)
-                    .into(),
-            ),
+            (Self::Enum(parts), Value::Variant(name, value)) => {
+                let (_, contents, _) = parts.iter().find(|part| part.0 == name).unwrap();
+                Value::Variant(name, contents.part_of(*value).into())
+            }
             (_, Value::Items(items)) => Value::Items(
                 items
                     .into_iter()
@@ -291,7 +293,6 @@ impl Type {
     }
 }
 
-/// A value with its type.
 struct Of<'a>(&'a Type, &'a Value);
 
 impl Serialize for Of<'_> {
@@ -412,6 +413,7 @@ impl<'de> Visitor<'de> for &Type {
             }
             return Ok(Value::Items(items));
         };
+
         let mut fields = BTreeMap::new();
         while let Some(key) = from.next_key::<String>()? {
             let (name, of, _) = parts.iter().find(|part| part.0 == key).unwrap();
@@ -426,7 +428,8 @@ impl<'de> Visitor<'de> for &Type {
     }
 
     fn visit_enum<A: EnumAccess<'de>>(self, from: A) -> Result<Value, A::Error> {
-        let (Type::Enum(parts), (at, contents)) = (self, from.variant::<u32>()?) else {
+        let (at, contents) = from.variant::<u32>()?;
+        let Type::Enum(parts) = self else {
             unreachable!()
         };
         let (name, of, _) = parts

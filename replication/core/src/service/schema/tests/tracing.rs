@@ -11,7 +11,7 @@ use super::{Sku, Uuid};
 use crate::service::Message;
 use crate::service::schema::{Schema, Shape};
 
-/// The text of a schema that has no gaps, on one line.
+/// Formats a schema on one line, asserting that it has no gaps.
 #[track_caller]
 fn text<T: Message>() -> String {
     let schema = Schema::of::<T>().unwrap();
@@ -112,12 +112,9 @@ fn a_type_that_validates_the_whole_does_not_hide_its_parts() {
 /// Whether each field of the first struct in `T` has a default.
 fn defaults<T: Message>() -> Vec<Option<bool>> {
     let shapes = Vec::from(Schema::of::<T>().unwrap());
-    let fields = shapes.iter().find_map(|shape| {
-        if let Shape::Struct(_, fields) = shape {
-            Some(fields)
-        } else {
-            None
-        }
+    let fields = shapes.iter().find_map(|shape| match shape {
+        Shape::Struct(_, fields) => Some(fields),
+        _ => None,
     });
     fields
         .unwrap()
@@ -273,6 +270,7 @@ fn types_that_postcard_cannot_carry_are_named() {
         Add(Sku, u32),
         With { id: Uuid, parts: Vec<T> },
     }
+
     for error in [
         Schema::of::<Outer<Tagged>>(),
         Schema::of::<Outer<Untagged>>(),
@@ -280,10 +278,11 @@ fn types_that_postcard_cannot_carry_are_named() {
     ] {
         let error = error.unwrap_err();
         assert!(
-            error.starts_with("`Outer::With::parts` needs an encoding that describes itself"),
+            error.starts_with("`Outer::With::parts` needs a self-describing encoding"),
             "{error}"
         );
     }
+
     let error = Schema::of::<Outer<Sparse>>().unwrap_err();
     assert!(
         error.contains("`Outer::With::parts`") && error.contains("skip_serializing_if"),

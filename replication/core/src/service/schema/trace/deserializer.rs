@@ -1,5 +1,4 @@
-//! The deserializer that feeds generated input to a type: [`At`]. It reports to the [`Tracer`] what
-//! the type asks for.
+//! The deserializer that feeds samples to a type and reports its requests to the [`Tracer`].
 
 use std::any::type_name;
 use std::hash::{Hash, Hasher};
@@ -11,68 +10,68 @@ use serde::de::{
 };
 
 use super::refused::Refused;
-use super::tracer::{CompoundId, Content, Goal, Layout, Tracer, Way};
+use super::tracer::{CompoundId, Content, Goal, Layout, Location, Tracer};
 use crate::service::schema::Primitive;
 use crate::service::table::{TYPE_NAME, scope};
 
 type Traced<T> = Result<T, Refused>;
 
-/// Deserializer that supplies a generated value for one slot (a field, an element or the root), and
-/// records its type.
+/// Supplies a sample for one slot, and records the slot's type.
 pub(super) struct At<'a> {
     tracer: &'a mut Tracer,
-    way: Way<'a>,
+    location: Location<'a>,
 }
 
 impl<'a> At<'a> {
-    /// Lets `run` deserialize a generated value at one position (a field, an element or the root)
-    /// of the type being traced. Records what the result reveals about that type.
+    /// Runs `run` on the slot of `location`, and records the outcome.
     pub(super) fn enter<T>(
         tracer: &mut Tracer,
-        way: Way<'_>,
+        location: Location<'_>,
         run: impl FnOnce(At<'_>) -> Traced<T>,
     ) -> Traced<T> {
-        let inner = tracer.begin(way)?;
+        let inner = tracer.begin(location)?;
 
-        // A conversion may panic on a made-up value instead of returning an error.
-        let value = catch_unwind(AssertUnwindSafe(|| run(At { tracer, way: inner })));
+        // A conversion may panic on a sample instead of returning an error.
+        let value = catch_unwind(AssertUnwindSafe(|| {
+            run(At {
+                tracer,
+                location: inner,
+            })
+        }));
         if value.is_err() {
-            tracer.note_panic(way.slot);
+            tracer.record_panic(location.slot);
         }
         let value = value.unwrap_or(Err(Refused::VALUE));
 
-        tracer.finish(way, value.is_ok())?;
+        tracer.finish(location, value.is_ok())?;
         value
     }
 
-    /// Records that the value being deserialized has a compound type, such as a struct or an enum,
-    /// with this `layout`. Returns the accessor for its parts.
+    /// Records a compound type in this slot, and returns access to its parts.
     fn parts(self, layout: Layout, rust_type: Option<&'static str>) -> Parts<'a> {
-        let Self { tracer, way } = self;
-        let id = tracer.note_compound(way.slot, layout, rust_type);
+        let Self { tracer, location } = self;
+        let id = tracer.record_compound(location.slot, layout, rust_type);
         Parts {
             tracer,
-            way,
+            location,
             id,
             layout,
             next: 0,
-            left: 0,
+            remaining: 0,
         }
     }
 
-    /// Records that the value being traced is of the compound type that the visitor `V` produces,
-    /// and returns the accessor for its fields or elements. See [`parts`](Self::parts).
+    /// Like [`parts`](Self::parts), identifying the Rust type by its visitor.
     fn parts_of<'de, V: Visitor<'de>>(self, layout: Layout) -> Parts<'a> {
         self.parts(layout, Some(type_name::<(V, V::Value)>()))
     }
 }
 
-/// Implements the `Deserializer` methods for primitive types, which have no fields or elements.
 macro_rules! primitives {
     ($sample:ident; $($method:ident: $primitive:ident, $visit:ident($($value:expr)?);)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
-            self.tracer.note(self.way.slot, Content::Primitive(Primitive::$primitive));
-            let $sample = self.tracer.sample(self.way);
+            self.tracer.record(self.location.slot, Content::Primitive(Primitive::$primitive));
+            let $sample = self.tracer.sample(self.location);
             let _ = $sample;
             visitor.$visit($($value)?)
         })*
@@ -110,8 +109,8 @@ impl<'de> Deserializer<'de> for At<'_> {
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
         self.tracer
-            .note_self_describing(self.way.slot, type_name::<V::Value>());
-        visitor.visit_str(&self.tracer.sample(self.way).text())
+            .record_self_describing(self.location.slot, type_name::<V::Value>());
+        visitor.visit_str(&self.tracer.sample(self.location).text())
     }
 
     serde::forward_to_deserialize_any!(identifier ignored_any);
@@ -130,8 +129,10 @@ impl<'de> Deserializer<'de> for At<'_> {
         visitor: V,
     ) -> Traced<V::Value> {
         let mut parts = self.parts_of::<V>(Layout::Newtype(name));
-        if let Some(table) = scope::deserialized().filter(|_| name == TYPE_NAME) {
-            parts.tracer.note_table(parts.id, table);
+        if let Some(table) = scope::deserialized()
+            && name == TYPE_NAME
+        {
+            parts.tracer.record_table(parts.id, table);
         }
         parts.enter(0, |at| visitor.visit_newtype_struct(at))
     }
@@ -148,7 +149,7 @@ impl<'de> Deserializer<'de> for At<'_> {
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
         let mut parts = self.parts_of::<V>(Layout::Seq);
         visitor.visit_seq(Parts {
-            left: parts.items(),
+            remaining: parts.items(),
             ..parts
         })
     }
@@ -156,14 +157,14 @@ impl<'de> Deserializer<'de> for At<'_> {
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
         let mut parts = self.parts_of::<V>(Layout::Map);
         visitor.visit_map(Parts {
-            left: parts.items(),
+            remaining: parts.items(),
             ..parts
         })
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Traced<V::Value> {
         visitor.visit_seq(Parts {
-            left: len,
+            remaining: len,
             ..self.parts_of::<V>(Layout::Tuple(len))
         })
     }
@@ -201,73 +202,73 @@ impl<'de> Deserializer<'de> for At<'_> {
 impl At<'_> {
     fn tuple_variant<'de, V: Visitor<'de>>(self, len: usize, visitor: V) -> Traced<V::Value> {
         visitor.visit_seq(Parts {
-            left: len,
+            remaining: len,
             ..self.parts(Layout::Tuple(len), None)
         })
     }
 }
 
-/// Serde's access to the fields, elements or variants of the compound type that is being traced.
+/// Access to the fields, elements or variants of a compound type.
 struct Parts<'a> {
     tracer: &'a mut Tracer,
-    way: Way<'a>,
+    location: Location<'a>,
     id: CompoundId,
     layout: Layout,
     /// Position of the next element or field, or of the chosen variant.
     next: usize,
-    /// Number of the items, entries or fields that are still to come.
-    left: usize,
+    remaining: usize,
 }
 
 impl Parts<'_> {
-    /// Position of the field or element that leads to the nested type which this trial
-    /// deserialization examines. `None` if that type is not inside the current one.
+    /// Returns the position of the part that leads to the pass's target, if any.
     fn on_route(&self) -> Option<usize> {
-        self.way.route?.first().copied()
+        self.location.route?.first().copied()
     }
 
-    /// Returns what the current trial deserialization must find out about this type, or `None` if
-    /// the trial examines another type. Such trials are run to discover a type's schema.
+    /// Returns the pass's goal if this type is its target.
     fn goal(&self) -> Option<Goal> {
-        self.way.route?.is_empty().then(|| self.tracer.goal())
+        match self.location.route? {
+            [] => Some(self.tracer.goal()),
+            _ => None,
+        }
     }
 
-    /// Whether the current trial deserialization only descends through this type to reach a nested
-    /// one, and needs no complete value of this type.
-    fn is_passed(&self) -> bool {
+    /// Whether the pass only descends through this type, without needing a complete value.
+    fn is_descending(&self) -> bool {
         self.on_route().is_some() && !matches!(self.tracer.goal(), Goal::Sample { .. })
     }
 
-    /// Lets `run` deserialize the field or element at `position` of the compound value that is
-    /// being traced.
     fn enter<T>(&mut self, position: usize, run: impl FnOnce(At<'_>) -> Traced<T>) -> Traced<T> {
         let slot = self.tracer.slot(self.id, position).ok_or(Refused::VALUE)?;
         let route = self
-            .way
+            .location
             .route
             .and_then(|route| route.strip_prefix(&[position]));
-        At::enter(
-            self.tracer,
-            Way {
-                slot,
-                route,
-                ..self.way
-            },
-            run,
-        )
+        let location = Location {
+            slot,
+            route,
+            ..self.location
+        };
+        At::enter(self.tracer, location, run)
     }
 
-    /// Number of items to generate for an option, a list or a map in a trial deserialization. It is
-    /// 0 unless an item is needed to reach the type under examination, or to vary the generated
-    /// value.
+    /// Returns how many items to put in an option, sequence or map: none, unless we need one to
+    /// reach the target or to vary the value.
     fn items(&mut self) -> usize {
-        let sample = self.tracer.sample(self.way);
-        let varied = match self.tracer.can_be_filled(self.id) {
-            false => 0,
-            true if self.tracer.validates(self.way.slot) => sample.len(),
-            true => sample.choice().min(1),
+        let sample = self.tracer.sample(self.location);
+        let len = if !self.tracer.can_be_filled(self.id) {
+            0
+        } else if self.tracer.validates(self.location.slot) {
+            sample.len()
+        } else {
+            sample.choice().min(1)
         };
-        varied.max(self.on_route().is_some().into())
+
+        if self.on_route().is_some() {
+            len.max(1)
+        } else {
+            len
+        }
     }
 
     fn visit_struct<'de, V: Visitor<'de>>(
@@ -276,23 +277,24 @@ impl Parts<'_> {
         visitor: V,
     ) -> Traced<V::Value> {
         let id = self.id;
-        let takes_names = self.tracer.takes_names(self.id);
+        let accepts_names = self.tracer.accepts_names(self.id);
         let goal = self.goal();
         let positions = match goal {
             Some(Goal::Identify(_)) => vec![0],
-            Some(Goal::Omit(omitted)) if takes_names => (0..self.tracer.len(id))
+            Some(Goal::Omit(omitted)) if accepts_names => (0..self.tracer.len(id))
                 .rev()
                 .filter(|at| *at != omitted && !self.tracer.is_hopeless(id, *at))
                 .collect(),
             Some(Goal::Omit(_)) => return Err(self.tracer.stop()),
-            _ if takes_names && self.is_passed() => self.on_route().into_iter().collect(),
+            _ if accepts_names && self.is_descending() => self.on_route().into_iter().collect(),
             _ => {
                 return visitor.visit_seq(Parts {
-                    left: fields.len(),
+                    remaining: fields.len(),
                     ..self
                 });
             }
         };
+
         let mut named = NamedFields {
             parts: self,
             positions,
@@ -302,26 +304,25 @@ impl Parts<'_> {
             named
                 .parts
                 .tracer
-                .note_omitted(id, omitted, value.as_ref().map(drop));
+                .record_omitted(id, omitted, value.as_ref().map(drop));
         }
         Err(named.parts.tracer.stop())
     }
 
-    /// Finds out which field or variant the name with index `name` in serde's list stands for, and
-    /// ends this trial deserialization. Aliases stand for the same field or variant.
+    /// Finds out which field or variant serde's `name`th name refers to, and ends the pass.
     fn identify<'de, K: DeserializeSeed<'de>>(&mut self, name: usize, seed: K) -> Refused {
         if let Layout::Struct(_, names) | Layout::Enum(_, names) = self.layout
             && let Some(text) = names.get(name)
             && let Ok(key) = seed.deserialize(StrDeserializer::<Refused>::new(text))
         {
-            // A derived implementation maps names to a small enum, and aliases to the same variant.
+            // Derived implementations map names to a small enum, with one variant for all aliases.
             let mut hasher = siphasher::sip::SipHasher13::new();
             if size_of_val(&key) <= 2 {
                 std::mem::discriminant(&key).hash(&mut hasher)
             } else {
                 name.hash(&mut hasher)
             }
-            self.tracer.note_identity(self.id, name, hasher.finish());
+            self.tracer.record_identity(self.id, name, hasher.finish());
         }
         self.tracer.stop()
     }
@@ -331,11 +332,15 @@ impl<'de> SeqAccess<'de> for Parts<'_> {
     type Error = Refused;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Traced<Option<T::Value>> {
-        let Some(left) = self.left.checked_sub(1) else {
+        let Some(remaining) = self.remaining.checked_sub(1) else {
             return Ok(None);
         };
+        self.remaining = remaining;
+
         let position = self.next;
-        (self.left, self.next) = (left, position + usize::from(self.layout != Layout::Seq));
+        if self.layout != Layout::Seq {
+            self.next += 1;
+        }
         self.enter(position, |at| seed.deserialize(at)).map(Some)
     }
 }
@@ -344,10 +349,10 @@ impl<'de> MapAccess<'de> for Parts<'_> {
     type Error = Refused;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Traced<Option<K::Value>> {
-        let Some(left) = self.left.checked_sub(1) else {
+        let Some(remaining) = self.remaining.checked_sub(1) else {
             return Ok(None);
         };
-        self.left = left;
+        self.remaining = remaining;
         self.enter(0, |at| seed.deserialize(at)).map(Some)
     }
 
@@ -355,22 +360,22 @@ impl<'de> MapAccess<'de> for Parts<'_> {
         self.enter(1, |at| seed.deserialize(at))
     }
 
-    /// Supplies a generated map entry to the type whose schema is being discovered. If this trial
-    /// deserialization only explores the map's value type, it skips the key, because the key type
-    /// might reject a generated key.
+    /// Skips the key if the target is inside the value, because the key type might reject our
+    /// samples.
     fn next_entry_seed<K: DeserializeSeed<'de>, V: DeserializeSeed<'de>>(
         &mut self,
         key: K,
         value: V,
     ) -> Traced<Option<(K::Value, V::Value)>> {
-        if self.is_passed() && self.on_route() == Some(1) {
-            return self
-                .next_value_seed(value)
-                .and_then(|_| Err(self.tracer.stop()));
+        if self.is_descending() && self.on_route() == Some(1) {
+            self.next_value_seed(value)?;
+            return Err(self.tracer.stop());
         }
-        self.next_key_seed(key)?
-            .map(|key| Ok((key, self.next_value_seed(value)?)))
-            .transpose()
+
+        let Some(key) = self.next_key_seed(key)? else {
+            return Ok(None);
+        };
+        Ok(Some((key, self.next_value_seed(value)?)))
     }
 }
 
@@ -382,11 +387,13 @@ impl<'de> EnumAccess<'de> for Parts<'_> {
         if let Some(Goal::Identify(name)) = self.goal() {
             return Err(self.identify(name, seed));
         }
-        let start = self.tracer.sample(self.way).choice();
+
+        let start = self.tracer.sample(self.location).choice();
         self.next = self
             .on_route()
             .or_else(|| self.tracer.easiest_variant(self.id, start))
             .ok_or(Refused::VALUE)?;
+
         let variant = match self.tracer.names(self.id).get(self.next) {
             Some([name, ..]) if self.tracer.is_text() => {
                 seed.deserialize(StrDeserializer::new(name))
@@ -402,7 +409,7 @@ impl<'de> VariantAccess<'de> for Parts<'_> {
 
     fn unit_variant(mut self) -> Traced<()> {
         self.enter(self.next, |at| {
-            at.tracer.note(at.way.slot, Content::Nothing);
+            at.tracer.record(at.location.slot, Content::Nothing);
             Ok(())
         })
     }
@@ -427,10 +434,10 @@ impl<'de> VariantAccess<'de> for Parts<'_> {
     }
 }
 
-/// Presents selected fields of a struct to serde as a map from their names to generated values.
+/// Presents selected fields of a struct as a map.
 struct NamedFields<'a> {
     parts: Parts<'a>,
-    /// Positions of the fields that are still to come, the next one last.
+    /// A stack of the remaining field positions.
     positions: Vec<usize>,
 }
 
@@ -444,6 +451,7 @@ impl<'de> MapAccess<'de> for NamedFields<'_> {
         let Some(position) = self.positions.pop() else {
             return Ok(None);
         };
+
         self.parts.next = position;
         let names = self.parts.tracer.names(self.parts.id);
         let name = names

@@ -1,12 +1,11 @@
-//! Finds the schema of a type by deserializing it again and again from made-up input.
+//! Discovers the schema of a type by repeatedly deserializing it from synthetic input.
 //!
-//! A type tells its deserializer what it expects next, so one *pass* shows the types along one
-//! path. Each pass follows a *route* from the root to one part that is still unknown, and ends
-//! there. Structs are entered by the name of a field, and maps by their value, so most routes need
-//! no valid value at all.
+//! A type tells its deserializer what it expects next, so each *pass* reveals the types along one
+//! *route* from the root to a part that is still unknown. We enter structs by field name and maps
+//! by their value, so most routes don't need a valid value at all.
 //!
-//! Only the elements of a tuple must be decoded in order. There a pass has to *make* a value. If a
-//! type refuses it, as a UUID refuses one byte, the next pass tries another one (`samples`).
+//! Only tuple elements must be decoded in order, which requires making values for the earlier ones.
+//! If a type rejects a sample, as a UUID rejects a single byte, the next pass tries another.
 //!
 //! The result depends only on the type, so every node finds the same schema.
 
@@ -28,36 +27,46 @@ use tracer::{Goal, Tracer};
 pub(super) use samples::TEXTS;
 pub(super) use tracer::PANICS_MAX;
 
-/// Finds the schema of `T` in the postcard encoding, and the types of the key-value tables that `T`
-/// contains. Checks that postcard can encode and decode `T`. With `checks_tables` it also checks
-/// the key and row types of those tables.
+/// Traces the postcard schema of `T` and its table types, and checks that postcard can round-trip
+/// it. With `checks_tables`, also validates the tables' key and row types.
 pub(super) fn binary<T: Message>(
     checks_tables: bool,
 ) -> Result<(Schema, Vec<(ShapeId, TableType)>), String> {
     let mut tracer = explored::<T>(false);
-    if let Some((place, asker)) = tracer.self_describing() {
-        let remedy = if asker.contains("serde::") || asker.contains("serde_core::") {
-            "That is so with `#[serde(tag)]`, `#[serde(untagged)]` and `#[serde(flatten)]`; use a \
-             plain enum or struct"
-                .to_owned()
-        } else {
-            format!(
-                "The type `{}` asks for it. Give the field a fixed form with `#[serde(with = \
-                 \"…\")]`, such as `rust_decimal::serde::str` for a `Decimal`, or use another type",
-                without_paths(asker)
-            )
-        };
-        return Err(format!(
-            "{place} needs an encoding that describes itself, which postcard is not. {remedy}"
-        ));
+    if let Some((place, rust_type)) = tracer.self_describing() {
+        return Err(needs_self_describing(&place, rust_type));
     }
+
     let (schema, tables) = tracer.schema();
-    for (id, table) in tables.iter().filter(|_| checks_tables) {
-        table
-            .check()
-            .map_err(|why| format!("the table `{}` {why}", schema.place_of(*id)))?;
+    if checks_tables {
+        for (id, table) in &tables {
+            table
+                .check()
+                .map_err(|why| format!("the table `{}` {why}", schema.place_of(*id)))?;
+        }
     }
-    for (sample, place) in sampled::<T>(&mut tracer) {
+
+    check_round_trips::<T>(&mut tracer)?;
+    Ok((schema, tables))
+}
+
+fn needs_self_describing(place: &str, rust_type: &str) -> String {
+    let remedy = if rust_type.contains("serde::") || rust_type.contains("serde_core::") {
+        "This applies to `#[serde(tag)]`, `#[serde(untagged)]` and `#[serde(flatten)]`; use a \
+             plain enum or struct"
+            .to_owned()
+    } else {
+        format!(
+            "The type `{}` asks for it. Give the field a fixed form with `#[serde(with = \"…\")]`, \
+                 such as `rust_decimal::serde::str` for a `Decimal`, or use another type",
+            without_paths(rust_type)
+        )
+    };
+    format!("{place} needs a self-describing encoding, which postcard is not. {remedy}")
+}
+
+fn check_round_trips<T: Message>(tracer: &mut Tracer) -> Result<(), String> {
+    for (sample, place) in sampled::<T>(tracer) {
         match catch(|| round_trip_fault(&sample)) {
             Ok(None) => {}
             Ok(Some(fault)) => {
@@ -70,18 +79,17 @@ pub(super) fn binary<T: Message>(
             }
             Err(panic) => {
                 return Err(format!(
-                    "a made-up value with {place} panics when it is written and read back \
-                     ({panic}). A type must be able to serialize all that it deserializes; let it \
-                     refuse such a value with an error"
+                    "a generated value with {place} panics when it is written and read back \
+                     ({panic}). A type must be able to serialize every value that it \
+                     deserializes; make it reject this one with an error"
                 ));
             }
         }
     }
-    Ok((schema, tables))
+    Ok(())
 }
 
-/// Generates sample values of `T`: up to two for each position within the type, such as a field or
-/// an enum variant. Each sample contains that position, and is paired with the position's name.
+/// Generates up to two samples that contain each slot of `T`, paired with the slot's name.
 fn sampled<T: Message>(tracer: &mut Tracer) -> impl Iterator<Item = (T, String)> {
     let passes = tracer
         .routes()
@@ -89,26 +97,27 @@ fn sampled<T: Message>(tracer: &mut Tracer) -> impl Iterator<Item = (T, String)>
         .flat_map(|route| [(route.clone(), true), (route, false)]);
     passes.filter_map(|((route, place), is_empty)| {
         let goal = Goal::Sample { is_empty };
-        let sample = tracer.pursue(&route, goal, |tracer, way| {
-            At::enter(tracer, way, |at| T::deserialize(at))
+        let sample = tracer.pursue(&route, goal, |tracer, location| {
+            At::enter(tracer, location, |at| T::deserialize(at))
         })?;
         Some((sample, place))
     })
 }
 
-/// Finds the schema of `T` in human-readable formats, such as JSON.
 pub(super) fn text<T: DeserializeOwned>() -> Schema {
     explored::<T>(true).schema().0
 }
 
 fn explored<T: DeserializeOwned>(is_text: bool) -> Tracer {
     let mut tracer = Tracer::new(is_text);
-    tracer.explore(&|tracer, way| At::enter(tracer, way, |at| T::deserialize(at).map(drop)));
+    tracer.explore(&|tracer, location| {
+        At::enter(tracer, location, |at| T::deserialize(at).map(drop))
+    });
     tracer
 }
 
-/// Returns why `value` cannot be encoded and decoded again, or `None` if it can. Errors from the
-/// type's own code are ignored, because they may be due to the generated value.
+/// Returns why `value` doesn't round-trip. Ignores the type's own errors, which the synthetic value
+/// may have caused.
 fn round_trip_fault<T: Message>(value: &T) -> Option<String> {
     use postcard::Error::{SerdeDeCustom, SerdeSerCustom};
     let rest = || {

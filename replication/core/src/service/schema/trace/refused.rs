@@ -1,18 +1,14 @@
-//! The error of the tracing deserializer: [`Refused`].
-
 use std::fmt;
 
-/// The error that ends one trial deserialization (a pass). It keeps only the name of a missing
-/// field.
+/// The error that ends a pass. It only keeps the name of a missing field.
 #[derive(Debug, thiserror::Error)]
-#[error("a made-up value was refused")]
+#[error("a sample value was rejected")]
 pub(super) struct Refused(Option<&'static str>);
 
 impl Refused {
     pub(super) const VALUE: Self = Self(None);
 
-    /// Name of the field that a struct has reported as missing, because it has no default. `None`
-    /// for other errors.
+    /// Returns the field that was reported missing, which therefore has no default.
     pub(super) fn missing(&self) -> Option<&'static str> {
         self.0
     }

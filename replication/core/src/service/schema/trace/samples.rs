@@ -1,6 +1,6 @@
-//! Made-up values for types that validate their input.
+//! Sample values for types that validate their input.
 
-/// Sample strings in the formats that common types require, such as UUIDs, dates and addresses.
+/// Strings in common formats, such as UUIDs, dates and addresses.
 pub(in crate::service::schema) const TEXTS: &[&str] = &[
     "",
     "1",
@@ -44,8 +44,7 @@ pub(in crate::service::schema) const TEXTS: &[&str] = &[
     "0101010101010101010101010101010101010101010101010101010101010101",
 ];
 
-/// Sample numbers for types that validate their input. None is large, because a type may allocate
-/// that much memory.
+/// Kept small, because a type may use one as an allocation size.
 const NUMBERS: &[u64] = &[
     0,
     1,
@@ -63,22 +62,20 @@ const NUMBERS: &[u64] = &[
     1 << 16,
 ];
 
-/// Number of different generated values to try before a type counts as accepting none.
+/// Variations to try before concluding that a type accepts none.
 pub(super) const VARIATIONS_MAX: u32 = 200;
 
-/// The parameters that determine one generated value, which is offered to a type that validates its
-/// input during deserialization.
+/// Determines one sample value.
 ///
-/// The field `variation` selects the kind of value. Variation 0 gives the plainest values. Odd
-/// variations give rising numbers, for rules such as "start before end", and ever longer lists.
-/// Even variations go through `TEXTS` and `NUMBERS`.
+/// Variation 0 gives the simplest values. Odd variations give longer and longer lists, and
+/// increasing numbers for rules like "start before end". Even ones cycle through `TEXTS` and
+/// `NUMBERS`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
     pub(super) variation: u32,
-    /// Position of this sample value among those of one trial deserialization, counted from 1.
+    /// Position within the pass, starting at 1.
     pub(super) serial: u32,
-    /// Whether to use zeros and empty strings as the simplest sample values, those with `variation`
-    /// 0. Serde's `skip_serializing_if` often tests for exactly such values.
+    /// Makes variation 0 use zeros and empty strings, which `skip_serializing_if` often tests for.
     pub(super) is_empty: bool,
 }
 
@@ -103,8 +100,7 @@ impl Sample {
         vec![1; self.len()]
     }
 
-    /// Returns the number that selects this sample's enum variant, and whether its list or option
-    /// gets an item. It is `variation / 2` if `variation` is even, and 0 otherwise.
+    /// Selects an enum variant, and whether a list or option gets an item.
     pub(super) fn choice(self) -> usize {
         if self.variation.is_multiple_of(2) {
             self.variation as usize / 2
@@ -113,16 +109,13 @@ impl Sample {
         }
     }
 
-    /// Returns the length to try when generating a test list or string for a type that validates
-    /// its input. The length grows with `variation`, which increases as the type rejects test
-    /// values.
+    /// Returns the length to try for a list or string.
     pub(super) fn len(self) -> usize {
         self.variation.div_ceil(2) as usize
     }
 
-    /// Picks a sample value from `table`; successive attempts (variations) cycle through the table.
-    /// In the first cycle, all fields of one trial deserialization get the same item. In later
-    /// cycles they get different items.
+    /// In the first cycle through `table`, all fields of a pass get the same item. In later cycles
+    /// they differ.
     fn pick<T: Copy>(self, table: &[T]) -> T {
         let turn = self.variation as usize / 2 - 1;
         table[(turn + turn / table.len() * self.serial as usize) % table.len()]

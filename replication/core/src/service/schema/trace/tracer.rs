@@ -1,5 +1,4 @@
-//! [`Tracer`]: records the types that trial deserializations (passes) have found, and chooses the
-//! next pass.
+//! Records what each pass has found, and chooses the next one.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,44 +8,30 @@ use super::samples::{Sample, VARIATIONS_MAX};
 use crate::service::schema::{Field, NAMES_MAX, Names, Primitive, Schema, Shape, ShapeId, Variant};
 use crate::service::table::TableType;
 
-/// Maximum nesting depth of one trial deserialization. A recursive type without a finite value
-/// exceeds it.
+/// Stops a pass through a recursive type that has no finite value.
 const DEPTH_MAX: u32 = 200;
 
-/// Maximum number of samples that one trial deserialization generates: primitive values, lengths
-/// and choices of a variant.
+/// Limits the primitives, lengths and variant choices sampled in one pass.
 const VALUES_MAX: u32 = 100_000;
 
-/// Number of panics on generated values after which a type counts as accepting none. Each panic
-/// prints a message.
+/// Panics tolerated before giving up on a type. Kept low because each one prints a message.
 pub(in crate::service::schema) const PANICS_MAX: u32 = 4;
 
-/// Index of a [`Slot`]: a place in the traced type that holds a value, such as a field or an
-/// element.
 pub(super) type SlotId = usize;
 
-/// Index of a [`Compound`], a traced type with parts such as a struct or an enum, in the tracer's
-/// list.
 pub(super) type CompoundId = usize;
 
-/// Id of the root slot, which stands for the whole type whose schema is being traced. The other
-/// slots stand for its fields, elements and enum variants.
 const ROOT: SlotId = 0;
 
-/// Finds the structure of a type by trial deserializations (passes). Holds the findings so far, and
-/// the state of the current pass.
+/// The findings so far, and the state of the current pass.
 pub(super) struct Tracer {
     is_text: bool,
     slots: Vec<Slot>,
     compounds: Vec<Compound>,
-    /// The ids of the compound types, by Rust type name and layout. A type that occurs again is not
-    /// traced again, so recursion ends.
+    /// Each Rust type is traced only once, which terminates recursion.
     by_type: BTreeMap<(&'static str, Layout), CompoundId>,
-    /// The first place in the traced value, such as a field, whose type needs a self-describing
-    /// format because it calls `deserialize_any`. The string is the name of that type.
+    /// The first slot that called `deserialize_any`, and the name of its type.
     self_describing: Option<(SlotId, &'static str)>,
-    /// The compound types found so far that are key-value tables of the service, each with the
-    /// description of its table type.
     tables: BTreeMap<CompoundId, TableType>,
     pass: Pass,
 }
@@ -54,42 +39,34 @@ pub(super) struct Tracer {
 /// A place that holds a value: a field, an element, the contents of a variant, or the root.
 #[derive(Default)]
 struct Slot {
-    /// The compound type, such as a struct or enum, that contains this field, element or variant;
-    /// `None` for the root of the traced type.
+    /// The containing type, or `None` for the root.
     owner: Option<CompoundId>,
     content: Content,
-    /// Selects the sample value that is fed to this field or element when its type is discovered by
-    /// deserializing generated input. It increases each time the type rejects a sample.
+    /// Incremented each time the type rejects a sample.
     variation: u32,
-    /// Whether the type of this field, element or variant rejects all sample values that are
-    /// generated to deserialize it.
+    /// Whether the type rejects all samples.
     is_hopeless: bool,
-    /// How often the type at this position has panicked while deserializing a generated value.
     panics: u32,
-    /// Whether this position in the traced type is an enum variant that was found to contain its
-    /// own enum.
+    /// Whether this is a variant that contains its own enum.
     is_recursive: bool,
-    /// How many times the current trial deserialization has entered this field, element or variant
-    /// and not left it yet. It exceeds 1 in a recursive type.
+    /// How many times the slot is on the current pass's stack; above 1 in recursive types.
     entered: u32,
 }
 
-/// What trial deserializations have found out about the type at one place in a value, such as a
-/// field or an element.
+/// The type found in a slot.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Content {
     #[default]
     Unreached,
-    /// The type's structure is unknown: its `Deserialize` implementation has asked for different
-    /// data in different trial deserializations, or has called `deserialize_any`.
+    /// The type called `deserialize_any`, or asked for different data in different passes.
     Varying,
-    /// There is no value to trace here, because this is the contents of a unit variant of an enum.
+    /// A unit variant.
     Nothing,
     Primitive(Primitive),
     Compound(CompoundId),
 }
 
-/// The kind of a compound type, with the names that it has passed to serde.
+/// The kind of a compound type, with the names it passed to serde.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Layout {
     Option,
@@ -97,46 +74,35 @@ pub(super) enum Layout {
     Map,
     Tuple(usize),
     Newtype(&'static str),
-    /// A struct, with its name and its field names, including aliases. The name is empty for the
-    /// fields of a struct variant.
+    /// The field names include aliases. The struct name is empty for a struct variant.
     Struct(&'static str, &'static [&'static str]),
     Enum(&'static str, &'static [&'static str]),
 }
 
-/// A traced type that has fields, elements or variants, such as a struct or an enum.
+/// A type with fields, elements or variants.
 struct Compound {
     layout: Layout,
-    /// Ids of the tracer's slots for this type. Each slot records the type of one field, element or
-    /// variant. Slots are also reserved for serde aliases, so a type with aliases leaves its last
-    /// slots unused.
+    /// One slot is reserved per name, so aliases leave the last ones unused.
     slots: Range<SlotId>,
-    /// The slot (the field, element or variant of an enclosing type, or the root) in which this
-    /// type was first found.
+    /// Where this type was first seen.
     found_in: SlotId,
-    /// One number for each name in serde's list of this type's fields or variants. Names that are
-    /// aliases of the same field or variant have the same number. `None` if the type does not
-    /// accept that name as input.
+    /// One per name, and equal for aliases. `None` if the type doesn't accept the name as input.
     identities: Vec<Option<u64>>,
-    /// For each field of this type, by position, whether it has a default; see
-    /// [`Field::has_default`].
+    /// See [`Field::has_default`].
     has_default: Vec<Option<bool>>,
 }
 
-/// What one trial deserialization must find out about the nested field or element that it targets.
-/// Such trials discover the schema of a type from generated input.
+/// What a pass should find out about its target.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Goal {
-    /// Find out which type the targeted field or element has, and a value that this type accepts.
+    /// Its type, and a value that it accepts.
     #[default]
     Reach,
-    /// Find out which field or variant a name belongs to. The value is the name's index in the list
-    /// of names and aliases that serde supplies.
+    /// Which field or variant the name at this index refers to.
     Identify(usize),
-    /// Find out whether the struct still deserializes if the field at this position is left out.
+    /// Whether the struct deserializes without the field at this position.
     Omit(usize),
-    /// Generate a complete sample value of the top-level type. The value must include the field or
-    /// element that is being examined. With `is_empty`, the value is filled with zeros and empty
-    /// strings.
+    /// A complete root value containing the target, with zeros and empty strings if `is_empty`.
     Sample { is_empty: bool },
 }
 
@@ -145,103 +111,88 @@ struct Pass {
     goal: Goal,
     end: Option<End>,
     depth: u32,
-    /// Number of sample values generated so far in this trial deserialization.
     serial: u32,
 }
 
-/// The reason why a trial deserialization, which explores a type's structure, was aborted with an
-/// error. It is stored apart from the error, because a `Deserialize` implementation may replace
-/// errors by its own.
+/// Why a pass was aborted. This isn't part of the error, because a `Deserialize` implementation may
+/// substitute its own.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum End {
-    /// The trial deserialization has found out what it was run for, or cannot find it out.
+    /// The goal was reached, or is unreachable.
     Finished,
-    /// A field, element or variant rejected the test value that was generated for it, but another
-    /// attempt to deserialize the type can get further. That attempt either tries a different
-    /// value, or knows that this part accepts no generated value.
+    /// A slot rejected its sample, but another pass can vary or avoid it.
     Retry,
-    /// Deserializing generated test input cannot get any further. A field, element or variant has
-    /// rejected every generated value, and the type that contains it cannot be built without one.
+    /// A required slot has rejected every sample.
     Hopeless,
 }
 
-/// The position of a trial deserialization within the type whose schema is being traced, and the
-/// remaining path to the part that it examines.
+/// A pass's current slot, and the remaining route to its target.
 #[derive(Clone, Copy)]
-pub(super) struct Way<'a> {
+pub(super) struct Location<'a> {
     pub(super) slot: SlotId,
-    /// The path from the current slot (a field, element or variant's contents) to the slot that
-    /// this trial deserialization examines. It has one position for each nesting level. `None` if
-    /// the current slot is not on that path.
+    /// One position per nesting level, or `None` if this slot is off the route.
     pub(super) route: Option<&'a [usize]>,
-    /// Selects which sample values are generated as input for the part of the type that is being
-    /// deserialized. It is the nonzero `variation` of that part, or else of the nearest enclosing
-    /// part that has one. It is 0 if there is none.
+    /// The innermost nonzero `variation` of this slot and its ancestors, or 0.
     pub(super) variation: u32,
 }
 
-/// Methods that run trial deserializations (passes) of a type, to discover its schema.
 impl Tracer {
     pub(super) fn new(is_text: bool) -> Self {
-        let (compounds, by_type, tables, pass) = Default::default();
         Self {
             is_text,
             slots: vec![Slot::default()],
-            compounds,
-            by_type,
+            compounds: Vec::new(),
+            by_type: BTreeMap::new(),
             self_describing: None,
-            tables,
-            pass,
+            tables: BTreeMap::new(),
+            pass: Pass::default(),
         }
     }
 
-    /// Discovers all fields, elements and variants of a type by deserializing it repeatedly from
-    /// generated input. `run` performs one such deserialization.
-    pub(super) fn explore(&mut self, run: &dyn Fn(&mut Self, Way<'_>) -> Result<(), Refused>) {
+    /// Discovers all parts of a type. `run` performs one pass.
+    pub(super) fn explore(&mut self, run: &dyn Fn(&mut Self, Location<'_>) -> Result<(), Refused>) {
         self.pursue(&[], Goal::Reach, run);
+
         let mut id = 0;
-        while let Some(Compound {
-            layout, identities, ..
-        }) = self.compounds.get(id)
-        {
-            let layout = *layout;
-            let route = self.route_to(self.compounds[id].found_in);
-            for name in 0..identities.len() {
+        while let Some(compound) = self.compounds.get(id) {
+            let is_struct = matches!(compound.layout, Layout::Struct(..));
+            let route = self.route_to(compound.found_in);
+
+            for name in 0..compound.identities.len() {
                 self.pursue(&route, Goal::Identify(name), run);
             }
             for position in 0..self.len(id) {
                 self.pursue(&[&route[..], &[position]].concat(), Goal::Reach, run);
             }
-            for position in (0..self.len(id)).filter(|_| matches!(layout, Layout::Struct(..))) {
-                self.pursue(&route, Goal::Omit(position), run);
+            if is_struct {
+                for position in 0..self.len(id) {
+                    self.pursue(&route, Goal::Omit(position), run);
+                }
             }
             id += 1;
         }
     }
 
-    /// Deserializes `T` from generated input to discover its schema, repeating until `goal` is
-    /// reached or proves unreachable. `route` leads to the nested part to examine, as the position
-    /// of a field, element or variant at each level. Returns the value if the last attempt has
-    /// produced a whole one.
+    /// Runs passes along `route` until `goal` is reached or proves unreachable. Returns the last
+    /// pass's value, if it completed.
     pub(super) fn pursue<T>(
         &mut self,
         route: &[usize],
         goal: Goal,
-        run: impl Fn(&mut Self, Way<'_>) -> Result<T, Refused>,
+        run: impl Fn(&mut Self, Location<'_>) -> Result<T, Refused>,
     ) -> Option<T> {
         loop {
             self.pass = Pass {
                 goal,
                 ..Pass::default()
             };
-            let value = run(
-                self,
-                Way {
-                    slot: ROOT,
-                    route: Some(route),
-                    variation: 0,
-                },
-            );
+            let root = Location {
+                slot: ROOT,
+                route: Some(route),
+                variation: 0,
+            };
+            let value = run(self, root);
+
             // Each retry uses up a variation of some slot, so the loop ends.
             if self.pass.end != Some(End::Retry) {
                 return value.ok();
@@ -249,11 +200,10 @@ impl Tracer {
         }
     }
 
-    /// Enters the slot of `way`, and returns the way for the value in it. After a success, the
-    /// caller must [`finish`](Self::finish) the slot.
-    pub(super) fn begin<'a>(&mut self, way: Way<'a>) -> Result<Way<'a>, Refused> {
-        let slot = &self.slots[way.slot];
-        let makes_value = self.makes_value(way);
+    /// Enters the slot of `location`. On success, the caller must [`finish`](Self::finish) it.
+    pub(super) fn begin<'a>(&mut self, location: Location<'a>) -> Result<Location<'a>, Refused> {
+        let slot = &self.slots[location.slot];
+        let makes_value = self.makes_value(location);
         if self.pass.depth >= DEPTH_MAX
             || self.pass.serial >= VALUES_MAX
             || (slot.is_hopeless && makes_value)
@@ -261,31 +211,39 @@ impl Tracer {
             self.pass.end.get_or_insert(End::Hopeless);
             return Err(Refused::VALUE);
         }
+
         let variation = if slot.variation > 0 && makes_value {
             slot.variation
         } else {
-            way.variation
+            location.variation
         };
         self.pass.depth += 1;
-        self.slots[way.slot].entered += 1;
-        Ok(Way { variation, ..way })
+        self.slots[location.slot].entered += 1;
+        Ok(Location {
+            variation,
+            ..location
+        })
     }
 
-    /// Records that the type at `slot` has panicked on a generated value.
-    pub(super) fn note_panic(&mut self, slot: SlotId) {
+    pub(super) fn record_panic(&mut self, slot: SlotId) {
         self.slots[slot].panics += 1;
     }
 
-    /// Leaves the slot of `way`. Fails if the pass cannot continue.
-    pub(super) fn finish(&mut self, way: Way<'_>, is_accepted: bool) -> Result<(), Refused> {
-        // A value whose route was prescribed says nothing about other values of its slot.
-        let is_free = self.makes_value(way) && way.route.is_none_or(<[usize]>::is_empty);
-        let slot = &mut self.slots[way.slot];
+    /// Leaves the slot of `location`. Fails if the pass cannot continue.
+    pub(super) fn finish(
+        &mut self,
+        location: Location<'_>,
+        is_accepted: bool,
+    ) -> Result<(), Refused> {
+        // A value forced by the route says nothing about the slot's other values.
+        let is_free = self.makes_value(location) && location.route.is_none_or(<[usize]>::is_empty);
+        let slot = &mut self.slots[location.slot];
         self.pass.depth -= 1;
         slot.entered -= 1;
+
         self.pass.end = match self.pass.end {
             Some(end @ (End::Finished | End::Retry)) => Some(end),
-            _ if is_accepted && self.pass.goal == Goal::Reach && way.route.is_some() => {
+            _ if is_accepted && self.pass.goal == Goal::Reach && location.route.is_some() => {
                 Some(End::Finished)
             }
             _ if is_accepted => None,
@@ -300,6 +258,7 @@ impl Tracer {
                 Some(End::Retry)
             }
         };
+
         if self.pass.end.is_some() {
             Err(Refused::VALUE)
         } else {
@@ -307,17 +266,15 @@ impl Tracer {
         }
     }
 
-    /// Whether the current trial deserialization needs a complete value at this position of the
-    /// traced type, rather than only descending through it to a nested position.
-    fn makes_value(&self, way: Way<'_>) -> bool {
-        match (way.route, self.pass.goal) {
+    /// Whether the pass needs a complete value here, rather than just descending through.
+    fn makes_value(&self, location: Location<'_>) -> bool {
+        match (location.route, self.pass.goal) {
             (None, _) | (_, Goal::Sample { .. }) => true,
             (Some(route), goal) => route.is_empty() && goal == Goal::Reach,
         }
     }
 
-    /// Ends the current trial deserialization, and returns the error that makes the type's
-    /// `Deserialize` implementation return early.
+    /// Ends the pass, returning an error that makes `Deserialize` bail out.
     pub(super) fn stop(&mut self) -> Refused {
         self.pass.end.get_or_insert(End::Finished);
         Refused::VALUE
@@ -331,63 +288,53 @@ impl Tracer {
         self.is_text
     }
 
-    /// Chooses the next dummy value to give to the type's `Deserialize` implementation, which is
-    /// being run to discover the type's schema.
-    pub(super) fn sample(&mut self, way: Way<'_>) -> Sample {
+    pub(super) fn sample(&mut self, location: Location<'_>) -> Sample {
         self.pass.serial += 1;
         let is_empty = self.pass.goal == Goal::Sample { is_empty: true };
         Sample {
-            variation: way.variation,
+            variation: location.variation,
             serial: self.pass.serial,
             is_empty,
         }
     }
 
-    /// Whether the type at `slot`, a place such as a field or an element, has itself rejected a
-    /// generated value. That shows that it validates its input.
+    /// Whether the slot's type has rejected a sample, and therefore validates its input.
     pub(super) fn validates(&self, slot: SlotId) -> bool {
         self.slots[slot].variation > 0
     }
 
-    /// Whether the field, element or variant at `position` of the compound type `id` rejects all
-    /// generated test values.
     pub(super) fn is_hopeless(&self, id: CompoundId, position: usize) -> bool {
         self.slot(id, position)
             .is_some_and(|slot| self.slots[slot].is_hopeless)
     }
 
-    /// Whether a value can be generated for every field or element of the compound type `id`,
-    /// without recursing into one that is already being generated.
+    /// Whether every part of `id` can be generated without recursing.
     pub(super) fn can_be_filled(&self, id: CompoundId) -> bool {
         self.slots[self.compounds[id].slots.clone()]
             .iter()
             .all(|slot| !slot.is_hopeless && slot.entered == 0)
     }
 
-    /// Chooses a variant of the enum `id` whose generated value is likely to be accepted, and that
-    /// does not recurse. Among equally good variants it takes the first from `start` on.
+    /// Picks a variant that is likely to be accepted and doesn't recurse, preferring the first from
+    /// `start`.
     pub(super) fn easiest_variant(&mut self, id: CompoundId, start: usize) -> Option<usize> {
         let len = self.len(id);
         let slots = &mut self.slots[self.compounds[id].slots.clone()];
-        slots
-            .iter_mut()
-            .for_each(|slot| slot.is_recursive |= slot.entered > 0);
+        for slot in slots.iter_mut() {
+            slot.is_recursive |= slot.entered > 0;
+        }
+
         let rotated = (0..len).map(|at| (at + start) % len);
-        rotated.min_by_key(|at| {
-            (
-                slots[*at].is_hopeless,
-                slots[*at].is_recursive,
-                slots[*at].entered,
-            )
+        rotated.min_by_key(|&at| {
+            let slot = &slots[at];
+            (slot.is_hopeless, slot.is_recursive, slot.entered)
         })
     }
 }
 
-/// Recording and looking up the types that the trial deserializations have found.
 impl Tracer {
-    /// Records `content` as the type found in `slot`: a field, an element, a variant or the root.
-    /// If a different type was found there before, the slot is marked as varying.
-    pub(super) fn note(&mut self, slot: SlotId, content: Content) {
+    /// Records the slot's type, or marks it as varying if an earlier pass found a different one.
+    pub(super) fn record(&mut self, slot: SlotId, content: Content) {
         let known = &mut self.slots[slot].content;
         *known = if [Content::Unreached, content].contains(known) {
             content
@@ -396,23 +343,17 @@ impl Tracer {
         };
     }
 
-    /// Records that the type at `slot` (a position within the traced type) needs a self-describing
-    /// format, because it has called `deserialize_any`.
-    pub(super) fn note_self_describing(&mut self, slot: SlotId, rust_type: &'static str) {
+    pub(super) fn record_self_describing(&mut self, slot: SlotId, rust_type: &'static str) {
         self.self_describing.get_or_insert((slot, rust_type));
-        self.note(slot, Content::Varying);
+        self.record(slot, Content::Varying);
     }
 
-    /// Records that the compound type `id` is a key-value table of the service, described by
-    /// `table`.
-    pub(super) fn note_table(&mut self, id: CompoundId, table: TableType) {
+    pub(super) fn record_table(&mut self, id: CompoundId, table: TableType) {
         self.tables.insert(id, table);
     }
 
-    /// Records that the position `slot` in the traced type holds a compound type, such as a struct
-    /// or an enum. `rust_type` is `None` for the fields of an enum variant, which occur nowhere
-    /// else.
-    pub(super) fn note_compound(
+    /// `rust_type` is `None` for the fields of a variant, which occur nowhere else.
+    pub(super) fn record_compound(
         &mut self,
         slot: SlotId,
         layout: Layout,
@@ -420,15 +361,15 @@ impl Tracer {
     ) -> CompoundId {
         let known = match (rust_type, self.slots[slot].content) {
             (Some(rust_type), _) => self.by_type.get(&(rust_type, layout)).copied(),
-            (None, Content::Compound(id)) => {
-                Some(id).filter(|id| self.compounds[*id].layout == layout)
-            }
+            (None, Content::Compound(id)) if self.compounds[id].layout == layout => Some(id),
             (None, _) => None,
         };
         let id = known.unwrap_or_else(|| self.add_compound(slot, layout));
-        self.by_type
-            .extend(rust_type.map(|rust_type| ((rust_type, layout), id)));
-        self.note(slot, Content::Compound(id));
+
+        if let Some(rust_type) = rust_type {
+            self.by_type.insert((rust_type, layout), id);
+        }
+        self.record(slot, Content::Compound(id));
         id
     }
 
@@ -439,40 +380,36 @@ impl Tracer {
             Layout::Tuple(len) => (len, 0),
             Layout::Struct(_, names) | Layout::Enum(_, names) => (names.len(), names.len()),
         };
+
         let id = self.compounds.len();
         let slots = self.slots.len()..self.slots.len() + len;
         self.slots.resize_with(slots.end, || Slot {
             owner: Some(id),
             ..Slot::default()
         });
-        let identities = vec![None; names];
-        let has_default = vec![None; names];
         self.compounds.push(Compound {
             layout,
             slots,
             found_in,
-            identities,
-            has_default,
+            identities: vec![None; names],
+            has_default: vec![None; names],
         });
         id
     }
 
-    /// Records `identity` as the field or variant that a name refers to in the struct or enum `id`.
-    /// `name` is an index into the type's list of names, which includes serde aliases. All names of
-    /// one field or variant get the same `identity`.
-    pub(super) fn note_identity(&mut self, id: CompoundId, name: usize, identity: u64) {
+    pub(super) fn record_identity(&mut self, id: CompoundId, name: usize, identity: u64) {
         self.compounds[id].identities[name] = Some(identity);
     }
 
-    /// Notes the result of decoding a struct without the field at `position`. Serde reports the
-    /// first missing field without a default, so all fields before that one have a default.
-    pub(super) fn note_omitted(
+    /// Records the result of omitting the field at `position`. Serde reports the first missing
+    /// field without a default, so all earlier ones have one.
+    pub(super) fn record_omitted(
         &mut self,
         id: CompoundId,
         position: usize,
         result: Result<(), &Refused>,
     ) {
-        let lacking = |name| {
+        let position_of = |name| {
             self.names(id)
                 .iter()
                 .position(|names| names.contains(&name))
@@ -481,27 +418,23 @@ impl Tracer {
             Ok(()) => Some(true),
             Err(refused) => refused
                 .missing()
-                .and_then(lacking)
+                .and_then(position_of)
                 .filter(|at| *at >= position)
                 .map(|at| at > position),
         };
     }
 
-    /// Returns the id of the slot that describes the field, element or variant at `position` of the
-    /// compound type `id`. `None` if the type has no such part.
     pub(super) fn slot(&self, id: CompoundId, position: usize) -> Option<SlotId> {
         self.compounds[id].slots.clone().nth(position)
     }
 
-    /// Whether a struct can be decoded from a map of field names. A handwritten `Deserialize`
-    /// implementation may accept only a sequence.
-    pub(super) fn takes_names(&self, id: CompoundId) -> bool {
+    /// Whether the struct can be decoded from a map. Handwritten implementations may only accept a
+    /// sequence.
+    pub(super) fn accepts_names(&self, id: CompoundId) -> bool {
         self.compounds[id].identities.iter().all(Option::is_some)
     }
 
-    /// Returns one slice for each field or variant of the type `id`, which holds its name and its
-    /// aliases. Serde provides a flat list, in which the names of the same field or variant are
-    /// adjacent.
+    /// Groups serde's flat list of names by field or variant, relying on aliases being adjacent.
     pub(super) fn names(&self, id: CompoundId) -> Vec<&'static [&'static str]> {
         let Compound {
             layout, identities, ..
@@ -515,7 +448,6 @@ impl Tracer {
             .collect()
     }
 
-    /// Returns the number of fields, elements or variants of a compound type.
     pub(super) fn len(&self, id: CompoundId) -> usize {
         let compound = &self.compounds[id];
         if compound.identities.is_empty() {
@@ -525,8 +457,7 @@ impl Tracer {
         }
     }
 
-    /// Returns the compound type of which `slot` is a field, element or variant, and the slot's
-    /// position in that type. `None` for the root slot, which stands for the whole traced type.
+    /// Returns the type that contains `slot` and its position there, or `None` for the root.
     fn owner(&self, slot: SlotId) -> Option<(CompoundId, usize)> {
         self.slots[slot]
             .owner
@@ -543,17 +474,14 @@ impl Tracer {
     }
 }
 
-/// Building the schema and error messages from the findings.
 impl Tracer {
-    /// Returns the location and the Rust type name of the first part of the traced type that needs
-    /// a self-describing format, such as JSON.
+    /// Returns the place and Rust type of the first part that needs a self-describing format.
     pub(super) fn self_describing(&self) -> Option<(String, &'static str)> {
         self.self_describing
             .map(|(slot, rust_type)| (self.place(slot), rust_type))
     }
 
-    /// Lists each nested part of the traced type that was reached. Each item has the part's path
-    /// from the top-level type, as positions, and a readable name.
+    /// Lists the route and place of every slot that was reached.
     pub(super) fn routes(&self) -> Vec<(Vec<usize>, String)> {
         let reached =
             (0..self.slots.len()).filter(|slot| self.slots[*slot].content != Content::Unreached);
@@ -562,8 +490,7 @@ impl Tracer {
             .collect()
     }
 
-    /// Names the innermost field, enum variant or newtype that contains `slot`, a position in the
-    /// traced type, for use in error messages.
+    /// Names the innermost field, variant or newtype around `slot`, for error messages.
     fn place(&self, slot: SlotId) -> String {
         self.path(slot)
             .map_or("the outermost type".to_owned(), |path| format!("`{path}`"))
@@ -580,7 +507,7 @@ impl Tracer {
         }
     }
 
-    /// Name of a struct or an enum. The fields of a variant have the name of that variant.
+    /// Names a struct or enum. A struct variant is named by its path.
     fn name(&self, id: CompoundId) -> String {
         match self.compounds[id].layout {
             Layout::Struct(name, _) | Layout::Enum(name, _) if !name.is_empty() => name.to_owned(),
@@ -588,20 +515,17 @@ impl Tracer {
         }
     }
 
-    /// Returns the schema of the traced type, and the `Table` types within it. The schema's nodes
-    /// (shapes) are numbered breadth first from the root.
+    /// Builds the schema, numbering shapes breadth first, and lists its tables.
     pub(super) fn schema(&self) -> (Schema, Vec<(ShapeId, TableType)>) {
         let mut contents = vec![self.slots[ROOT].content];
         let mut shapes = Vec::new();
         while let Some(&content) = contents.get(shapes.len()) {
             let mut number = |content: Content| {
-                contents
-                    .iter()
-                    .position(|known| *known == content)
-                    .unwrap_or_else(|| {
-                        contents.push(content);
-                        contents.len() - 1
-                    })
+                if let Some(id) = contents.iter().position(|known| *known == content) {
+                    return id;
+                }
+                contents.push(content);
+                contents.len() - 1
             };
             shapes.push(match content {
                 Content::Unreached | Content::Varying | Content::Nothing => Shape::Unknown,
@@ -609,24 +533,22 @@ impl Tracer {
                 Content::Compound(id) => self.shape(id, &mut number),
             });
         }
+
         let shape_of = |id| {
             contents
                 .iter()
                 .position(|content| *content == Content::Compound(id))
         };
-        (
-            Schema { shapes },
-            self.tables
-                .iter()
-                .filter_map(|(id, table)| Some((shape_of(*id)?, *table)))
-                .collect(),
-        )
+        let tables = self
+            .tables
+            .iter()
+            .filter_map(|(id, table)| Some((shape_of(*id)?, *table)));
+        (Schema { shapes }, tables.collect())
     }
 
-    /// Whether the field at `position` has a default; `None` if that is unknown. A struct that
-    /// cannot be decoded from a map needs all its fields, so none of them has a default.
+    /// A struct that can't be decoded from a map needs all its fields, so it has no defaults.
     fn has_default(&self, id: CompoundId, position: usize) -> Option<bool> {
-        if self.takes_names(id) {
+        if self.accepts_names(id) {
             self.compounds[id].has_default[position]
         } else {
             Some(false)
@@ -636,16 +558,11 @@ impl Tracer {
     fn shape(&self, id: CompoundId, number: &mut dyn FnMut(Content) -> ShapeId) -> Shape {
         let Compound { layout, slots, .. } = &self.compounds[id];
         let content = |position: usize| self.slots[slots.start + position].content;
-        let names = self.names(id).into_iter();
-        let names = names.map(|names| {
-            Names(
-                names
-                    .iter()
-                    .take(NAMES_MAX)
-                    .map(|name| (*name).to_owned())
-                    .collect(),
-            )
+        let names = self.names(id).into_iter().map(|names| {
+            let names = names.iter().take(NAMES_MAX);
+            Names(names.map(|name| (*name).to_owned()).collect())
         });
+
         match *layout {
             Layout::Option => Shape::Option(number(content(0))),
             Layout::Seq => Shape::Seq(number(content(0))),
@@ -661,14 +578,12 @@ impl Tracer {
                 Shape::Struct(self.name(id), names.enumerate().map(field).collect())
             }
             Layout::Enum(..) => {
-                let mut shape = |at| {
-                    Some(content(at))
-                        .filter(|content| *content != Content::Nothing)
-                        .map(&mut *number)
-                };
                 let variants = names.enumerate().map(|(at, names)| Variant {
                     names,
-                    shape: shape(at),
+                    shape: match content(at) {
+                        Content::Nothing => None,
+                        content => Some(number(content)),
+                    },
                 });
                 Shape::Enum(self.name(id), variants.collect())
             }
