@@ -128,7 +128,7 @@ impl Testbed {
                 if field("term=").is_some_and(|term: u64| self.report.leaders.lead(now, term, id)) {
                     self.note(&format!("n{id} became the leader, which no fault explains"));
                 }
-            } else if line.contains("goes on from a snapshot") {
+            } else if line.contains("installed snapshot") {
                 self.report.snapshots_installed += 1;
             } else if line.contains(" node started ")
                 && let Some(process) = self.group.process(host)

@@ -1,4 +1,4 @@
-//! The context that a part of the node borrows while it handles one input.
+//! Shared state that a part borrows while handling an input.
 
 use r2p2::Instant;
 
@@ -7,8 +7,7 @@ use crate::id::NodeId;
 use crate::message::Message;
 use crate::node::output::{Counters, Outbox};
 
-/// What a component of the node needs to handle one input: the time, the Raft state and the outbox.
-/// The Raft state is read-only, so the component cannot make Raft take a step.
+/// The current time, the outbox and a read-only view of Raft, so that parts can't step it.
 pub(crate) struct Context<'a> {
     pub(crate) now: Instant,
     pub(crate) raft: &'a Consensus,
@@ -20,19 +19,17 @@ impl<'a> Context<'a> {
         Self { now, raft, out }
     }
 
-    /// The counters of the node, to count an event.
     pub(crate) fn counters(&mut self) -> &mut Counters {
         self.out.counters_mut()
     }
 
-    /// Sends a message of the present term to one node.
+    /// Sends `message` in the current term.
     pub(crate) fn send(&mut self, to: NodeId, message: &Message) {
         self.out.send(to, self.raft.term(), message);
     }
 }
 
-/// Borrows a [`Context`] from the fields of a node. It is a macro because a method would borrow all
-/// other fields too.
+/// Borrows a [`Context`] from a node's parts. A method would borrow all the other fields too.
 macro_rules! context {
     ($parts:expr) => {
         context!($parts, $parts.now)

@@ -1,4 +1,4 @@
-//! Builders for the unit tests of the parts. The tested node is member 1 of a group of three.
+//! Fixtures for unit tests of the parts. The node under test is member 1 of a group of three.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,13 +34,11 @@ use crate::service::Class;
 use crate::storage::Stored;
 use crate::storage::starts::Starts;
 
-/// The time at which the parts are created. Builders that take no time use it too.
+/// Creation time of the parts, and the default time for helpers.
 pub(super) const START: Instant = Instant::ZERO;
 
-/// The address of the client that sends all requests.
 pub(super) const CLIENT: Address = address(999);
 
-/// The receiver of a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum To {
     Member(u16),
@@ -48,7 +46,7 @@ pub(super) enum To {
     Aggregator,
 }
 
-/// The parts that other parts borrow. The log begins with the settings of a complete cluster.
+/// The parts that other parts borrow. The log starts with the settings of an initialized cluster.
 pub(super) struct Parts {
     pub(super) config: Arc<NodeConfig>,
     pub(super) peers: Peers,
@@ -61,22 +59,25 @@ pub(super) struct Parts {
 }
 
 impl Parts {
-    /// A node in term 0 with an empty log. Its service takes the body `read` for a read.
+    /// A node in term 0 with an empty log.
     pub(super) fn new(configure: impl FnOnce(&mut NodeConfig)) -> Self {
         let mut config = NodeConfig::new(member(1), group());
         configure(&mut config);
         let config = Arc::new(config);
+
         let stored = Stored::default();
         let mut out = Outbox::new(&config);
+        let log = Log::new(group())
+            .with_settings(settings())
+            .with_journal(config.durable);
         let mut replica = Replica::new(
             &config,
-            Log::new(group())
-                .with_settings(settings())
-                .with_journal(config.durable),
+            log,
             stored.hard_state,
             stored.number,
             Starts::default(),
         );
+
         let mut peers = Peers::new(
             START,
             &config,
@@ -87,6 +88,7 @@ impl Parts {
         );
         peers.follow_membership(&mut Context::new(START, replica.raft(), &mut out));
         while out.pop().is_some() {}
+
         let mut snapshots = Snapshots::new(START, &config, None);
         snapshots.resume(Wal::default());
         Self {
@@ -108,13 +110,14 @@ impl Parts {
         parts
     }
 
-    /// The leader of term 1 just after its election. Its log has entry 1, which is not committed.
+    /// The newly elected leader of term 1, with entry 1 still uncommitted.
     pub(super) fn elected(configure: impl FnOnce(&mut NodeConfig)) -> (Self, Leader) {
         let mut parts = Self::new(configure);
         parts.step(Consensus::campaign);
         for pre in [true, false] {
             parts.step(|raft| raft.step_vote_reply(member(2), 1, &VoteReply { pre, ..granted() }));
         }
+
         let leader = Leader::new(
             START,
             &parts.config,
@@ -138,7 +141,7 @@ impl Parts {
         (parts, leader)
     }
 
-    /// Lets Raft take a step, and carries out its results. Returns the duties of the role.
+    /// Steps Raft, processes its output and returns the resulting duties.
     pub(super) fn step(&mut self, step: impl FnOnce(&mut Consensus)) -> Vec<Duty> {
         let Self {
             replica,
@@ -157,7 +160,7 @@ impl Parts {
         duties
     }
 
-    /// Adds entries to the log: by a proposal on the leader, else by an Append of member 2.
+    /// Appends entries, by proposing them as leader or else receiving them from member 2.
     pub(super) fn extend(&mut self, entries: Vec<AppendEntry>) -> Vec<Duty> {
         self.step(|raft| match raft.other_leader() {
             Some(leader) => raft.step_append(leader, 1, append(raft.log().last(), entries)),
@@ -165,7 +168,7 @@ impl Parts {
         })
     }
 
-    /// Puts the [`request`] with this seq into the unordered set.
+    /// Adds [`request`] `seq` to the unordered set.
     pub(super) fn insert_request(&mut self, seq: u64) {
         let (head, body) = request(seq);
         self.bodies
@@ -175,16 +178,15 @@ impl Parts {
                 &head,
                 body,
             )
-            .expect("the unordered set has room");
+            .expect("the unordered set is not full");
     }
 
-    /// Adds the [`request`] with this seq to the log.
+    /// Adds [`request`] `seq` to the log.
     pub(super) fn log_request(&mut self, seq: u64, replier: u16) {
         self.insert_request(seq);
         self.extend(vec![entry(seq, replier)]);
     }
 
-    /// As a durable node, puts the next batch into the outbox, if one is due.
     pub(super) fn write_batch(&mut self) {
         let limit = self.replica.compaction_limit(self.execution.applied());
         let compacted = self.snapshots.compaction(limit, self.replica.raft().log());
@@ -192,7 +194,7 @@ impl Parts {
             .persist(compacted, self.snapshots.wal_mut(), &mut self.out);
     }
 
-    /// Writes the next batch, and reports it persisted.
+    /// Writes the next batch and reports it as persisted.
     pub(super) fn persist(&mut self) {
         self.write_batch();
         let Some(Output::Persist(batch)) = self.outputs().pop() else {
@@ -204,7 +206,7 @@ impl Parts {
         self.replica.release_promises(true, &mut self.out);
     }
 
-    /// As a follower, commits the whole log. Returns the work that the applier gets.
+    /// Commits a follower's whole log and returns the applier's work.
     pub(super) fn commit(&mut self) -> Vec<Work> {
         self.replica
             .commit_by_notice(self.replica.raft().log().last());
@@ -217,7 +219,7 @@ impl Parts {
         self.work()
     }
 
-    /// As the leader, counts a follower's reply to a heartbeat, which acknowledges the whole log.
+    /// Delivers a heartbeat reply from `from` that acknowledges the whole log.
     pub(super) fn acknowledge(&mut self, now: Instant, leader: &mut Leader, from: u16) {
         let from = member(from);
         let matched = self.replica.raft().log().last();
@@ -227,6 +229,7 @@ impl Parts {
             version: 1,
             ..AppendAck::default()
         };
+
         let counted = leader
             .note_ack(
                 from,
@@ -242,7 +245,7 @@ impl Parts {
         );
     }
 
-    /// As the leader, sends everything that is new, and returns the messages.
+    /// Runs the leader's replication and returns the messages it sent.
     pub(super) fn replicate(&mut self, now: Instant, leader: &mut Leader) -> Vec<(To, Message)> {
         leader.replicate(
             0,
@@ -252,7 +255,7 @@ impl Parts {
         self.sent()
     }
 
-    /// Receives a message of one datagram, from the address of the sender in the envelope.
+    /// Delivers a single-datagram message from its sender's address.
     pub(super) fn receive(&mut self, envelope: Envelope, message: &Message) -> Received {
         let packet = packet(
             MessageType::RaftMessage,
@@ -265,12 +268,11 @@ impl Parts {
             .receive(START, from, &packet, &mut self.replica, &mut self.out)
     }
 
-    /// Empties the outbox.
     pub(super) fn outputs(&mut self) -> Vec<Output> {
         std::iter::from_fn(|| self.out.pop()).collect()
     }
 
-    /// Empties the outbox, and returns the messages to other nodes. Each must fit one datagram.
+    /// Drains the outbox and returns the peer messages, each of which must fit in one datagram.
     pub(super) fn sent(&mut self) -> Vec<(To, Message)> {
         let sent = self.outputs().into_iter().filter_map(|output| {
             let Output::Peers { to, packet } = output else {
@@ -281,30 +283,26 @@ impl Parts {
                 Destination::Group => To::Group,
                 Destination::Aggregator { .. } => To::Aggregator,
             };
-            Some((
-                to,
-                Message::parse(&packet.slice(HEADER_LEN..))
-                    .expect("a whole message")
-                    .1,
-            ))
+            let (_, message) =
+                Message::parse(&packet.slice(HEADER_LEN..)).expect("a whole message");
+            Some((to, message))
         });
         sent.collect()
     }
 
-    /// Empties the outbox, and returns the work for the applier.
+    /// Drains the outbox and returns the applier's work.
     pub(super) fn work(&mut self) -> Vec<Work> {
-        let work = |output| {
-            if let Output::Apply(work) = output {
-                Some(work)
-            } else {
-                None
-            }
-        };
-        self.outputs().into_iter().filter_map(work).collect()
+        self.outputs()
+            .into_iter()
+            .filter_map(|output| match output {
+                Output::Apply(work) => Some(work),
+                _ => None,
+            })
+            .collect()
     }
 }
 
-/// The time so many milliseconds after [`START`].
+/// Returns the time `millis` after [`START`].
 pub(super) fn at(millis: u64) -> Instant {
     START + Duration::from_millis(millis)
 }
@@ -330,7 +328,7 @@ pub(super) fn group() -> Membership {
     Membership::of_voters((1..=3).map(|id| (member(id), addresses(id))))
 }
 
-/// The settings of a complete cluster.
+/// The settings of an initialized cluster.
 pub(super) fn settings() -> Settings {
     Settings {
         cluster: ClusterId(1 << 32 | 1),
@@ -344,7 +342,7 @@ pub(super) fn envelope(from: u16) -> Envelope {
     Envelope::new(GroupId(1), member(from), from.into(), 1)
 }
 
-/// The only datagram of a short R2P2 message.
+/// A single-packet R2P2 message.
 pub(super) fn packet(
     kind: MessageType,
     policy: Policy,
@@ -362,7 +360,7 @@ pub(super) fn packet(
     .remove(0)
 }
 
-/// A write of 5 bytes in session 7.
+/// A 5-byte write in session 7.
 pub(super) fn request(seq: u64) -> (RequestHead, Bytes) {
     let session = Some(Session {
         client: 7,
@@ -371,19 +369,17 @@ pub(super) fn request(seq: u64) -> (RequestHead, Bytes) {
     });
     let body = Bytes::from_static(b"write");
     let identity = identity(&DigestKey::default(), CLIENT, 0, session.as_ref(), 0, &body);
-    (
-        RequestHead {
-            client: CLIENT,
-            session,
-            identity,
-            body_len: 5,
-            ..RequestHead::NONE
-        },
-        body,
-    )
+    let head = RequestHead {
+        client: CLIENT,
+        session,
+        identity,
+        body_len: 5,
+        ..RequestHead::NONE
+    };
+    (head, body)
 }
 
-/// The entry that orders the [`request`] with this seq.
+/// The entry for [`request`] `seq`.
 pub(super) fn entry(seq: u64, replier: u16) -> AppendEntry {
     let entry = Entry {
         kind: EntryKind::Request,
@@ -403,7 +399,7 @@ pub(super) fn membership_entry(next: &Membership) -> AppendEntry {
     }
 }
 
-/// Entries without contents.
+/// No-op entries.
 pub(super) fn blanks(count: usize) -> Vec<AppendEntry> {
     vec![
         AppendEntry {
@@ -428,7 +424,7 @@ pub(super) fn append(prev: LogIndex, entries: Vec<AppendEntry>) -> Append {
     }
 }
 
-/// The request of a candidate with an empty log for a vote, or with `pre` for a pre-vote.
+/// A vote or pre-vote request from a candidate with an empty log.
 pub(super) fn vote(pre: bool) -> Vote {
     Vote {
         pre,
@@ -452,7 +448,7 @@ pub(super) fn granted() -> VoteReply {
     }
 }
 
-/// Asserts that a `check` method has found the broken invariant whose text contains `words`.
+/// Asserts that a `check` method failed with a message containing `words`.
 #[track_caller]
 pub(super) fn assert_broken(checked: Result<(), String>, words: &str) {
     assert!(
@@ -461,7 +457,6 @@ pub(super) fn assert_broken(checked: Result<(), String>, words: &str) {
     );
 }
 
-/// Takes the body `read` for a read.
 pub(super) fn classify(_: u32, body: &[u8]) -> Class {
     if body == b"read" {
         Class::Read

@@ -1,89 +1,82 @@
-//! The node core: a deterministic state machine that makes all decisions of one replica.
+//! The node core: the deterministic state machine behind a single replica.
 //!
-//! A [`Node`] reads no clock, opens no socket or file, and starts no thread. That is the job of its
-//! *driver*: the runtime, or the simulator. The driver reports what has happened, and carries out
-//! the [`Output`]s that the node returns.
+//! A [`Node`] performs no I/O, reads no clock and spawns no threads. Its *driver*, either the
+//! runtime or the simulator, feeds it inputs and executes the [`Output`]s it returns.
 //!
 //! # Driving a node
-//! The driver repeats three steps:
 //!
-//! 1. Report inputs, in any number: received datagrams ([`Node::handle_client_packet`],
-//!    [`Node::handle_peer_packet`]), the end of another member's process
-//!    ([`Node::handle_peer_gone`]), a timeout that is due ([`Node::handle_timeout`]), and completed
-//!    work (see below).
-//! 2. Call [`Node::poll_output`] and carry out each output, until one is [`Output::Timeout`]. The
-//!    node answers all inputs since the last such timeout as one batch: with one proposal, one
-//!    Append, and one acknowledgement.
-//! 3. Wait for the next input, at most until the time in that timeout.
+//! The driver runs a loop with three steps:
 //!
-//! The driver must observe these rules:
+//! 1. Pass in any number of inputs: datagrams ([`Node::handle_client_packet`],
+//!    [`Node::handle_peer_packet`]), process exits ([`Node::handle_peer_gone`]), timeouts
+//!    ([`Node::handle_timeout`]) and [completions](#completions).
+//! 2. Call [`Node::poll_output`] and execute the outputs until it returns [`Output::Timeout`]. The
+//!    inputs are processed as a batch, with one proposal, one Append and one acknowledgement.
+//! 3. Wait for more input or for the timeout.
 //!
-//! - `now` never goes backwards.
-//! - The driver states the time of day now and then ([`Node::set_time_of_day`]).
-//! - If datagrams of clients and of nodes are waiting at the same time, those of clients go in
-//!   first. Otherwise the node would take a body for lost although it has arrived
+//! It must uphold these rules:
+//!
+//! - `now` never goes backwards, and [`Node::set_time_of_day`] is called regularly.
+//! - Pending client datagrams are passed in before peer datagrams. Otherwise a body that has
+//!   already arrived would be considered lost
 //!   (docs/internals/protocol/normal-case.md#acknowledgement).
-//! - The driver states when each datagram of a client has arrived in its socket, and
-//!   [stamps](r2p2::wire::stamp) the applier's replies when they leave.
-//! - Outputs of the same kind are carried out in the order in which they were returned.
-//! - As an exception, urgent datagrams ([`Output::is_urgent`]) leave before all other datagrams of
-//!   their batch.
-//! - Outputs of different kinds do not wait for each other. If a message must not leave before a
-//!   batch is persisted, it stays inside the node until the driver has reported that batch.
-//! - [`Output::Stop`] is final. A stopped node ignores all inputs.
+//! - Client datagrams come with their arrival time, and the applier's replies are
+//!   [stamped](r2p2::wire::stamp) as they are sent.
+//! - Outputs of the same kind are executed in order, except that [urgent](Output::is_urgent)
+//!   datagrams are sent ahead of the others in their batch. Different kinds need no ordering,
+//!   because the node itself holds back any message that has to wait for a disk write.
+//! - [`Output::Stop`] is final. A stopped node ignores all input.
 //!
-//! # Completed work
-//! Three outputs take time. The driver reports when they are done:
+//! # Completions
 //!
-//! - [`Output::Persist`] is a batch for a [`Storage`](crate::storage::Storage). It is reported to
-//!   [`Node::handle_persisted`] or [`Node::handle_storage_error`]. Only nodes with
-//!   [`NodeConfig::durable`] return it.
-//! - [`Output::Apply`] is work for an [`Applier`](crate::applier::Applier), which may run on
-//!   another thread. Entries are reported to [`Node::handle_applied`] and
-//!   [`Node::handle_apply_report`] after their replies have been sent, at once if the node
-//!   [awaits](Node::awaits_applied) them. Direct reads are reported to
-//!   [`Node::handle_executed_reads`], hashes of the state to [`Node::handle_digest`], and snapshots
-//!   to [`Node::handle_snapshot_store`].
-//! - [`Output::SnapshotStore`] is work for a [`SnapshotStore`](crate::snapshot::SnapshotStore) or
-//!   for the [`Journal`], which may be slow and must not block the network. It is reported to
-//!   [`Node::handle_snapshot_store`].
+//! Three outputs are asynchronous, and the driver reports when they complete:
+//!
+//! - [`Output::Persist`] goes to the [`Storage`](crate::storage::Storage) of a
+//!   [durable](NodeConfig::durable) node, and completes with [`Node::handle_persisted`] or
+//!   [`Node::handle_storage_error`].
+//! - [`Output::Apply`] goes to an [`Applier`](crate::applier::Applier), which may run on another
+//!   thread. Entries complete with [`Node::handle_applied`] and [`Node::handle_apply_report`] once
+//!   their replies are sent; report them immediately if the node [awaits](Node::awaits_applied)
+//!   them. Direct reads complete with [`Node::handle_executed_reads`], state hashes with
+//!   [`Node::handle_digest`] and snapshots with [`Node::handle_snapshot_store`].
+//! - [`Output::SnapshotStore`] goes to a [`SnapshotStore`](crate::snapshot::SnapshotStore) or the
+//!   [`Journal`], and completes with [`Node::handle_snapshot_store`]. It may be slow and must not
+//!   block the network.
 //!
 //! # Invariants
-//! - Equal inputs at equal times lead to equal outputs. All randomness comes from the seed in the
-//!   [`NodeConfig`].
-//! - Bytes from the network never cause a panic. Malformed and unexpected messages are counted and
-//!   dropped.
-//! - Every queue has a limit in [`Limits`](crate::config::Limits), and a counter for what it has
-//!   refused. [`Node::queues`] lists them.
-//! - A node acknowledges, counts and executes only entries that it has persisted. It votes only in
-//!   a term that it has persisted.
+//!
+//! - The same inputs at the same times produce the same outputs. All randomness derives from the
+//!   seed in [`NodeConfig`].
+//! - Network input never causes a panic. Malformed and unexpected messages are counted and dropped.
+//! - Every [queue](Node::queues) is bounded by [`Limits`](crate::config::Limits) and counts what it
+//!   rejects.
+//! - A node acknowledges, counts and executes only persisted entries, and votes only in a persisted
+//!   term.
 //!
 //! # Structure
-//! A `Node` is in one of three states: unreplicated, repairing or running. It matches that once for
-//! each input, and calls a handler, which has the control flow between the parts. **The path of a
-//! write is in `handlers/replication.rs`.**
 //!
-//! Each part owns its state, borrows a `Context` and the parts that it needs as arguments, and
-//! returns what has to happen next. No part knows a handler. The parts are grouped by subject, and
-//! a group imports only groups above it in this table.
+//! `Node` dispatches each input to a *handler*, which holds the control flow between the node's
+//! *parts*. **The write path is in `handlers/replication.rs`.** Only handlers step Raft, and the
+//! results are processed immediately (`Parts::step`).
 //!
-//! | Group | Has |
+//! Each part owns its state, borrows a `Context` and any other parts it needs, and returns what
+//! should happen next. Parts never call handlers, and each module imports only those above it:
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | `output`, `context` | the outbox, and the types of outputs, counters and reports; the `Context` |
-//! | `requests` | intake, bodies, direct and local reads, the progress of execution, load |
-//! | `replica` | Raft, its log, and their persistence |
-//! | `snapshots` | saving, serving and receiving snapshots; disk space |
-//! | `peers` | which processes may speak, their addresses, the id of the cluster |
-//! | `recovery` | restoring the log at the start; finding and repairing damage |
-//! | `roles` | elections, the leader, timekeeping, the follower |
-//! | `admin` | decisions on membership and settings, and reports; both only read the parts |
-//! | `parts`, `handlers` | the struct with all parts; the control flow between them |
+//! | `output`, `context` | Outbox, outputs, counters, reports; `Context` |
+//! | `requests` | Intake, bodies, direct and local reads, execution progress, load |
+//! | `replica` | Raft, the log and their persistence |
+//! | `snapshots` | Saving, serving and receiving snapshots; disk space |
+//! | `peers` | Accepted processes, their addresses, the cluster id |
+//! | `recovery` | Restoring the log at startup; finding and repairing damage |
+//! | `roles` | Elections, leader, follower, timekeeping |
+//! | `admin` | Membership and settings decisions, and reports (both read-only) |
+//! | `parts`, `handlers` | The struct that owns the parts; control flow |
 //!
-//! A node is *steady* while no change is under way. An input of an operation then causes only the
-//! work of that operation, and the earliest of the other timers is kept. Every other input, and
-//! each tick, makes the node ask all its parts.
-//!
-//! Only a handler lets Raft take a step, whose results are carried out at once (`Parts::step`).
+//! A node is *steady* while no change is in progress. Client operations then take a *fast path*
+//! that does only their own work. Any other input, including a tick, takes the *slow path*, which
+//! polls every part.
 
 mod admin;
 mod context;
@@ -102,6 +95,7 @@ mod snapshots;
 mod tests;
 
 use std::collections::BTreeSet;
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -154,32 +148,31 @@ pub use snapshots::{
     Meta as SnapshotMeta, cluster_of_snapshot, for_new_group, service_of_snapshot,
 };
 
-/// A client request counts as stale once it has waited this long in the socket's receive queue.
-/// Such a request may have been appended to the log and executed long before this node reads it.
+/// A request that waited this long in the socket may have been ordered and executed already.
 const STALE_AFTER: Duration = Duration::from_millis(20);
 
-/// One member of a group. The [module](self) describes how to drive it.
+/// A member of a replication group.
+///
+/// See the [module documentation](self) for how to drive it.
 pub struct Node {
     state: State,
     parts: Parts,
 }
 
-/// The node's operating state: unreplicated, repairing its storage, or running normally. It decides
-/// which handlers get the node's inputs.
+/// Selects the handlers for a node's inputs.
 enum State {
-    /// The node runs as a single server, without replication and without a log. It never leaves
-    /// this state.
+    /// A single server without a log. Never changes to another state.
     Unreplicated,
-    /// The node found its storage damaged when it started. It changes to `Running` when its log is
-    /// complete again.
+    /// The storage was damaged at startup. Changes to `Running` once the log is complete.
     Repairing(Box<Repair>),
     Running,
 }
 
-/// Construction, and the cycle of inputs and outputs.
+/// Construction and polling.
 impl Node {
-    /// Creates a node with an empty log that has not heard any other node. `classify` is the
-    /// [classifier](crate::service::Machine::classifier) of the service.
+    /// Creates a node with an empty log.
+    ///
+    /// `classify` is the service's [classifier](crate::service::Machine::classifier).
     pub fn new(now: Instant, config: NodeConfig, classify: fn(u32, &[u8]) -> Class) -> Self {
         Self::restart(
             now,
@@ -191,23 +184,23 @@ impl Node {
         .expect("an empty store is valid")
     }
 
-    /// Creates a node that continues from its storage, whose records it reads from `journal`.
+    /// Creates a node from its stored state, reading log records from `journal`.
     ///
-    /// The applier must begin with an empty service. If there is a snapshot, the applier first
-    /// installs it ([`Work::Install`]). Then it replays the log. Entries up to the last stored
-    /// state hash are replayed at once, later ones when the node learns that they are committed.
-    /// The node answers no client until the replay has reproduced the stored hashes. If a hash
-    /// differs, it stops with [`StopReason::ChangedReplies`].
+    /// The applier must start with an empty service. It installs the snapshot, if any
+    /// ([`Work::Install`]), and replays the log: immediately up to the last stored state hash, and
+    /// then as entries are known to be committed. Clients get no replies until the replay has
+    /// reproduced the stored hashes. A mismatch stops the node with [`StopReason::ChangedReplies`].
     ///
-    /// If the program is incompatible with a service version in the snapshot or in the log, the
-    /// first output is [`Output::Stop`]. The node has then neither voted nor stored anything.
+    /// If this build is incompatible with a service version in the snapshot or log, the first
+    /// output is [`Output::Stop`], before the node has voted or written anything.
     ///
-    /// If the journal cannot be read, or the snapshot before it is missing, the node first fetches
-    /// the lost part from other members ([`Self::damaged_at`]).
+    /// If the WAL is unreadable or the snapshot preceding it is missing, the node first fetches the
+    /// lost data from other members ([`Self::damaged_at`]).
     ///
     /// # Errors
-    /// [`StorageError::Damaged`] if no node can have written this storage, or if a part is lost and
-    /// there is no other member.
+    ///
+    /// Returns [`StorageError::Damaged`] if the stored data is invalid, or if some of it is lost
+    /// and there is no other member.
     ///
     /// [`Work::Install`]: crate::applier::Work::Install
     pub fn restart(
@@ -221,22 +214,25 @@ impl Node {
         let mut out = Outbox::new(config);
         let mut restoration = Restoration::new(now, config, stored.clone())?;
         restoration.read(now, journal)?;
+
         let is_complete = restoration.needed().is_none();
-        let (restored, state) = match config.mode {
-            _ if !is_complete => (
-                restoration.interim(),
-                State::Repairing(Box::new(Repair::new(config, restoration, &mut out)?)),
-            ),
-            Mode::Unreplicated => (restoration.finish().0, State::Unreplicated),
-            _ => (restoration.finish().0, State::Running),
+        let (restored, state) = if !is_complete {
+            let interim = restoration.interim();
+            let repair = Repair::new(config, restoration, &mut out)?;
+            (interim, State::Repairing(Box::new(repair)))
+        } else if config.mode == Mode::Unreplicated {
+            (restoration.finish().0, State::Unreplicated)
+        } else {
+            (restoration.finish().0, State::Running)
         };
+
         Ok(Self {
             state,
             parts: Parts::new(now, config, classify, stored, restored, is_complete, out),
         })
     }
 
-    /// The next output for the driver; [`Output::Timeout`] if there is nothing to do at present.
+    /// Returns the next output, or [`Output::Timeout`] if there is nothing to do.
     pub fn poll_output(&mut self, now: Instant) -> Output {
         loop {
             if let Some(output) = self.parts.out.pop() {
@@ -245,98 +241,97 @@ impl Node {
             if self.is_stopped() {
                 return Output::Timeout(Instant::FAR_FUTURE, "stopped");
             }
-            if !std::mem::take(&mut self.parts.is_unsettled) {
-                let Deadline(at, why) = self.deadline();
-                return Output::Timeout(at, why);
+
+            if !mem::take(&mut self.parts.has_work) {
+                let Deadline { at, reason } = self.deadline();
+                return Output::Timeout(at, reason);
             }
             self.settle(now);
         }
     }
 
-    /// Makes the next [`Self::poll_output`] check every component of the node for pending work and
-    /// timers. Normally it skips the components that the latest inputs cannot have affected.
+    /// Forces the next [`Self::poll_output`] to take the slow path.
     ///
-    /// Only the simulator needs this, to verify that the skipping loses no work. The only work that
-    /// may be delayed until the next input or tick is client probes, snapshots, checkpoints,
-    /// compaction, and refusing requests that are too old.
+    /// The simulator uses this to verify that the fast path loses no work. Only client probes,
+    /// snapshots, checkpoints, compaction and the rejection of expired requests may be deferred
+    /// until the next input or tick.
     pub fn unsettle(&mut self) {
-        self.parts.unsettle();
+        self.parts.leave_fast_path();
     }
 
-    /// Prepares for an input other than an ordinary client operation, and returns whether the node
-    /// accepts it. The result is false if the node has stopped. Such an input may cause work
-    /// anywhere, so the node will check all its components instead of taking its fast path.
-    fn takes_input(&mut self, now: Instant) -> bool {
-        self.parts.unsettle();
-        self.takes_routine_input(now)
+    /// Prepares for a slow-path input. Returns `false` if the node has stopped.
+    fn accept_input(&mut self, now: Instant) -> bool {
+        self.parts.leave_fast_path();
+        self.accept_routine_input(now)
     }
 
-    /// Advances the node's clock to `now` before the node handles an input that may be part of an
-    /// ordinary client operation. Returns `false` if the node has stopped.
+    /// Prepares for an input that may stay on the fast path. Returns `false` if the node has
+    /// stopped.
     ///
-    /// Unless the node is in a steady state, this also schedules the checks for rare work, such as
-    /// membership changes. In a steady state, the code that handles the input decides whether those
-    /// checks are needed.
-    fn takes_routine_input(&mut self, now: Instant) -> bool {
+    /// On a steady node, it is up to the handler to flag any resulting work.
+    fn accept_routine_input(&mut self, now: Instant) -> bool {
         self.parts.now = now;
-        self.parts.is_unsettled |= self.parts.steady.is_none();
+        self.parts.has_work |= self.parts.steady.is_none();
         !self.is_stopped()
     }
 
-    /// Acts on all inputs since the last call, as one batch.
+    /// Processes all inputs since the last call as one batch.
     fn settle(&mut self, now: Instant) {
         let parts = &mut self.parts;
         parts.now = now;
-        let has_become_steady = match &mut self.state {
-            State::Running => replication::settle(parts),
-            State::Unreplicated => unreplicated::settle(parts),
+
+        let became_steady = match &mut self.state {
+            State::Running => replication::process_batch(parts),
+            State::Unreplicated => unreplicated::process_batch(parts),
             State::Repairing(repair) => {
-                if repairing::settle(parts, repair)
-                    && let State::Repairing(repair) =
-                        std::mem::replace(&mut self.state, State::Running)
+                let is_complete = repairing::process_batch(parts, repair);
+                if is_complete
+                    && let State::Repairing(repair) = mem::replace(&mut self.state, State::Running)
                 {
                     repairing::finish(parts, *repair);
                 }
                 false
             }
         };
+
         parts.intake.forwarders_mut().flush(&mut parts.out);
         if parts.local_reads.is_active() && !parts.out.is_stopped() {
             parts.advance_local_reads();
         }
-        if has_become_steady && !parts.is_unsettled {
-            self.parts.steady = Some(self.rare_deadline());
+        if became_steady && !parts.has_work {
+            self.parts.steady = Some(self.slow_path_deadline());
         }
     }
 
-    /// Returns the earliest timer among all components of the node.
     fn deadline(&self) -> Deadline {
-        let rare = self.parts.steady.unwrap_or_else(|| self.rare_deadline());
-        let deadline = rare.or(
-            self.parts.intake.server().next_timeout(),
-            "forget incomplete requests",
-        );
-        timeouts::next_of_operations(&self.parts, deadline)
+        let slow_path = self
+            .parts
+            .steady
+            .unwrap_or_else(|| self.slow_path_deadline());
+        let reassembly = self.parts.intake.server().next_timeout();
+        let deadline = slow_path.or(reassembly, "expire incomplete requests");
+        timeouts::fast_path_deadline(&self.parts, deadline)
     }
 
-    /// Returns the earliest deadline among the timers that do not depend on ordinary client
-    /// operations, such as Raft's periodic tick.
+    /// Returns the earliest timer that client operations can't affect.
     #[inline(never)]
-    fn rare_deadline(&self) -> Deadline {
-        self.parts.with_local_reads(match &self.state {
-            State::Running => timeouts::next_rare(&self.parts),
+    fn slow_path_deadline(&self) -> Deadline {
+        let deadline = match &self.state {
+            State::Running => timeouts::slow_path_deadline(&self.parts),
             State::Unreplicated => unreplicated::next_timeout(&self.parts),
             State::Repairing(repair) => repairing::next_timeout(&self.parts, repair),
-        })
+        };
+        self.parts.with_local_reads(deadline)
     }
 
-    /// Handles all timers that are due. The driver calls this when the time of the last
-    /// [`Output::Timeout`] has come.
+    /// Handles expired timers. Call this when the last [`Output::Timeout`] elapses.
     pub fn handle_timeout(&mut self, now: Instant) {
-        if !self.takes_input(now) {
+        if !self.accept_input(now) {
             return;
         }
+
         self.parts.intake.handle_timeout(now);
+
         match self.state {
             State::Running => timeouts::handle(&mut self.parts),
             State::Unreplicated => unreplicated::handle_timeout(&mut self.parts),
@@ -345,11 +340,11 @@ impl Node {
     }
 }
 
-/// Handling of received datagrams and of news about other processes.
+/// Network input.
 impl Node {
-    /// Handles a datagram from a socket to which clients send requests. `arrived` is the time at
-    /// which the datagram reached the socket; the node measures the socket's queueing delay from
-    /// it. `via` says whether the datagram came by unicast or to the group's address.
+    /// Handles a datagram from a client socket.
+    ///
+    /// `arrived` is when it reached the socket, and is used to measure queueing delay.
     pub fn handle_client_packet(
         &mut self,
         now: Instant,
@@ -358,15 +353,16 @@ impl Node {
         from: Address,
         packet: &[u8],
     ) {
-        if !self.takes_routine_input(now) {
+        if !self.accept_routine_input(now) {
             return;
         }
+
         if now >= arrived + STALE_AFTER {
             self.parts.follower.note_behind(now);
         }
-        self.parts.is_unsettled = true;
+        self.parts.has_work = true;
         // A follower may leave multicast requests in the socket until an Append arrives
-        // (`can_bodies_wait`), so their wait is no sign of load.
+        // (`can_bodies_wait`), so their delay doesn't indicate load.
         let is_load = via == Via::Unicast || self.parts.raft().other_leader().is_none();
         self.parts
             .load
@@ -387,7 +383,7 @@ impl Node {
                 unreplicated::handle_incoming(parts, incoming);
                 false
             }
-            // A repairing node serves only operators, whose requests the intake has passed on.
+            // A repairing node serves only admin requests, which the intake has already passed on.
             (Some(_), State::Repairing(_)) | (None, _) => false,
         };
         if let Some(misdirected) = parts.intake.flush(&mut parts.out) {
@@ -400,12 +396,10 @@ impl Node {
         }
     }
 
-    /// Whether the I/O loop may postpone reading client requests from their socket until some other
-    /// input arrives.
+    /// Whether the driver may defer reading client requests until some other input arrives.
     ///
-    /// A follower needs a request's body only when the leader's Append refers to it, so it can wait
-    /// if it expects an Append soon. This holds if the leader has sent entries within the last Raft
-    /// tick, and no request body is missing or partly received.
+    /// A follower doesn't need a body until an Append refers to it. It can therefore wait if the
+    /// leader sent entries within the last tick and no body is missing or partially received.
     pub fn can_bodies_wait(&self, now: Instant) -> bool {
         self.parts.follower.expects_append(now)
             && self.consensus().other_leader().is_some()
@@ -413,19 +407,17 @@ impl Node {
             && self.parts.intake.server().reassembler().held_messages() == 0
     }
 
-    /// Handles a datagram received on the socket for cluster-internal messages. These come from
-    /// other nodes, and from the aggregator that merges the followers' acknowledgements.
+    /// Handles a datagram from another node or the aggregator.
     pub fn handle_peer_packet(&mut self, now: Instant, from: Address, packet: &[u8]) {
-        if !self.takes_routine_input(now) {
+        if !self.accept_routine_input(now) {
             return;
         }
+
         let parts = &mut self.parts;
-        match (
-            parts
-                .peers
-                .receive(now, from, packet, &mut parts.replica, &mut parts.out),
-            &mut self.state,
-        ) {
+        let received = parts
+            .peers
+            .receive(now, from, packet, &mut parts.replica, &mut parts.out);
+        match (received, &mut self.state) {
             (Received::Member(from, term, message), State::Running) => {
                 messages::handle(parts, from, term, message)
             }
@@ -436,158 +428,156 @@ impl Node {
                 parts
                     .follower
                     .commit_early(&mut parts.replica, &parts.peers, &mut parts.out);
-                parts.unsettle();
+                parts.leave_fast_path();
             }
             (Received::Member(from, _, message), State::Repairing(repair)) => {
                 repairing::handle_message(parts, repair, from, message)
             }
-            // No message may replace the state of a node that has no group.
+            // In particular, no message may replace the state of an unreplicated node.
             (Received::Member(..) | Received::Aggregator(..), _) => {
                 parts.out.counters_mut().peer_messages_ignored_unexpected += 1
             }
-            (Received::Part, _) => {
+            (Received::Fragment, _) => {
                 if let Some(member) = parts.peers.member_at(from) {
                     parts.election.note_packet(now, member, &mut parts.replica);
                 }
             }
-            (Received::News, _) => {
-                parts.unsettle();
+            (Received::RosterUpdate, _) => {
+                parts.leave_fast_path();
                 parts.advance();
             }
-            (Received::Nothing | Received::PeerHelloAck, _) => parts.unsettle(),
+            (Received::Nothing | Received::PeerHelloAck, _) => parts.leave_fast_path(),
             (Received::Own, _) => {}
         }
     }
 
-    /// Handles a report that the process of `member` has exited, according to the operating system
-    /// of its machine. `boot_id` is the random id that the process puts in its messages. The caller
-    /// must first pass in all datagrams that it has received from that process.
+    /// Handles an OS notification that the process of `member` with `boot_id` has exited.
     ///
-    /// The report is only a hint, which makes this node suspect that this particular process has
-    /// failed. If the process is alive after all, this node will hear from it again.
+    /// Pass in all datagrams received from that process first. The notification is only a hint: the
+    /// node suspects the process until it hears from it again.
     pub fn handle_peer_gone(&mut self, now: Instant, member: MemberId, boot_id: u64) {
-        let has_group = !self.is_stopped() && !matches!(self.state, State::Unreplicated);
-        if has_group
-            && self
-                .parts
-                .peers
-                .accepts_exit(member, boot_id, &mut self.parts.out)
-            && self.takes_input(now)
-        {
+        if self.is_stopped() || matches!(self.state, State::Unreplicated) {
+            return;
+        }
+
+        let parts = &mut self.parts;
+        if parts.peers.accepts_exit(member, boot_id, &mut parts.out) && self.accept_input(now) {
             elections::handle_exit(&mut self.parts, member);
         }
     }
 }
 
-/// Reads of this node's replica by its own process
-/// (docs/internals/protocol/services.md#local-reads).
+/// Local reads. See docs/internals/protocol/services.md#local-reads.
 impl Node {
-    /// Starts a local read. It ends with [`Output::LocalReadFailed`], or with a
-    /// [`LocalReply`](crate::applier::LocalReply) of the applier, whichever comes first. If the
+    /// Starts a local read.
+    ///
+    /// The read completes with [`Output::LocalReadFailed`] or a
+    /// [`LocalReply`](crate::applier::LocalReply) from the applier, whichever comes first. If the
     /// node stops, the driver must fail all pending reads.
     pub fn read_locally(&mut self, now: Instant, read: LocalRead) {
-        if self.takes_routine_input(now) {
+        if self.accept_routine_input(now) {
             self.parts.read_locally(read);
         }
     }
 
-    /// Frees the slots of local reads whose callers have gone. The reads may still produce results.
+    /// Frees the slots of abandoned local reads, which may still produce results.
     ///
-    /// Each call scans all pending reads, so pass as many ids as are known.
+    /// Each call scans all pending reads, so batch the ids where possible.
     pub fn cancel_local_reads(&mut self, ids: &BTreeSet<LocalReadId>) {
         self.parts.local_reads.cancel(ids);
     }
 
-    /// Handles the report that the applier has produced the result of a local read.
+    /// Records that the applier has finished a local read.
     pub fn handle_local_read_finished(&mut self, now: Instant, id: LocalReadId) {
-        if self.takes_routine_input(now) {
+        if self.accept_routine_input(now) {
             self.parts.local_reads.finish(id);
             self.parts.advance_local_reads();
         }
     }
 }
 
-/// The beginning and the end of leadership.
+/// Elections and shutdown.
 impl Node {
-    /// Starts an election now, without waiting for the election timeout. Used by tests and
-    /// benchmarks.
+    /// Starts an election immediately. Intended for tests and benchmarks.
     pub fn campaign(&mut self, now: Instant) {
-        if self.repair().is_none() && self.takes_input(now) {
+        if self.repair().is_none() && self.accept_input(now) {
             self.parts.step(Consensus::campaign);
         }
     }
 
-    /// Before a shutdown, asks a quorum to confirm the hash of the state after all entries so far,
-    /// and stores that hash. The next start can then detect if the service executes even the last
-    /// requests differently (docs/internals/protocol/divergence.md#replicas-that-differ).
+    /// Gets the final state hash confirmed by a quorum and stores it, ahead of a shutdown.
     ///
-    /// Returns `true` if the hash is stored or cannot be stored, and `false` while the work is in
-    /// progress. The caller repeats the call for a short time, and drains the node's outputs after
-    /// each. Then it calls [`Self::resign`].
+    /// This lets the next replay verify even the most recent requests
+    /// (docs/internals/protocol/divergence.md#replicas-that-differ).
+    ///
+    /// Returns `true` once the hash is stored, or if it can't be. Retry for a short while, draining
+    /// the outputs after each call, and then call [`Self::resign`].
     pub fn store_last_hash(&mut self) -> bool {
         if !self.parts.config.durable
             || self.repair().is_some()
-            || !self.takes_input(self.parts.now)
+            || !self.accept_input(self.parts.now)
         {
             return true;
         }
+
         self.parts.replica.hurry_hashes();
         self.parts
             .execution
             .confirm_before_stop(context!(self.parts))
     }
 
-    /// Prepares this node for being stopped. A leader hands leadership to the follower with the
-    /// longest log, so that clients wait for a round trip and not for an election timeout.
+    /// Prepares for shutdown, and returns whether a leadership transfer has started.
     ///
-    /// Returns whether a transfer has begun. The driver should then go on until this node no longer
-    /// leads, but at most for an election timeout, after which the transfer has failed. In any case
-    /// it must drain the outputs: the node may have to tell routers that it leaves.
+    /// A leader hands over to the follower with the longest log, so clients wait for a round trip
+    /// instead of an election timeout. Keep driving the node until it has stepped down, for at most
+    /// an election timeout. Drain the outputs in any case, since they may include notices to
+    /// routers.
     pub fn resign(&mut self, now: Instant) -> bool {
         self.parts
             .intake
             .forwarders()
             .leave_routers(&mut self.parts.out);
+
         let Some(to) = self.changes(now).successor() else {
             return false;
         };
-        tracing::info!(node = %self.me().node(), to = %to.node(), "stopping; transferring leadership");
-        self.carry_out(Change::Transfer(to)).is_ok()
+
+        let node = self.me().node();
+        tracing::info!(%node, to = %to.node(), "stopping; transferring leadership");
+        self.apply_change(Change::Transfer(to)).is_ok()
     }
 }
 
-/// Handlers for reports that work has completed: writes to disk, execution of committed entries,
-/// and jobs of the snapshot store.
+/// Completions.
 impl Node {
-    /// Handles the report that the batches up to this number are persisted, as the durability
-    /// policy demands; see [`crate::storage`].
+    /// Records that all batches up to `number` are persisted. See [`crate::storage`].
     pub fn handle_persisted(&mut self, now: Instant, number: u64) {
-        if self.takes_routine_input(now) {
-            self.parts.is_unsettled = true;
+        if self.accept_routine_input(now) {
+            self.parts.has_work = true;
             replication::handle_persisted(&mut self.parts, number);
         }
     }
 
-    /// Handles the report that a batch cannot be persisted. The node stops, because it could forget
-    /// promises that it has made.
+    /// Stops the node after a failed write, because it could otherwise forget a vote or an
+    /// acknowledged entry.
     pub fn handle_storage_error(&mut self, error: StorageError) {
         if !self.parts.out.is_stopped() {
             self.parts.out.stop(error.into());
         }
     }
 
-    /// Handles the report that the applier has executed all entries up to `index`, and has sent the
-    /// replies.
+    /// Records that the applier has executed and answered all entries up to `index`.
     pub fn handle_applied(&mut self, now: Instant, index: LogIndex) {
         self.handle_applied_at(now, now, index);
     }
 
-    /// Handles a delayed report that the applier executed all entries up to `index` at the earlier
-    /// time `at`; see [`Self::awaits_applied`].
+    /// Like [`Self::handle_applied`], for a [deferred](Self::awaits_applied) report of progress
+    /// made at time `at`.
     pub fn handle_applied_at(&mut self, now: Instant, at: Instant, index: LogIndex) {
-        if index <= self.applied() || !self.takes_routine_input(now) {
+        if index <= self.applied() || !self.accept_routine_input(now) {
             return;
         }
+
         self.parts.load.note_applied(at, index);
         match self.state {
             State::Running => replication::handle_applied(&mut self.parts, at, index),
@@ -597,85 +587,77 @@ impl Node {
         }
     }
 
-    /// Handles a result of
+    /// Handles the result of
     /// [`Applier::take_executed_reads`](crate::applier::Applier::take_executed_reads), whose
-    /// replies were sent at the time `at`.
+    /// replies were sent at time `at`.
     ///
-    /// The report may wait for the next input, unless it [is urgent](ExecutedReads::is_urgent).
+    /// The call may be deferred until the next input unless the result [is
+    /// urgent](ExecutedReads::is_urgent).
     pub fn handle_executed_reads(&mut self, now: Instant, at: Instant, executed: ExecutedReads) {
-        if self.takes_routine_input(now) {
+        if self.accept_routine_input(now) {
             direct_reads::handle_executed(&mut self.parts, at, executed);
         }
     }
 
-    /// Whether the node is waiting for the applier to execute log entries.
+    /// Whether the node is waiting for the applier to make progress.
     ///
-    /// If not, an applier on another thread need not wake the node's I/O loop for ordinary
-    /// progress. The loop then passes the progress to the node before the next input. A wake-up is
-    /// still needed for a new state hash, a panic of the service, or an apply report that [is
-    /// urgent](ApplyReport::is_urgent_after).
+    /// If not, an applier thread can skip waking the driver, which then reports the progress before
+    /// the next input. It must still wake it for a new state hash, a service panic or an
+    /// [urgent](ApplyReport::is_urgent_after) report.
     pub fn awaits_applied(&self) -> bool {
         self.parts.steady.is_none()
             || matches!(self.state, State::Running) && replication::awaits_applied(&self.parts)
     }
 
-    /// Handles the result of [`Applier::apply_report`](crate::applier::Applier::apply_report). The
-    /// driver passes it together with the applied index.
-    pub fn handle_apply_report(&mut self, apply_report: ApplyReport) {
-        self.parts
-            .snapshots
-            .handle_table_growth(apply_report.table_growth);
-        self.parts
-            .execution
-            .backlog_mut()
-            .set_cold(apply_report.is_cold);
-        self.parts
-            .intake
-            .quota_mut()
-            .set_used(apply_report.table_usage);
-        let before = self.parts.time.set_apply_report(apply_report);
-        if apply_report.is_urgent_after(&before)
-            || apply_report != before && self.parts.steady.is_none()
-        {
-            self.parts.unsettle();
+    /// Handles the result of [`Applier::apply_report`](crate::applier::Applier::apply_report),
+    /// which accompanies the applied index.
+    pub fn handle_apply_report(&mut self, report: ApplyReport) {
+        let parts = &mut self.parts;
+        parts.snapshots.handle_table_growth(report.table_growth);
+        parts.execution.backlog_mut().set_cold(report.is_cold);
+        parts.intake.quota_mut().set_used(report.table_usage);
+
+        let previous = parts.time.set_apply_report(report);
+        if report.is_urgent_after(&previous) || (report != previous && parts.steady.is_none()) {
+            parts.leave_fast_path();
         }
     }
 
-    /// Handles the report that the service has panicked while executing an entry (`Some`), or that
-    /// its state has since been restored (`None`).
+    /// Records that the service has panicked on an entry (`Some`) or has since been restored
+    /// (`None`).
     ///
-    /// After a panic, the node continues to vote and to store entries. The service panics on every
-    /// replica, so if the nodes stopped, no leader could commit the decision to skip the entry
+    /// A halted node keeps voting and storing entries. The service panics on every replica, so if
+    /// the nodes stopped, no leader could commit the decision to skip the entry
     /// (docs/internals/protocol/divergence.md#panics).
     pub fn handle_halted(&mut self, halt: Option<Halt>) {
-        if self
-            .parts
-            .execution
-            .handle_halted(halt, &mut self.parts.out)
-        {
-            self.parts.unsettle();
-            if let Some(leader) = &mut self.parts.leader {
-                leader.set_halted(halt.is_some());
-            }
+        let parts = &mut self.parts;
+        if !parts.execution.handle_halted(halt, &mut parts.out) {
+            return;
+        }
+
+        parts.leave_fast_path();
+        if let Some(leader) = &mut parts.leader {
+            leader.set_halted(halt.is_some());
         }
     }
 
     /// Handles a result of [`Applier::take_digest`](crate::applier::Applier::take_digest).
     pub fn handle_digest(&mut self, now: Instant, digest: StateDigest) {
-        if self.takes_input(now) {
+        if self.accept_input(now) {
             snapshot_store::handle_digest(&mut self.parts, digest);
         }
     }
 
-    /// Handles a report of the snapshot store about work of [`Output::SnapshotStore`], or of the
-    /// applier about [`Work::Snapshot`] and [`Work::Install`].
+    /// Handles the completion of an [`Output::SnapshotStore`], [`Work::Snapshot`] or
+    /// [`Work::Install`].
     ///
     /// [`Work::Snapshot`]: crate::applier::Work::Snapshot
     /// [`Work::Install`]: crate::applier::Work::Install
     pub fn handle_snapshot_store(&mut self, now: Instant, event: SnapshotStoreEvent) {
-        if !self.takes_input(now) {
+        if !self.accept_input(now) {
             return;
         }
+
         match &mut self.state {
             State::Repairing(repair) => {
                 repairing::handle_snapshot_store(&mut self.parts, repair, event)
@@ -685,100 +667,94 @@ impl Node {
     }
 }
 
-/// Commands of operators. Each method fails with a [`CommandError`] if this node cannot carry the
-/// command out now.
+/// Operator commands, which fail with a [`CommandError`] if this node can't execute them now.
 impl Node {
-    /// Answers a request about the node or its group. If only the driver can answer it, returns the
-    /// query; the driver then calls [`Node::answer_admin`].
+    /// Serves an admin request.
+    ///
+    /// Returns the query if only the driver can answer it, which it does with
+    /// [`Node::answer_admin`].
     pub fn serve_admin(&mut self, now: Instant, request: &AdminRequest) -> Option<Query> {
         let reply = match Intake::decode_admin(request, context!(self.parts)) {
             Ok(AdminMessage::Query(Query::Status)) => return Some(Query::Status),
             Ok(AdminMessage::Query(Query::Members)) => self.members_report().encode(),
             Ok(AdminMessage::Query(Query::Service)) => self.report().service().encode(),
-            Ok(AdminMessage::Query(Query::Snapshots)) => SnapshotsReport {
-                snapshots: self.snapshots().collect(),
+            Ok(AdminMessage::Query(Query::Snapshots)) => {
+                let snapshots = self.snapshots().collect();
+                SnapshotsReport { snapshots }.encode()
             }
-            .encode(),
-            // Without its whole log, the node may not know that this operator's key is revoked.
+            // With an incomplete log, we could miss that the operator's key was revoked.
             Ok(AdminMessage::Command(AdminCommand::Chunk(_) | AdminCommand::Entries(_), _))
                 if self.repair().is_some() =>
             {
-                AdminReply::refused(
-                    RefusalReason::Busy,
-                    "this node is repairing its data; choose another one",
-                )
-                .encode()
+                let text = "this node is repairing its data; choose another one";
+                AdminReply::refused(RefusalReason::Busy, text).encode()
             }
             Ok(AdminMessage::Command(AdminCommand::Chunk(Chunk { id, number }), _)) => {
-                self.parts.snapshots.read_for_operator(
-                    now,
-                    request,
-                    id,
-                    number,
-                    &mut self.parts.out,
-                );
+                let Parts { snapshots, out, .. } = &mut self.parts;
+                snapshots.read_for_operator(now, request, id, number, out);
                 return None;
             }
             Ok(AdminMessage::Command(AdminCommand::Entries(query), _)) => {
                 commands::read_entries(&mut self.parts, query)
             }
             Ok(AdminMessage::Command(command, seen)) => {
-                let done = self
+                let result = self
                     .changes(now)
                     .command(&command, seen)
-                    .and_then(|change| self.carry_out(change));
-                let reply = self.changes(now).reply(done);
-                tracing::info!(node = %self.me().node(), from = %request.from, ?command, ?reply, "admin");
+                    .and_then(|change| self.apply_change(change));
+                let reply = self.changes(now).reply(result);
+                let node = self.me().node();
+                tracing::info!(%node, from = %request.from, ?command, ?reply, "admin");
                 reply.encode()
             }
             Err(refusal) => refusal.encode(),
         };
+
         self.answer_admin(request, &reply);
         None
     }
 
-    /// Sends `report` as the reply to an operator's request from [`Output::Admin`]. Use it for
-    /// requests that [`Node::serve_admin`] does not answer itself, but leaves to the caller.
+    /// Replies to a query that [`Node::serve_admin`] left to the driver.
     pub fn answer_admin(&mut self, request: &AdminRequest, report: &[u8]) {
-        self.parts
-            .out
-            .respond_to_admin(request, self.committed_membership().epoch, report);
+        let epoch = self.committed_membership().epoch;
+        self.parts.out.respond_to_admin(request, epoch, report);
     }
 
-    /// Adds a node to the group as a learner. Call it repeatedly until it returns the identity of
-    /// the new member, which is known when the change is committed.
+    /// Adds a node to the group as a learner.
     ///
-    /// An earlier incarnation of the node is removed first, if the leader no longer hears it
-    /// (docs/internals/protocol/restart.md).
+    /// Call this repeatedly until the change is committed and it returns the new member's id. An
+    /// earlier incarnation of the node is removed first, provided the leader no longer hears from
+    /// it (docs/internals/protocol/restart.md).
     pub fn admit(
         &mut self,
         now: Instant,
         applicant: &Applicant,
     ) -> Result<Option<MemberId>, CommandError> {
         let change = self.changes(now).admit(applicant)?;
-        self.carry_out(change)
+        self.apply_change(change)
     }
 
-    /// Removes a node from the group. A leader does not remove itself: it transfers leadership and
-    /// returns [`CommandError::NotNow`]; the next leader must be told again.
+    /// Removes a node from the group.
+    ///
+    /// Instead of removing itself, a leader transfers leadership and returns
+    /// [`CommandError::NotNow`]. Repeat the command on the new leader.
     pub fn remove(&mut self, now: Instant, node: NodeId) -> Result<(), CommandError> {
         self.change(now, |changes| changes.remove(node))
     }
 
-    /// Makes this node the only member of the group, after a majority of the members has been lost
-    /// permanently (docs/internals/protocol/restart.md).
+    /// Makes this node the sole member of a new cluster after a majority was lost for good.
     ///
-    /// All entries in this node's log count as committed. Requests that the other members
-    /// acknowledged, but that never reached this node's log, are lost. All other members are
-    /// removed. This node begins a new cluster, and ignores them if they come back.
+    /// The whole local log becomes committed, and acknowledged requests that never reached it are
+    /// lost. The former members are ignored if they return. See docs/internals/protocol/restart.md.
     ///
     /// # Errors
-    /// [`CommandError::NotLost`] if this node knows a leader, or is the leader itself.
+    ///
+    /// Returns [`CommandError::NotLost`] if the group has a known leader.
     pub fn recover(&mut self, now: Instant) -> Result<(), CommandError> {
         self.change(now, |changes| changes.recover())
     }
 
-    /// Transfers leadership to a voter: to the node `to`, or to the follower with the longest log.
+    /// Transfers leadership to the voter `to`, or by default to the one with the longest log.
     pub fn request_transfer(
         &mut self,
         now: Instant,
@@ -787,7 +763,7 @@ impl Node {
         self.change(now, |changes| changes.transfer(to))
     }
 
-    /// Changes the setting with this name for the whole cluster.
+    /// Changes a cluster-wide setting.
     pub fn change_setting(
         &mut self,
         now: Instant,
@@ -797,23 +773,23 @@ impl Node {
         self.change(now, |changes| changes.set(name, value))
     }
 
-    /// Sets the cluster's quota in bytes, or with `None` returns to the default.
+    /// Sets the cluster's quota in bytes. `None` restores the default.
     pub fn set_quota(&mut self, now: Instant, bytes: Option<u64>) -> Result<(), CommandError> {
         self.change(now, |changes| changes.set_quota(bytes))
     }
 
-    /// Keeps the cluster on its current version of the service, even after all members have been
-    /// updated to a newer executable.
+    /// Pins the active service version, even once all members run a newer build.
     pub fn hold_upgrade(&mut self, now: Instant) -> Result<(), CommandError> {
         self.change(now, |changes| changes.hold_upgrade())
     }
 
-    /// Allows upgrades of the service again after an operator has put them on hold. If `without` is
-    /// not empty, a pending upgrade takes place at once, without waiting for these unresponsive
-    /// nodes.
+    /// Undoes [`Self::hold_upgrade`].
+    ///
+    /// If `without` lists unresponsive nodes, a pending upgrade proceeds without waiting for them.
     ///
     /// # Errors
-    /// [`CommandError::CannotRelease`] if the service's version cannot change even without these
+    ///
+    /// Returns [`CommandError::CannotRelease`] if the version can't change even without these
     /// nodes, or if one of them responds while an upgrade is pending.
     pub fn release_upgrade(
         &mut self,
@@ -823,13 +799,14 @@ impl Node {
         self.change(now, |changes| changes.release_upgrade(without))
     }
 
-    /// Decides that no node executes an operation on which the service panics. `position` is the
-    /// operation's position within the entry at `index`: 0 unless the entry is a bundle of several
-    /// operations.
+    /// Makes all nodes skip an operation that panics the service.
+    ///
+    /// `position` selects the operation if the entry at `index` is a bundle, and is 0 otherwise.
     ///
     /// # Errors
-    /// [`CommandError::CannotSkip`] if a member has executed the entry or may have done so, or if
-    /// there is no such request.
+    ///
+    /// Returns [`CommandError::CannotSkip`] if there is no such request or a member may have
+    /// executed it.
     pub fn skip_entry(
         &mut self,
         now: Instant,
@@ -839,90 +816,83 @@ impl Node {
         self.change(now, |changes| changes.skip(index, position))
     }
 
-    /// Handles an operator's confirmation that the members' wall clocks are correct after they have
-    /// jumped, so that the cluster accepts the new time.
+    /// Confirms that the members' wall clocks are correct after a jump.
     pub fn accept_time(&mut self, now: Instant) {
         _ = self.change(now, |_| Ok(Change::AcceptTime));
     }
 
-    /// Accepts the leader's state as correct when the replicas' state hashes differ and none has a
-    /// majority ([`StatusReport::disputed_at`]). If this node was preserving its own diverged
-    /// state, a snapshot may now replace that state. In all other cases the call has no effect.
+    /// Resolves a [dispute](StatusReport::disputed_at) between replicas in favor of the leader.
+    ///
+    /// This also allows a snapshot to replace a diverged state that this node was preserving. It is
+    /// a no-op otherwise.
     pub fn accept_state_of_leader(&mut self) {
         self.parts.execution.defer_to_leader();
     }
 
-    /// Takes a snapshot as soon as possible. Returns false if it would contain nothing new, or if
-    /// the node is unreplicated or is repairing its storage.
+    /// Requests a snapshot.
+    ///
+    /// Returns `false` if there is nothing new to save, or if the node is unreplicated or
+    /// repairing.
     pub fn take_snapshot(&mut self) -> bool {
         matches!(self.state, State::Running)
-            && commands::want_snapshot(&mut self.parts, LogIndex::MAX)
+            && commands::request_snapshot(&mut self.parts, LogIndex::MAX)
     }
 
-    /// Describes the data that this node could not read when it started. `None` if there is none,
-    /// or once the node has fetched it from other members.
+    /// Describes the data that was unreadable at startup and hasn't been repaired yet.
     pub fn lost_data(&self) -> Option<String> {
         self.repair().and_then(Repair::lost_data)
     }
 
-    /// Returns a helper with read-only access to the node. The helper decides whether to accept an
-    /// operator's command that has arrived at `now`.
     fn changes(&mut self, now: Instant) -> Changes<'_> {
-        // Even a refused command may have asked for an entry from the journal.
-        (self.parts.now, self.parts.is_unsettled) = (now, true);
+        // Even a rejected command may have requested a WAL read.
+        self.parts.now = now;
+        self.parts.has_work = true;
         self.parts.changes()
     }
 
-    /// Carries out an operator's change to the cluster. `decide` checks the operator's command, and
-    /// returns the change or the reason to refuse it.
     fn change(
         &mut self,
         now: Instant,
         decide: impl FnOnce(Changes<'_>) -> Result<Change, CommandError>,
     ) -> Result<(), CommandError> {
         let change = decide(self.changes(now))?;
-        self.carry_out(change).map(drop)
+        self.apply_change(change)?;
+        Ok(())
     }
 
-    /// Carries out a change that an operator has requested, such as a membership change. If it adds
-    /// a member, returns that member's id once the addition is committed.
-    fn carry_out(&mut self, change: Change) -> Result<Option<MemberId>, CommandError> {
+    /// Applies `change`. For an admission, returns the member's id once it is committed.
+    fn apply_change(&mut self, change: Change) -> Result<Option<MemberId>, CommandError> {
         match (&mut self.state, change) {
             (State::Repairing(repair), change) => {
-                repairing::carry_out(&mut self.parts, repair, &change)?
+                repairing::apply_change(&mut self.parts, repair, &change)?
             }
             (State::Unreplicated, Change::AcceptTime) => unreplicated::accept_time(&mut self.parts),
-            (_, change) => return commands::carry_out(&mut self.parts, change),
+            (_, change) => return commands::apply_change(&mut self.parts, change),
         }
         Ok(None)
     }
 }
 
-/// Methods by which the driver (the code that does this node's I/O) reports facts about the machine
-/// and the network.
+/// Updates about the machine and the network.
 impl Node {
-    /// Tells the node the current reading `time` of its machine's wall clock. The code that does
-    /// the node's I/O calls this at least once per second.
+    /// Reports the wall clock time. Call this at least once per second.
     ///
-    /// `uptime` is the reading of a monotonic clock that keeps running while the machine is
-    /// suspended. If `time` makes a large jump relative to `uptime`, the node does not follow the
-    /// jump (docs/internals/protocol/clusters.md#time-of-day).
+    /// `uptime` must come from a monotonic clock that keeps running during suspend. The node
+    /// ignores large jumps of `time` relative to it
+    /// (docs/internals/protocol/clusters.md#time-of-day).
     pub fn set_time_of_day(&mut self, now: Instant, uptime: Duration, time: UnixTime) {
-        self.parts.time.set_time_of_day(
-            now,
-            uptime,
-            time,
-            self.parts.leader.as_ref(),
-            &mut self.parts.out,
-        );
+        let parts = &mut self.parts;
+        let leader = parts.leader.as_ref();
+        parts
+            .time
+            .set_time_of_day(now, uptime, time, leader, &mut parts.out);
     }
 
-    /// Handles a measurement of a durable node's disk
-    /// (docs/internals/protocol/snapshots.md#disk-space). Below the floor, the node stops with
-    /// [`StorageError::Full`].
+    /// Reports the disk space of a durable node. Call this about ten times per second.
     ///
-    /// The driver calls this about ten times a second, and counts the working space of checkpoints
-    /// and merges as available. Without any call, the node assumes unlimited space.
+    /// The working space of checkpoints and merges counts as available. Space is assumed to be
+    /// unlimited until the first call, and the node stops with [`StorageError::Full`] if it falls
+    /// below the floor (docs/internals/protocol/snapshots.md#disk-space).
     pub fn handle_disk_space(&mut self, space: DiskSpace) {
         self.parts.intake.quota_mut().set_disk(space);
         if !self.is_stopped() {
@@ -932,72 +902,72 @@ impl Node {
         }
     }
 
-    /// Number of bytes of disk space that this node lacks for a snapshot that it must receive.
+    /// Returns how many more bytes of disk space are needed to receive a required snapshot.
     pub fn missing_for_snapshot(&self) -> u64 {
         self.parts
             .transfer
             .missing_room(self.parts.snapshots.disk())
     }
 
-    /// Handles the addresses that the configuration or a name server currently gives for a node.
-    /// The driver calls this at the start for each configured node, and whenever an address
-    /// changes. A name may have several addresses.
+    /// Sets the configured or resolved addresses of `node`.
     ///
-    /// If `node` is this node, the group adopts the first entry of `addresses`. The addresses of
-    /// another node are only hints, which this node tries while that node is silent.
+    /// Call this for each configured node at startup, and whenever an address changes. For this
+    /// node, the group adopts the first address. For other nodes, the addresses are hints to try
+    /// when the node is unresponsive.
     pub fn handle_address(&mut self, node: NodeId, addresses: &[Addresses]) {
         self.parts.peers.handle_address(node, addresses);
     }
 
-    /// Sets this node's host name, which the cluster records in its membership. The caller should
-    /// also resolve the other members' [names](crate::Membership::names), and pass the results to
-    /// [`Self::handle_address`].
+    /// Sets the host name to record for this node in the membership.
+    ///
+    /// The driver should also resolve the other members' [names](crate::Membership::names) and pass
+    /// the results to [`Self::handle_address`].
     pub fn set_host_name(&mut self, name: Option<HostName>) {
         self.parts.peers.set_host_name(name);
     }
 
-    /// Sets the current addresses of the aggregator, and of the gateways and routers
-    /// (`forwarders`), as a name server has resolved them.
+    /// Sets the resolved addresses of the aggregator, and of gateways and routers (`forwarders`).
     pub fn handle_role_addresses(&mut self, aggregator: Option<Address>, forwarders: Vec<Address>) {
         self.parts.out.set_aggregator(aggregator);
         self.parts
             .intake
             .set_forwarders(forwarders, &mut self.parts.out);
-        self.parts.unsettle();
+        self.parts.leave_fast_path();
     }
 
-    /// Sets `limit`, the longest UDP payload that this machine can send to all members without IP
-    /// fragmentation. `seal_len` is the number of bytes that encryption and authentication add to
-    /// each packet. The first call also starts path MTU probing.
+    /// Sets the largest UDP payload this machine can send to all members without fragmentation.
+    ///
+    /// `seal_len` is the per-packet overhead of sealing, in bytes. The first call starts path MTU
+    /// discovery.
     pub fn set_packet_limit(&mut self, limit: usize, seal_len: usize) {
         self.parts
             .peers
             .set_packet_limit(limit, seal_len, &mut self.parts.out);
     }
 
-    /// Sends the next round of path MTU probes, if it is due. Returns whether it was due.
+    /// Sends a round of path MTU probes if one is due, and returns whether it was.
     ///
-    /// The driver calls this after timeouts, when it has sent all other outputs. Otherwise the
-    /// kernel could merge a probe and a following shorter datagram into one buffer. Virtual devices
-    /// pass such buffers regardless of their MTU, so the probe would prove nothing.
+    /// Call this after a timeout, once all other outputs are sent. Otherwise the kernel could
+    /// coalesce a probe with a smaller datagram that follows it. Virtual devices forward such
+    /// buffers regardless of their MTU, so the probe would prove nothing.
     pub fn probe_paths(&mut self, now: Instant) -> bool {
         !self.parts.out.is_stopped() && self.parts.peers.probe_paths(now, &mut self.parts.out)
     }
 }
 
-/// Methods that expose the node's state to the code that runs the node, and to tests.
+/// Introspection.
 impl Node {
-    /// The identity of this node.
+    /// Returns this node's member id.
     pub fn me(&self) -> MemberId {
         self.parts.config.me
     }
 
-    /// The Raft state of this node: term, role, log and commit index.
+    /// Returns the Raft state.
     pub fn consensus(&self) -> &Consensus {
         self.parts.raft()
     }
 
-    /// Role of this node in its term. An unreplicated node leads itself.
+    /// Returns the Raft role. An unreplicated node is always the leader.
     pub fn role(&self) -> Role {
         if matches!(self.state, State::Unreplicated) {
             Role::Leader
@@ -1006,134 +976,134 @@ impl Node {
         }
     }
 
-    /// The cluster to which this node belongs, as far as it is known.
+    /// Returns the cluster id, which may still be incomplete.
     pub fn cluster(&self) -> ClusterId {
         self.parts.peers.cluster()
     }
 
-    /// Returns the latest cluster membership in this node's log, whether or not it is committed.
+    /// Returns the latest membership in the log, committed or not.
     pub fn membership(&self) -> &Membership {
         self.consensus().membership()
     }
 
-    /// Returns the latest committed membership in this node's log.
+    /// Returns the latest committed membership in the log.
     pub fn committed_membership(&self) -> &Membership {
         self.consensus().committed_membership()
     }
 
-    /// The version of the service in the latest settings entry of the log; 0 if there is none.
+    /// Returns the service version in the latest settings entry, or 0 if there is none.
     pub fn service_version(&self) -> u32 {
         self.consensus().settings().service_version()
     }
 
-    /// Whether this node has received a message from `member`. If so, this node remembers the
-    /// sender's boot id, a random id of its process or stored data. It rejects a process that
-    /// claims to be the same member with another boot id (docs/internals/protocol/restart.md).
+    /// Whether this node has heard from `member`, and so rejects any process that claims its id
+    /// with a different boot id.
     pub fn has_heard(&self, member: MemberId) -> bool {
         self.parts.peers.boot_id(member).is_some()
     }
 
-    /// Whether this node is out of contact with some member, so that the driver should resolve host
-    /// names more often. It is if it knows no leader, has never heard a member, or leads and has a
-    /// silent follower.
+    /// Whether contact with a member is lost, in which case the driver should resolve host names
+    /// more often.
+    ///
+    /// This is the case if no leader is known, a member was never heard from, or this node leads
+    /// and a follower is silent.
     pub fn misses_a_member(&self, now: Instant) -> bool {
         self.report().misses_a_member(now)
     }
 
-    /// Whether the node has stopped, so that it ignores all input.
+    /// Whether the node has stopped.
     pub fn is_stopped(&self) -> bool {
         self.parts.out.is_stopped()
     }
 
-    /// Returns the evidence, if any, that this node's data directory has been rolled back to an
-    /// earlier state. The caller keeps the evidence, and passes it to the node after a restart
-    /// ([`NodeConfig::stale_store`](crate::NodeConfig::stale_store)).
+    /// Returns evidence that this node's data directory was rolled back, if any.
+    ///
+    /// The driver must persist it and pass it back as
+    /// [`NodeConfig::stale_store`](crate::NodeConfig::stale_store) after a restart.
     pub fn stale_store(&self) -> Option<StaleStore> {
         self.parts
             .peers
             .stale_store_on_disk(self.parts.replica.persisted_batch())
     }
 
-    /// Index of the damaged entry that this node is repairing; `None` once its log is complete.
-    /// Meanwhile the node neither votes nor executes, and [`Self::consensus`] has only an empty
+    /// Returns the index of the entry under repair, or `None` if the log is complete.
+    ///
+    /// During a repair the node neither votes nor executes, and [`Self::consensus`] has an empty
     /// log.
     pub fn damaged_at(&self) -> Option<LogIndex> {
         self.repair().map(Repair::position)
     }
 
-    /// The requests that wait to be ordered.
+    /// Returns the requests that have no log entry yet.
     pub fn unordered(&self) -> &UnorderedSet {
         self.parts.bodies.unordered()
     }
 
-    /// Number of requests that wait for the leader to order them; 0 on other nodes. It may include
-    /// requests whose bodies have been removed meanwhile.
+    /// Returns the number of requests queued for ordering, or 0 if this node isn't the leader.
+    ///
+    /// The count may include requests whose bodies have since been dropped.
     pub fn pending(&self) -> usize {
         self.parts.leader.as_ref().map_or(0, Leader::pending)
     }
 
-    /// Index of the last applied entry.
+    /// Returns the index of the last applied entry.
     pub fn applied(&self) -> LogIndex {
         self.parts.execution.applied()
     }
 
-    /// The index from which the replicas' states differ, if no majority has agreed on a state for a
+    /// Returns the index from which the replicas differ, if no state has had a majority for a
     /// while.
     pub fn disputed_at(&self) -> Option<LogIndex> {
         self.parts.execution.divergence().disputed_at()
     }
 
-    /// The log index at which this replica's state hash differed from that of a quorum. `None` if
-    /// the state has not diverged, or has been replaced since.
+    /// Returns the index at which this replica diverged from a quorum, until it is repaired.
     pub fn diverged_at(&self) -> Option<LogIndex> {
         self.parts.execution.divergence().diverged_at()
     }
 
-    /// The snapshots in the snapshot store, by index, without those that may contain a diverged
-    /// state.
+    /// Returns the stored snapshots in index order, except any that may hold a diverged state.
     pub fn snapshots(&self) -> impl Iterator<Item = SnapshotInfo> {
         self.parts.execution.trusted(self.parts.snapshots.kept())
     }
 
-    /// Whether the node is on its fast path, where it does only the work of ordinary client
-    /// operations. It enters that path when it finds no change in progress, and leaves it on any
-    /// other input. Meanwhile its Raft role, the membership and the members' addresses stay the
-    /// same.
+    /// Whether the node is on the fast path, which implies that its role, the membership and the
+    /// members' addresses are unchanged.
     pub fn is_steady(&self) -> bool {
         self.parts.steady.is_some()
     }
 
-    /// The load of this node: the geometric mean of the times that datagrams have recently waited
-    /// in its sockets, encoded in 6 bits. The code that does the node's I/O
-    /// [writes](r2p2::wire::stamp) it into the replies to clients.
+    /// Returns the load signal to [stamp](r2p2::wire::stamp) on replies: the geometric mean of
+    /// recent socket delays, encoded in 6 bits.
     pub fn load(&self) -> Mark {
         self.parts.load.stated()
     }
 
-    /// The counters since the start.
+    /// Returns the counters accumulated since startup.
     pub fn counters(&self) -> &Counters {
         self.parts.out.counters()
     }
 
-    /// The report of this node about itself. The driver adds what only it knows: durability,
-    /// service, state hash and its own counters.
+    /// Builds a status report. The driver fills in durability, service, state hash and its own
+    /// counters.
     pub fn status(&self, now: Instant) -> StatusReport {
         self.report().status(now)
     }
 
-    /// The members of the group, by the latest committed membership in this node's log.
+    /// Builds a report of the latest committed membership.
     pub fn members_report(&self) -> MembersReport {
         self.report().members()
     }
 
-    /// Returns the time until which this node counts as ready, unless something changes. A ready
-    /// node is healthy, knows a leader, and has recently executed everything that was committed.
-    /// `None` if it is not ready. An unreplicated node is always ready.
+    /// Returns when this node's readiness expires unless it makes further progress.
+    ///
+    /// A node is ready if it is healthy, knows a leader and has recently caught up with the commit
+    /// index, or if it is unreplicated. Returns `None` if it isn't ready.
     pub fn ready_until(&self) -> Option<Instant> {
         self.report().ready_until()
     }
 
-    /// Returns why this node is not ready, unless it only lags in executing the log.
+    /// Returns why this node isn't ready, not counting execution lag.
     pub fn not_ready(&self) -> Option<NotReady> {
         self.report().not_ready()
     }
@@ -1143,37 +1113,35 @@ impl Node {
     }
 
     fn repair(&self) -> Option<&Repair> {
-        if let State::Repairing(repair) = &self.state {
-            Some(repair)
-        } else {
-            None
+        match &self.state {
+            State::Repairing(repair) => Some(repair),
+            State::Running | State::Unreplicated => None,
         }
     }
 
-    /// Returns the length and the limit of each queue of this node. The call is cheap, because all
-    /// lengths are known already.
+    /// Returns the length and limit of each queue. This is cheap.
     ///
-    /// Three queues are left out, because they can legitimately exceed their configured limits:
-    ///
-    /// - The log, which keeps unapplied entries on top of its limit.
-    /// - The buffer of requests without a log entry. Even when full, it accepts requests that an
-    ///   entry needs, or whose entry was removed from the log.
-    /// - The leader's queue of requests without a log entry, for the same reason.
+    /// Three queues are omitted because they may legitimately exceed their limits. The log retains
+    /// all unapplied entries, while the unordered set and the leader's ordering queue always accept
+    /// requests that an entry needs or whose entry was truncated.
     pub fn queues(&self) -> impl Iterator<Item = Queue> {
         self.parts.queues()
     }
 
-    /// Checks the invariants of all parts. They hold between any two calls of other methods. The
-    /// simulator calls this; it takes time in proportion to the queues.
+    /// Checks the node's invariants, in time linear in the queue lengths. Used by the simulator.
     ///
     /// # Errors
-    /// The first invariant that does not hold, as a sentence.
+    ///
+    /// Returns a description of the first violated invariant.
     pub fn check(&self) -> Result<(), String> {
         self.parts.out.check()?;
         if self.is_stopped() {
             return Ok(());
         }
-        self.repair().map_or(Ok(()), Repair::check)?;
+
+        if let Some(repair) = self.repair() {
+            repair.check()?;
+        }
         self.parts.check()
     }
 }

@@ -1,4 +1,4 @@
-//! The parts of a node, and the steps of Raft, whose results concern many of them.
+//! The parts of a node, and the propagation of Raft's output to them.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use crate::applier::Unavailable;
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::{Consensus, Role};
 use crate::id::Term;
-use crate::message::{AppendAck, AppendEntry, Message};
+use crate::message::{AppendEntry, Message};
 use crate::node::admin::changes::Changes;
 use crate::node::admin::entries::EntrySource;
 use crate::node::admin::report::Report;
@@ -38,28 +38,20 @@ use crate::service::Class;
 use crate::storage::Stored;
 use crate::storage::starts::{Start, Starts};
 
-/// The components of a node, which it has in each of its states. The [handlers](super::handlers)
-/// borrow the fields one by one.
+/// The components of a node, which the [handlers](super::handlers) borrow individually.
 pub(super) struct Parts {
     pub(super) config: Arc<NodeConfig>,
-    /// Time of the input that is being handled.
+    /// Time of the current input.
     pub(super) now: Instant,
     pub(super) next_tick: Instant,
-    /// Whether inputs have arrived that the node has not acted on yet. It acts on them as one batch
-    /// when the driver polls for output.
-    pub(super) is_unsettled: bool,
-    /// Caches the earliest deadline among the timers that ordinary client operations never set. It
-    /// is `None` unless the node is *steady*.
-    ///
-    /// A node is steady if it has found no change in progress, and has received only ordinary
-    /// client operations since then. A steady node does only the work that these operations
-    /// require; see [`Self::unsettle`].
+    /// Whether the next poll has a batch of inputs to process.
+    pub(super) has_work: bool,
+    /// `Some` while the node is on the fast path, caching the earliest slow-path timer.
     pub(super) steady: Option<Deadline>,
-    /// Whether the log is intact. False while the node repairs a damaged storage.
+    /// `false` while the node is repairing its storage.
     is_log_complete: bool,
     pub(super) follower: Follower,
     pub(super) time: Timekeeper,
-    /// State as the leader; `None` in any other role.
     pub(super) leader: Option<Leader>,
     pub(super) election: Election,
     pub(super) repair_source: RepairSource,
@@ -78,34 +70,33 @@ pub(super) struct Parts {
     pub(super) out: Outbox,
 }
 
-/// Creation of a node's components when the node starts.
 impl Parts {
-    /// Creates a node's components from its `stored` data and the log restored from that data. If
-    /// `is_log_complete` is false, the node executes no entries until [`Self::resume`] is called.
+    /// If the log is incomplete, nothing is executed until [`Self::resume`].
     pub(super) fn new(
         now: Instant,
         config: &Arc<NodeConfig>,
         classify: fn(u32, &[u8]) -> Class,
         stored: Stored,
-        Restored {
-            log,
-            sessionless,
-            wal,
-        }: Restored,
+        restored: Restored,
         is_log_complete: bool,
         mut out: Outbox,
     ) -> Self {
+        let Restored {
+            log,
+            sessionless,
+            wal,
+        } = restored;
         let snapshot = stored.snapshot.as_ref().map(|(info, _)| *info);
         let start = Start {
             process: config.process(),
             loaded: stored.number,
         };
-        let starts: Starts = stored
-            .starts
-            .iter()
-            .chain([start])
-            .filter(|_| config.durable)
-            .collect();
+        let starts: Starts = if config.durable {
+            stored.starts.iter().chain([start]).collect()
+        } else {
+            Starts::default()
+        };
+
         let execution = Execution::new(config, is_log_complete.then_some(&log));
         let mut replica = Replica::new(
             config,
@@ -114,12 +105,13 @@ impl Parts {
             stored.number,
             starts.clone(),
         );
+
         let mut parts = Self {
             config: Arc::clone(config),
             now,
             next_tick: now + config.timing.tick,
-            // The first output of a durable node is the batch with its start.
-            is_unsettled: config.durable || snapshot.is_some(),
+            // A durable node's first output is the batch that records its start.
+            has_work: config.durable || snapshot.is_some(),
             steady: None,
             is_log_complete,
             follower: Follower::new(config),
@@ -141,55 +133,50 @@ impl Parts {
             replica,
             out,
         };
-        stored
-            .damaged_snapshots
-            .iter()
-            .for_each(|info| parts.snapshots.replace(*info, &mut parts.out));
-        parts.begin(stored, wal);
+
+        for info in &stored.damaged_snapshots {
+            parts.snapshots.replace(*info, &mut parts.out);
+        }
+        parts.init(stored, wal);
         parts
     }
 
-    /// Resumes normal operation after this node has repaired its damaged storage. Reinitializes the
-    /// node's components from the restored log and from `stored`.
-    pub(super) fn resume(
-        &mut self,
-        Restored {
+    /// Reinitializes the parts from the repaired log.
+    pub(super) fn resume(&mut self, restored: Restored, stored: Stored) {
+        let Restored {
             log,
             sessionless,
             wal,
-        }: Restored,
-        stored: Stored,
-    ) {
+        } = restored;
         self.execution = Execution::new(&self.config, Some(&log));
         self.bodies = Bodies::new(&self.config, sessionless);
         self.replica.resume(log);
-        (self.is_log_complete, self.is_unsettled) = (true, true);
-        self.begin(stored, wal);
+        self.is_log_complete = true;
+        self.has_work = true;
+        self.init(stored, wal);
     }
 
-    /// Initialises all components from the restored log. Execution begins only if the log is
-    /// complete.
-    fn begin(&mut self, stored: Stored, wal: Wal) {
-        if stored
-            .snapshot
-            .as_ref()
-            .is_some_and(|(info, _)| stored.log.is_replaced_by((info.index, info.term)))
+    fn init(&mut self, stored: Stored, wal: Wal) {
+        if let Some((info, _)) = &stored.snapshot
+            && stored.log.is_replaced_by((info.index, info.term))
         {
             self.replica.await_snapshot_in_journal();
         }
+
         let log = self.replica.raft().log();
-        let fits = self.execution.can_execute_all(log, &mut self.out);
+        let is_compatible = self.execution.can_execute_all(log, &mut self.out);
         if self.is_log_complete {
             self.execution
                 .expect_hashes(stored.hashes, log, &mut self.out);
             self.snapshots.resume(wal);
-            if fits && let Some((info, _)) = stored.snapshot {
+            if is_compatible && let Some((info, _)) = stored.snapshot {
                 self.snapshots.remove_leftovers(info, &mut self.out);
                 self.execution.install(info, log, &mut self.out);
             }
         } else {
             self.out.withhold_replies(true);
         }
+
         self.peers
             .follow_request_max(self.replica.raft().settings());
         self.intake
@@ -198,45 +185,43 @@ impl Parts {
     }
 }
 
-/// Methods that advance the Raft state machine, and pass its results on to the node's other
-/// components.
 impl Parts {
-    /// The Raft state: term, role, log and commit index.
     pub(super) fn raft(&self) -> &Consensus {
         self.replica.raft()
     }
 
-    /// Makes the node check all its components for work, instead of taking the fast path for
-    /// ordinary client operations. Call it after an input that may cause other work or set a timer.
-    pub(super) fn unsettle(&mut self) {
-        (self.is_unsettled, self.steady) = (true, None);
+    /// Schedules a slow-path pass. Call this after any input that may cause unusual work or set a
+    /// timer.
+    pub(super) fn leave_fast_path(&mut self) {
+        self.has_work = true;
+        self.steady = None;
     }
 
-    /// Lets Raft take a step, and carries out its results.
+    /// Steps Raft and processes its output.
     pub(super) fn step(&mut self, step: impl FnOnce(&mut Consensus)) {
         verify!(
             self.is_log_complete,
-            "Raft takes no step with an incomplete log"
+            "Raft is never stepped with an incomplete log"
         );
         self.replica.step(step);
         self.advance();
     }
 
-    /// Proposes entries. Returns whether Raft has taken them; it does not during a leader transfer.
+    /// Proposes entries and returns whether Raft accepted them, which it won't during a leadership
+    /// transfer.
     pub(super) fn propose(&mut self, entries: Vec<AppendEntry>) -> bool {
-        let is_taken = self.replica.propose(entries);
+        let is_accepted = self.replica.propose(entries);
         assert!(
-            !is_taken || self.replica.is_term_safe(),
+            !is_accepted || self.replica.is_term_safe(),
             "a leader proposes only in a persisted term"
         );
-        if is_taken {
+        if is_accepted {
             self.advance();
         }
-        is_taken
+        is_accepted
     }
 
-    /// Processes Raft's output: stores the new log entries and sends the messages. Then reacts to
-    /// any change of the cluster settings, this node's role or the membership.
+    /// Processes Raft's output: new entries, messages, and changes of settings, role or membership.
     pub(super) fn advance(&mut self) {
         let mut messages = self.replica.store(
             self.now,
@@ -245,66 +230,64 @@ impl Parts {
             &mut self.out,
         );
         for message in messages.drain(..) {
-            match (
-                self.replica
-                    .translate(message, |id| self.peers.process_of(id), &mut self.out),
-                &mut self.leader,
-            ) {
-                (Some(Duty::Probe { to, prev }), Some(leader)) => {
-                    leader.replicator_mut().owe_probe(to, prev)
-                }
-                (Some(Duty::Heartbeat), Some(leader)) => leader.replicator_mut().owe_heartbeat(),
-                (Some(Duty::Acknowledge), _) => self.follower.owe_ack(),
-                (Some(Duty::AnswerHeartbeat), _) => self.follower.owe_heartbeat_ack(),
-                (Some(Duty::Reject { to, term, reject }), _) => {
-                    let ack = self.follower.make_ack(
-                        &self.replica,
-                        &self.execution,
-                        &self.time,
-                        context!(self),
-                    );
-                    self.out.send(
-                        to,
-                        term,
-                        &Message::AppendAck(AppendAck {
-                            reject: Some(reject),
-                            ..ack
-                        }),
-                    );
-                }
-                (Some(Duty::Probe { .. } | Duty::Heartbeat), None) | (None, _) => {}
+            let process_of = |id| self.peers.process_of(id);
+            if let Some(duty) = self.replica.translate(message, process_of, &mut self.out) {
+                self.handle_duty(duty);
             }
         }
         self.replica.reuse(messages);
+
         if self.steady.is_none() || self.replica.has_changed() {
-            self.follow_changes();
+            self.propagate_changes();
         }
     }
 
-    /// Updates the node's components after the cluster settings, the Raft role or the membership
-    /// have changed.
-    fn follow_changes(&mut self) {
-        if self.steady.is_some() {
-            self.unsettle();
+    #[inline]
+    fn handle_duty(&mut self, duty: Duty) {
+        match (duty, &mut self.leader) {
+            (Duty::Probe { to, prev }, Some(leader)) => leader.replicator_mut().owe_probe(to, prev),
+            (Duty::Heartbeat, Some(leader)) => leader.replicator_mut().owe_heartbeat(),
+            (Duty::Probe { .. } | Duty::Heartbeat, None) => {}
+            (Duty::Acknowledge, _) => self.follower.owe_ack(),
+            (Duty::AnswerHeartbeat, _) => self.follower.owe_heartbeat_ack(),
+            (Duty::Reject { to, term, reject }, _) => {
+                let mut ack = self.follower.make_ack(
+                    &self.replica,
+                    &self.execution,
+                    &self.time,
+                    context!(self),
+                );
+                ack.reject = Some(reject);
+                self.out.send(to, term, &Message::AppendAck(ack));
+            }
         }
+    }
+
+    /// Propagates changes of settings, role or membership to the other parts.
+    fn propagate_changes(&mut self) {
+        if self.steady.is_some() {
+            self.leave_fast_path();
+        }
+
         self.peers.follow_settings(&mut self.replica, &mut self.out);
         self.intake
             .follow_settings(self.peers.cluster(), self.replica.raft().settings());
-        if let Some(before) = self.replica.take_role_change(&mut self.out) {
-            self.follow_role(before);
+        if let Some(previous) = self.replica.take_role_change(&mut self.out) {
+            self.follow_role(previous);
         }
         if self.replica.take_membership_change() || self.peers.is_outdated(self.raft()) {
             self.follow_membership();
         }
     }
 
-    /// Updates all components after the term or role has changed from `before`. Drops or creates
-    /// the leader state as needed.
-    fn follow_role(&mut self, before: (Term, Role)) {
+    /// Resets per-term state, and drops or creates the [`Leader`].
+    fn follow_role(&mut self, previous: (Term, Role)) {
+        let (previous_term, _) = previous;
         let now = self.now;
         let raft = self.replica.raft();
         let applied = self.execution.applied();
-        self.election.follow_role(before, context!(self));
+
+        self.election.follow_role(previous, context!(self));
         self.follower.reset();
         self.bodies.forget_missing();
         self.reads.restart_queries();
@@ -312,13 +295,15 @@ impl Parts {
             self.follower.is_reset()
                 && self.bodies.missing() == 0
                 && !self.reads.depends_on_leader(),
-            "no statement of the last leader, and no query to it, outlasts its term"
+            "no state from the previous leader, nor any query to it, outlives its term"
         );
+
         if let Some(leader) = self.leader.take() {
-            self.time.step_down(now, before.0, leader.time(now));
+            self.time.step_down(now, previous_term, leader.time(now));
             self.election
                 .note_stall_as_leader(now.since(self.next_tick));
         }
+
         if raft.is_leader() {
             self.follower.drop_pending();
             self.bodies.expire(now, true, &mut self.out);
@@ -333,34 +318,33 @@ impl Parts {
                 &self.bodies,
             ));
             leader.set_halted(self.execution.halted().is_some());
-            if let Some(gone) = self.election.suspected_leader() {
-                leader.inherit_from(gone, raft.log(), self.out.cluster());
+            if let Some(suspected) = self.election.suspected_leader() {
+                leader.inherit_from(suspected, raft.log(), self.out.cluster());
             }
         }
-        self.follow_holds();
+
+        self.sync_holds();
         self.intake
             .set_acknowledging(self.acknowledges_handshakes());
     }
 
-    /// If this node leads, tells its log replication which snapshot each follower is currently
-    /// downloading. The leader then does not require such a follower to fetch a newer snapshot.
-    pub(super) fn follow_holds(&mut self) {
-        if let Some(leader) = &mut self.leader {
-            let raft = self.replica.raft();
-            self.snapshots
-                .disk()
-                .holds()
-                .for_each(|(member, index)| leader.handle_receiving(member, index, raft));
+    /// Tells the leader which snapshot each follower is downloading, so it doesn't demand a newer
+    /// one.
+    pub(super) fn sync_holds(&mut self) {
+        let Some(leader) = &mut self.leader else {
+            return;
+        };
+        for (member, index) in self.snapshots.disk().holds() {
+            leader.handle_receiving(member, index, self.replica.raft());
         }
     }
 
-    /// Passes membership changes from the log on to the components of this node that depend on the
-    /// membership, such as the peer list and the leader's state.
     fn follow_membership(&mut self) {
         self.intake.forwarders_mut().announce_now(self.now);
         if !self.peers.follow_membership(context!(self)) {
             return;
         }
+
         if let Some(leader) = &mut self.leader {
             leader.set_members(self.now, self.peers.members(), self.replica.raft());
         }
@@ -368,18 +352,17 @@ impl Parts {
             .set_acknowledging(self.acknowledges_handshakes());
     }
 
-    /// Whether this node is responsible for acknowledging the first packet of a multi-packet
-    /// request from a client without a session. Exactly one node of a group must do so: a leader
-    /// that has recently heard from a quorum
+    /// Whether this node acknowledges the first packet of a sessionless multi-packet request.
+    ///
+    /// Exactly one node must, so it falls to a leader that has recently heard from a quorum
     /// (docs/internals/protocol/wire.md#multi-packet-messages).
     pub(super) fn acknowledges_handshakes(&self) -> bool {
         let is_unrivalled = |leader: &Leader| leader.is_unrivalled(self.now, self.raft());
         self.config.mode == Mode::Unreplicated || self.leader.as_ref().is_some_and(is_unrivalled)
     }
 
-    /// Tells the overload detector how far the execution of log entries has come. `pending` is the
-    /// number of requests that wait for a log entry. It is `None` unless this node is the leader or
-    /// runs unreplicated.
+    /// Feeds the overload detector. `pending` is the length of the ordering queue, or `None` on a
+    /// follower.
     pub(super) fn observe_load(&mut self, pending: Option<usize>) {
         let dispatched = self.execution.dispatched();
         let last = if self.config.mode == Mode::Unreplicated {
@@ -387,20 +370,19 @@ impl Parts {
         } else {
             self.raft().log().last()
         };
-        let at = Progress {
+
+        let progress = Progress {
             last,
             dispatched,
             applied: self.execution.applied(),
             pending,
         };
         self.load
-            .observe(self.now, at, self.replica.raft(), self.out.counters());
+            .observe(self.now, progress, self.replica.raft(), self.out.counters());
     }
 }
 
-/// Local reads, which every state of the node handles alike.
 impl Parts {
-    /// Takes a new local read, and acts on it immediately.
     pub(super) fn read_locally(&mut self, read: LocalRead) {
         let readable = self.check_readable();
         self.local_reads
@@ -408,16 +390,18 @@ impl Parts {
         self.advance_local_reads();
     }
 
-    /// Executes or fails the local reads that need not wait any longer. A steady node stays steady.
+    /// Dispatches or fails the local reads that are done waiting, without leaving the fast path.
     #[inline(never)]
     pub(super) fn advance_local_reads(&mut self) {
         let readable = self.check_readable();
         self.local_reads
             .advance(readable, &self.execution, context!(self));
-        self.steady = self.steady.map(|deadline| self.with_local_reads(deadline));
+        if let Some(deadline) = self.steady {
+            self.steady = Some(self.with_local_reads(deadline));
+        }
     }
 
-    /// Returns the earlier of `deadline` and the time at which a local read may expire.
+    /// Returns the earlier of `deadline` and the next local read timeout.
     pub(super) fn with_local_reads(&self, deadline: Deadline) -> Deadline {
         deadline.or(self.local_reads.next_deadline(), "time out a local read")
     }
@@ -431,32 +415,20 @@ impl Parts {
     }
 }
 
-/// Read-only views of the node's components.
 impl Parts {
-    /// Returns a read-only view of this node, used to decide whether the membership, the settings
-    /// or the leader may change. Operators' commands are one source of such changes.
+    /// Returns the view that decides on membership, settings and leadership changes.
     pub(super) fn changes(&self) -> Changes<'_> {
-        let Self {
-            config,
-            replica,
-            leader,
-            peers,
-            execution,
-            snapshots,
-            ..
-        } = self;
         Changes {
             now: self.now,
-            config,
-            replica,
-            leader: leader.as_ref(),
-            peers,
-            execution,
-            snapshots,
+            config: &self.config,
+            replica: &self.replica,
+            leader: self.leader.as_ref(),
+            peers: &self.peers,
+            execution: &self.execution,
+            snapshots: &self.snapshots,
         }
     }
 
-    /// Returns the view from which an archiver's queries are answered.
     pub(super) fn entry_source(&self) -> EntrySource<'_> {
         EntrySource {
             config: &self.config,
@@ -467,22 +439,7 @@ impl Parts {
         }
     }
 
-    /// Returns a read-only view of this node's components, from which its status report is built.
     pub(super) fn report<'a>(&'a self, repair: Option<&'a Repair>) -> Report<'a> {
-        let Self {
-            config,
-            election,
-            peers,
-            intake,
-            bodies,
-            execution,
-            time,
-            load,
-            out,
-            ..
-        } = self;
-        let raft = self.raft();
-        let leader = self.leader.as_ref();
         let snapshot = self
             .execution
             .trusted(self.snapshots.restorable())
@@ -494,26 +451,26 @@ impl Parts {
             self.snapshots.missing_for_file(),
             disk.missing_for_others(),
         );
+
         Report {
             snapshot,
             missing_room,
             repair,
-            config,
-            raft,
-            leader,
-            election,
-            peers,
-            intake,
-            bodies,
-            execution,
-            time,
-            load,
-            out,
+            config: &self.config,
+            raft: self.raft(),
+            leader: self.leader.as_ref(),
+            election: &self.election,
+            peers: &self.peers,
+            intake: &self.intake,
+            bodies: &self.bodies,
+            execution: &self.execution,
+            time: &self.time,
+            load: &self.load,
+            out: &self.out,
         }
     }
 
-    /// Returns the length and the limit of each of the node's bounded queues; see
-    /// [`Node::queues`](super::Node::queues).
+    /// See [`Node::queues`](super::Node::queues).
     pub(super) fn queues(&self) -> impl Iterator<Item = Queue> {
         [
             self.replica.queue(),
@@ -535,17 +492,17 @@ impl Parts {
         .chain(self.leader.iter().flat_map(Leader::queues))
     }
 
-    /// Checks the invariants of all parts.
     pub(super) fn check(&self) -> Result<(), String> {
         let raft = self.raft();
         invariant!(
             self.leader.is_some() == raft.is_leader(),
-            "the leader's state does not fit the role {:?}",
+            "the leader state does not match the role {:?}",
             raft.role()
         );
-        self.leader
-            .iter()
-            .try_for_each(|leader| leader.check(self.peers.members(), raft))?;
+
+        if let Some(leader) = &self.leader {
+            leader.check(self.peers.members(), raft)?;
+        }
         self.replica.check()?;
         self.follower.check(raft)?;
         self.election.check(raft)?;

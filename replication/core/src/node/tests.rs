@@ -1,5 +1,4 @@
-//! Tests of one node. They play its leader and the source of a snapshot, and check the outputs of
-//! the node one by one.
+//! Tests of a single node. They stand in for its leader and snapshot source, and check its outputs.
 
 use std::net::Ipv4Addr;
 
@@ -18,8 +17,8 @@ use crate::id::{GroupId, LogIndex, NodeId, Term};
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::membership::{Member, MemberRole, Membership};
 use crate::message::{
-    Append, AppendAck, AppendEntries, AppendEntry, Behind, Bodies, Envelope, ForwardIds, Heartbeat,
-    Installed, Message, Piece, RepairFetch, SnapshotChunk, SnapshotFetch,
+    Append, AppendAck, AppendEntries, Behind, Bodies, Envelope, ForwardIds, Heartbeat, Installed,
+    Message, Piece, RepairFetch, SnapshotChunk, SnapshotFetch,
 };
 use crate::node::output::{Destination, Output};
 use crate::requests::sessionless_dedup::SessionlessDedup;
@@ -32,22 +31,22 @@ use crate::storage::MemoryJournal;
 use crate::storage::{HardState, Persist, StorageError, Stored, StoredRecord};
 use crate::table::carry_out;
 
-/// Address of a sessionless client.
 const SESSIONLESS: Address = Address::v4(Ipv4Addr::LOCALHOST, 999);
 
-/// The source of a snapshot knows a later term than the leader that this node follows. The node
-/// adopts that term with the snapshot, because the leader of the earlier term may have another
-/// entry at that index.
+/// The snapshot's source knows a later term than this node's leader. The node must adopt that term,
+/// because the old leader may have a different entry at that index.
 #[test]
 fn a_stale_leader_is_not_followed_behind_a_snapshot() {
     let mut core = Core::new(&[1, 1], 2);
-    let (info, mut giving) = snapshot(6, 2, 4);
+    let (info, mut source) = snapshot(6, 2, 4);
+
     core.hear_behind(6);
-    let said = core.transfer(3, info, &mut giving);
-    assert!(said.iter().any(
+    let outputs = core.transfer(3, info, &mut source);
+    assert!(outputs.iter().any(
         |output| matches!(output, Output::Apply(Work::Install(installed)) if *installed == info)
     ));
-    let persists: Vec<&Persist> = said
+
+    let persists: Vec<&Persist> = outputs
         .iter()
         .filter_map(|output| match output {
             Output::Persist(batch) => Some(batch),
@@ -70,6 +69,7 @@ fn a_stale_leader_is_not_followed_behind_a_snapshot() {
         (core.node.consensus().term(), core.node.consensus().commit()),
         (4, 6)
     );
+
     // The leader of term 2 has other entries at the indices of the snapshot.
     core.append(2, 2, (4, 1), &[2, 2, 2, 2]);
     let log = core.node.consensus().log();
@@ -78,39 +78,33 @@ fn a_stale_leader_is_not_followed_behind_a_snapshot() {
         (6, Some(2)),
         "the Append is refused"
     );
-    // The node recognises a copy of a sessionless request that was ordered before the snapshot.
-    assert!(core.node.parts.bodies.was_ordered(
-        core.now,
-        &RequestHead {
-            client: SESSIONLESS,
-            identity: Digest(77),
-            ..RequestHead::NONE
-        }
-    ));
+
+    // A sessionless request ordered before the snapshot is still recognized as a duplicate.
+    let head = RequestHead {
+        client: SESSIONLESS,
+        identity: Digest(77),
+        ..RequestHead::NONE
+    };
+    assert!(core.node.parts.bodies.was_ordered(core.now, &head));
 }
 
-/// If the log has the last entry of a snapshot, it stays. The entries behind that may have been
-/// acknowledged and counted.
+/// Entries after the snapshot may have been acknowledged and counted.
 #[test]
 fn a_snapshot_whose_last_entry_is_in_the_log_leaves_the_log_as_it_is() {
     let mut core = Core::new(&[1, 1, 1, 2, 2, 2, 2, 2], 2);
-    let (info, mut giving) = snapshot(6, 2, 2);
+    let (info, mut source) = snapshot(6, 2, 2);
+
     core.hear_behind(6);
-    let said = core.transfer(3, info, &mut giving);
+    let outputs = core.transfer(3, info, &mut source);
     assert!(
-        !said
+        !outputs
             .iter()
             .any(|output| matches!(output, Output::Apply(Work::Install(_))))
     );
+
     let consensus = core.node.consensus();
-    assert_eq!(
-        (
-            consensus.commit(),
-            consensus.log().first(),
-            consensus.log().last()
-        ),
-        (6, 1, 8)
-    );
+    assert_eq!(consensus.commit(), 6);
+    assert_eq!((consensus.log().first(), consensus.log().last()), (1, 8));
     assert_eq!(core.node.counters().snapshots_outdated, 1);
 }
 
@@ -120,13 +114,8 @@ fn a_node_that_is_elected_while_its_snapshot_is_checked_does_not_install_it() {
     core.outputs();
     core.seal_snapshot(90);
     assert!(core.node.consensus().is_leader());
-    assert_eq!(
-        (
-            core.node.counters().snapshots_installed,
-            core.node.counters().snapshots_outdated
-        ),
-        (0, 1)
-    );
+    assert_eq!(core.node.counters().snapshots_installed, 0);
+    assert_eq!(core.node.counters().snapshots_outdated, 1);
 }
 
 /// The majority runs another build, so this node may have the last correct state.
@@ -145,12 +134,13 @@ fn a_snapshot_does_not_replace_a_state_whose_repair_is_held() {
 #[test]
 fn a_chunk_is_not_sent_if_the_state_has_diverged_while_it_was_read() {
     let mut core = Core::new(&[1, 1, 1, 2, 2, 2, 2, 2], 2);
-    let (info, mut giving) = snapshot(6, 2, 2);
+    let (info, mut source) = snapshot(6, 2, 2);
     core.hear_behind(6);
-    core.transfer(3, info, &mut giving);
+    core.transfer(3, info, &mut source);
     let chunk = core.snapshot_store.read(info.id, 0).unwrap().unwrap();
 
     core.diverge_from_build(0);
+
     core.node.handle_snapshot_store(
         core.now,
         SnapshotStoreEvent::Read {
@@ -167,8 +157,8 @@ fn a_chunk_is_not_sent_if_the_state_has_diverged_while_it_was_read() {
     assert_eq!(core.node.counters().snapshot_chunks_sent, 0);
 }
 
-/// Entries from before a restart were mostly executed long ago. If their requests were ordered
-/// again, they would be executed twice.
+/// Entries from before a restart were mostly executed long ago, so reordering them would execute
+/// them twice.
 #[test]
 fn requests_from_before_a_restart_are_not_ordered_again_after_a_snapshot() {
     let head = RequestHead {
@@ -192,39 +182,37 @@ fn requests_from_before_a_restart_are_not_ordered_again_after_a_snapshot() {
         term: 2,
         vote: None,
     };
-    let node = restarted(
-        config(group()),
-        Stored {
-            hard_state,
-            ..Stored::default()
-        },
-        (0, 0),
-        vec![old; 3],
-    )
-    .unwrap();
+    let stored = Stored {
+        hard_state,
+        ..Stored::default()
+    };
+    let node = restarted(config(group()), stored, (0, 0), vec![old; 3]).unwrap();
+
     let mut core = Core {
         node,
         snapshot_store: MemorySnapshotStore::new(),
         now: Instant::ZERO,
     };
     core.hear_heartbeat(2);
-    let (info, mut giving) = snapshot(6, 2, 2);
+
+    let (info, mut source) = snapshot(6, 2, 2);
     core.hear_behind(6);
-    core.transfer(3, info, &mut giving);
+    core.transfer(3, info, &mut source);
     assert_eq!(
         (core.node.consensus().commit(), core.node.unordered().len()),
         (6, 0)
     );
 }
 
-/// If one snapshot followed the other, a slow applier would never execute an entry, and a snapshot
-/// could be removed before it is installed.
+/// With back-to-back snapshots, a slow applier would never execute an entry, and a snapshot could
+/// be removed before it is installed.
 #[test]
 fn the_next_transfer_waits_until_the_last_snapshot_is_installed() {
     let mut core = Core::new(&[1], 2);
-    let (info, mut giving) = snapshot(6, 2, 2);
+    let (info, mut source) = snapshot(6, 2, 2);
     core.hear_behind(6);
-    core.transfer(3, info, &mut giving);
+    core.transfer(3, info, &mut source);
+
     core.hear_behind(90);
     let asks = |core: &mut Core| {
         core.sent()
@@ -232,23 +220,26 @@ fn the_next_transfer_waits_until_the_last_snapshot_is_installed() {
             .any(|(_, message)| matches!(message, Message::SnapshotFetch(_)))
     };
     assert!(!asks(&mut core));
+
     core.node
         .handle_snapshot_store(core.now, SnapshotStoreEvent::Installed(info));
     core.hear_behind(90);
     assert!(asks(&mut core));
 }
 
-/// The journal cannot be read if a batch compacts its own records.
+/// A batch that compacts its own records makes the WAL unreadable.
 #[test]
 fn the_journal_is_compacted_only_up_to_its_last_record() {
     let mut core = Core::new(&[1, 1, 1], 2);
-    let (info, mut giving) = snapshot(6, 2, 2);
+    let (info, mut source) = snapshot(6, 2, 2);
     core.hear_behind(6);
+
     let mut held = Vec::new();
     for number in 0..info.chunks() {
-        let chunk = giving.read(info.id, number).unwrap().unwrap();
+        let chunk = source.read(info.id, number).unwrap().unwrap();
         core.receive(3, 2, &Message::SnapshotChunk(SnapshotChunk { info, chunk }));
     }
+
     for _ in 0..100 {
         for output in core.outputs() {
             let Output::SnapshotStore(work) = output else {
@@ -267,12 +258,9 @@ fn the_journal_is_compacted_only_up_to_its_last_record() {
             }
         }
     }
-    // In the meantime the node has caught up by Appends. It learns of both before it settles.
-    let item = || AppendEntry {
-        entry: Entry::term_start(),
-        body: None,
-    };
-    let entries = AppendEntries((0..4).map(|_| item()).collect());
+
+    // Meanwhile the node catches up through Appends, and sees both in the same batch.
+    let entries = AppendEntries(blanks(4));
     let append = Append {
         prev: 3,
         prev_term: 1,
@@ -284,19 +272,19 @@ fn the_journal_is_compacted_only_up_to_its_last_record() {
     };
     core.receive(2, 2, &Message::Append(append));
     core.node.handle_snapshot_store(core.now, held.remove(0));
+
     let batches = |core: &mut Core| -> Vec<Persist> {
-        let said = core.outputs().into_iter();
-        said.filter_map(|output| {
-            if let Output::Persist(batch) = output {
-                Some(batch)
-            } else {
-                None
-            }
-        })
-        .collect()
+        let outputs = core.outputs().into_iter();
+        outputs
+            .filter_map(|output| match output {
+                Output::Persist(batch) => Some(batch),
+                _ => None,
+            })
+            .collect()
     };
     let first = batches(&mut core);
     assert_eq!((first[0].first, first[0].compacted), (4, None));
+
     core.node.handle_persisted(core.now, first[0].number);
     let later = batches(&mut core);
     assert!(
@@ -307,31 +295,36 @@ fn the_journal_is_compacted_only_up_to_its_last_record() {
     );
 }
 
-/// A member that was paused acknowledges to a node that no longer leads. That node has never heard
-/// it before. (Found by the swarm, seed 352452260824.)
+/// A paused member acknowledges to a former leader that has never heard from it. Found by swarm
+/// seed 352452260824.
 #[test]
 fn a_steady_node_stores_a_new_process_at_once_even_if_it_ignores_its_message() {
     let mut core = Core::new(&[2], 2);
     assert!(core.node.is_steady());
     core.receive(3, 1, &Message::AppendAck(AppendAck::default()));
-    let said = core.outputs();
-    let stores = |output: &Output| matches!(output, Output::Persist(batch) if batch.boot_ids == [(member(3), 3)]);
-    assert!(said.iter().any(stores), "{said:?}");
+    let outputs = core.outputs();
+    let stores = |output: &Output| match output {
+        Output::Persist(batch) => batch.boot_ids == [(member(3), 3)],
+        _ => false,
+    };
+    assert!(outputs.iter().any(stores), "{outputs:?}");
 }
 
 #[test]
 fn a_damaged_chunk_is_dropped_and_can_arrive_again() {
     let mut core = Core::new(&[1], 2);
-    let (info, mut giving) = snapshot(6, 2, 2);
+    let (info, mut source) = snapshot(6, 2, 2);
     core.hear_behind(6);
     core.outputs();
-    let chunk = giving.read(info.id, 0).unwrap().unwrap();
+
+    let chunk = source.read(info.id, 0).unwrap().unwrap();
     let mut bytes = chunk.bytes.to_vec();
     bytes[9] ^= 4;
     let damaged = crate::snapshot::Chunk {
         bytes: bytes.into(),
         ..chunk.clone()
     };
+
     core.receive(
         3,
         2,
@@ -347,6 +340,7 @@ fn a_damaged_chunk_is_dropped_and_can_arrive_again() {
             .any(|output| matches!(output, Output::SnapshotStore(_)))
     );
     assert_eq!(core.node.counters().snapshot_chunks_ignored_damaged, 1);
+
     core.receive(3, 2, &Message::SnapshotChunk(SnapshotChunk { info, chunk }));
     assert!(
         core.outputs()
@@ -355,13 +349,13 @@ fn a_damaged_chunk_is_dropped_and_can_arrive_again() {
     );
 }
 
-/// With a window of three chunks, at most three are asked for at once.
 #[test]
 fn the_window_is_never_exceeded_and_a_silent_source_is_replaced() {
     let mut config = config(group());
     config.limits.snapshots.chunks_in_flight_max = 3;
     let mut core = Core::following(config, &[1], 2);
     core.hear_behind(6);
+
     let mut asked = Vec::new();
     let mut to = Vec::new();
     for _ in 0..400 {
@@ -374,6 +368,7 @@ fn the_window_is_never_exceeded_and_a_silent_source_is_replaced() {
         core.now += std::time::Duration::from_millis(10);
         core.node.handle_timeout(core.now);
     }
+
     assert!(asked.iter().all(|count| *count <= 3), "{asked:?}");
     assert_eq!(
         to[..5],
@@ -384,9 +379,11 @@ fn the_window_is_never_exceeded_and_a_silent_source_is_replaced() {
     assert!(core.node.counters().snapshot_sources_changed > 1);
 }
 
-/// The last leader had compacted more of its log, and has failed. The new one cannot take a newer
-/// snapshot before other nodes follow it, so an older one must do. (Found by the swarm, seed
-/// 16568499539594831637: of five nodes two had failed, and the others waited for each other.)
+/// The failed leader had compacted more of its log. The new one can't take a newer snapshot until
+/// other nodes follow it, so an older one must do.
+///
+/// Found by swarm seed 16568499539594831637, where two of five nodes failed and the rest
+/// deadlocked.
 #[test]
 fn a_new_leader_may_accept_an_older_snapshot() {
     let mut core = Core::new(&[1], 2);
@@ -394,6 +391,7 @@ fn a_new_leader_may_accept_an_older_snapshot() {
     core.append(3, 3, (1, 1), &[]);
     core.receive(3, 3, &Message::Behind(Behind { min: 6 }));
     core.outputs();
+
     core.now += std::time::Duration::from_secs(2);
     core.node.handle_timeout(core.now);
     let fetches = core
@@ -412,14 +410,11 @@ fn a_leader_counts_an_installed_snapshot_only_if_its_log_has_the_last_entry() {
     core.outputs();
     assert!(core.node.consensus().is_leader());
     let matched = |core: &Core| core.node.status(core.now).peers[0].matched;
+
     core.receive(2, 2, &Message::Installed(Installed { index: 2, term: 7 }));
-    assert_eq!(
-        (
-            matched(&core),
-            core.node.counters().snapshot_reports_ignored
-        ),
-        (0, 1)
-    );
+    let ignored = |core: &Core| core.node.counters().snapshot_reports_ignored;
+    assert_eq!((matched(&core), ignored(&core)), (0, 1));
+
     core.receive(
         2,
         2,
@@ -428,21 +423,10 @@ fn a_leader_counts_an_installed_snapshot_only_if_its_log_has_the_last_entry() {
             term: 2,
         }),
     );
-    assert_eq!(
-        (
-            matched(&core),
-            core.node.counters().snapshot_reports_ignored
-        ),
-        (0, 2)
-    );
+    assert_eq!((matched(&core), ignored(&core)), (0, 2));
+
     core.receive(2, 2, &Message::Installed(Installed { index: 2, term: 1 }));
-    assert_eq!(
-        (
-            matched(&core),
-            core.node.counters().snapshot_reports_ignored
-        ),
-        (2, 2)
-    );
+    assert_eq!((matched(&core), ignored(&core)), (2, 2));
 }
 
 #[test]
@@ -475,8 +459,8 @@ fn a_leader_ignores_and_counts_an_append_of_its_own_term() {
     assert_eq!(core.node.counters().peer_messages_ignored_unexpected, 1);
 }
 
-/// The entry of the write is in a snapshot, so the leader cannot recognize the id that a follower
-/// reports. Only the fetched request shows that it is a duplicate.
+/// The write's entry is in a snapshot, so the leader doesn't recognize the forwarded id. Only the
+/// fetched request reveals the duplicate.
 #[test]
 fn a_fetched_sessionless_write_is_not_ordered_twice() {
     for (was_ordered, pending) in [(false, 1), (true, 0)] {
@@ -513,6 +497,7 @@ fn a_fetched_sessionless_write_is_not_ordered_twice() {
                 missing: Vec::new(),
             }),
         );
+
         assert_eq!(
             (core.node.counters().bodies_fetched, core.node.pending()),
             (1, pending)
@@ -541,8 +526,8 @@ fn a_restarted_node_continues_from_the_newer_of_snapshot_and_journal() {
             records(terms),
         )
     };
-    // Entry before the journal, terms of its records, whether there is a snapshot of entry 3; first
-    // and last index of the restored log.
+
+    // (WAL base, terms of its records, snapshot at entry 3, expected first and last index)
     for (base, terms, has_snapshot, first, last) in [
         ((0, 0), &[1, 1, 2, 3][..], false, 1, 4),
         ((0, 0), &[1, 1, 2, 3], true, 4, 4),
@@ -558,6 +543,7 @@ fn a_restarted_node_continues_from_the_newer_of_snapshot_and_journal() {
             (first, last),
             "{base:?} {terms:?}"
         );
+
         let expected = if has_snapshot {
             HardState {
                 term: 4,
@@ -572,23 +558,25 @@ fn a_restarted_node_continues_from_the_newer_of_snapshot_and_journal() {
             "the node adopts the term in which the snapshot was known to be committed"
         );
         assert_eq!(node.consensus().commit(), first - 1);
+
         let installs = std::iter::from_fn(|| Some(node.poll_output(Instant::ZERO)))
             .take_while(|output| !matches!(output, Output::Timeout(..)))
             .filter(|output| matches!(output, Output::Apply(Work::Install(_))))
             .count();
         assert_eq!(installs, usize::from(has_snapshot));
     }
+
     for (base, has_snapshot) in [((1, 1), false), ((4, 2), true)] {
         let node = restart(base, &[2, 3], has_snapshot).unwrap();
         assert_eq!(
             node.damaged_at(),
             Some(base.0),
-            "the snapshot before the journal is lost"
+            "the snapshot before the WAL is lost"
         );
     }
 }
 
-/// A node that took such a record for damage would give up the data of a later release.
+/// Treating such a record as damage would discard data written by a later release.
 #[test]
 fn an_unknown_record_is_no_damage_behind_the_change_to_a_later_format() {
     let restart = |format| {
@@ -614,6 +602,7 @@ fn an_unknown_record_is_no_damage_behind_the_change_to_a_later_format() {
         };
         restarted(config(group()), stored, (0, 0), vec![change, unknown]).err()
     };
+
     assert!(matches!(
         restart(crate::Format::NEWEST),
         Some(StorageError::Damaged(_))
@@ -626,28 +615,26 @@ fn an_unknown_record_is_no_damage_behind_the_change_to_a_later_format() {
 
 #[test]
 fn an_unreplicated_node_takes_no_snapshot_of_another_node() {
-    let mut core = Core::following(
-        NodeConfig {
-            mode: Mode::Unreplicated,
-            durable: false,
-            ..config(group())
-        },
-        &[],
-        2,
-    );
-    let (info, mut giving) = snapshot(6, 2, 2);
+    let config = NodeConfig {
+        mode: Mode::Unreplicated,
+        durable: false,
+        ..config(group())
+    };
+    let mut core = Core::following(config, &[], 2);
+
+    let (info, mut source) = snapshot(6, 2, 2);
     core.hear_behind(6);
-    let said = core.transfer(3, info, &mut giving);
+    let outputs = core.transfer(3, info, &mut source);
     assert!(
-        !said
+        !outputs
             .iter()
             .any(|output| matches!(output, Output::Apply(Work::Install(_)))),
-        "{said:?}"
+        "{outputs:?}"
     );
     assert_eq!(core.node.consensus().leader(), None);
 }
 
-/// Starts a node whose journal has these records behind the entry `base`.
+/// Starts a node whose WAL holds `records` after the entry `base`.
 fn restarted(
     config: NodeConfig,
     stored: Stored,
@@ -656,9 +643,10 @@ fn restarted(
 ) -> Result<Node, StorageError> {
     let mut journal = MemoryJournal::default();
     journal.put_compacted(base);
-    (base.0 + 1..)
-        .zip(records)
-        .for_each(|(index, record)| journal.put_record(index, record));
+    for (index, record) in (base.0 + 1..).zip(records) {
+        journal.put_record(index, record);
+    }
+
     Node::restart(
         Instant::ZERO,
         config,
@@ -679,7 +667,7 @@ struct Core {
 }
 
 impl Core {
-    /// A follower of node 2 in `term`, in a group of three. Its log has entries of the given terms.
+    /// A follower of node 2 in `term`, in a group of three, with one log entry for each of `terms`.
     fn new(terms: &[Term], term: Term) -> Self {
         Self::following(config(group()), terms, term)
     }
@@ -692,14 +680,11 @@ impl Core {
             addresses: addresses(2),
         };
         membership.members.insert(member(2), learner);
-        let mut core = Self::with(
-            NodeConfig {
-                durable: false,
-                ..config(membership)
-            },
-            terms,
-            1,
-        );
+        let config = NodeConfig {
+            durable: false,
+            ..config(membership)
+        };
+        let mut core = Self::with(config, terms, 1);
         core.node.campaign(core.now);
         core
     }
@@ -713,16 +698,11 @@ impl Core {
 
     fn with(config: NodeConfig, terms: &[Term], term: Term) -> Self {
         let hard_state = HardState { term, vote: None };
-        let node = restarted(
-            config,
-            Stored {
-                hard_state,
-                ..Stored::default()
-            },
-            (0, 0),
-            records(terms),
-        )
-        .unwrap();
+        let stored = Stored {
+            hard_state,
+            ..Stored::default()
+        };
+        let node = restarted(config, stored, (0, 0), records(terms)).unwrap();
         Self {
             node,
             snapshot_store: MemorySnapshotStore::new(),
@@ -732,13 +712,11 @@ impl Core {
 
     fn receive(&mut self, from: u16, term: Term, message: &Message) {
         let envelope = Envelope::new(GroupId(1), member(from), from.into(), term);
-        let kind = MessageType::RaftMessage;
-        let extensions = Extensions::default();
         let head = MessageHead {
-            kind,
+            kind: MessageType::RaftMessage,
             policy: Policy::Fixed,
             rid: 1,
-            extensions,
+            extensions: Extensions::default(),
         };
         write_packets(&head, &message.emit(&envelope), 60_000, &mut |packet| {
             self.node
@@ -747,7 +725,7 @@ impl Core {
         .unwrap();
     }
 
-    /// Node 2 sends a heartbeat as the leader of `term`.
+    /// Delivers a heartbeat from node 2 as the leader of `term`.
     fn hear_heartbeat(&mut self, term: Term) {
         let heartbeat = Heartbeat {
             is_copy: false,
@@ -759,7 +737,7 @@ impl Core {
         self.receive(2, term, &Message::Heartbeat(heartbeat));
     }
 
-    /// Node 2, the leader of term 2, says that this node needs a snapshot of at least index `min`.
+    /// Has node 2, the leader of term 2, demand a snapshot of at least index `min`.
     fn hear_behind(&mut self, min: LogIndex) {
         self.receive(2, 2, &Message::Behind(Behind { min }));
     }
@@ -771,11 +749,7 @@ impl Core {
         (prev, prev_term): (LogIndex, Term),
         terms: &[Term],
     ) {
-        let item = || AppendEntry {
-            entry: Entry::term_start(),
-            body: None,
-        };
-        let entries = AppendEntries(terms.iter().map(|_| item()).collect());
+        let entries = AppendEntries(blanks(terms.len()));
         let entries_term = terms.first().copied().unwrap_or(prev_term);
         let append = Append {
             prev,
@@ -790,7 +764,8 @@ impl Core {
         self.outputs();
     }
 
-    /// Nodes 2 and 3, which run `build`, report another hash of entry 1 than this node of build 0.
+    /// Has nodes 2 and 3, running `build`, report a different hash for entry 1 than this node
+    /// (build 0).
     fn diverge_from_build(&mut self, build: u64) {
         let own = StateDigest {
             index: 1,
@@ -811,10 +786,10 @@ impl Core {
         }
     }
 
-    /// The snapshot store reports that it has received and checked a snapshot of `index` in term 2.
+    /// Reports a snapshot of `index` in term 2 as received and verified.
     fn seal_snapshot(&mut self, index: LogIndex) {
-        let (info, mut giving) = snapshot(index, 2, 2);
-        let meta = giving.open(info.id).unwrap().map(|opened| opened.meta);
+        let (info, mut source) = snapshot(index, 2, 2);
+        let meta = source.open(info.id).unwrap().map(|opened| opened.meta);
         self.node.handle_snapshot_store(
             self.now,
             SnapshotStoreEvent::Sealed {
@@ -824,16 +799,15 @@ impl Core {
         );
     }
 
-    /// All outputs of the node at present.
     fn outputs(&mut self) -> Vec<Output> {
-        let next = || {
-            Some(self.node.poll_output(self.now))
-                .filter(|next| !matches!(next, Output::Timeout(..)))
+        let next = || match self.node.poll_output(self.now) {
+            Output::Timeout(..) => None,
+            output => Some(output),
         };
         std::iter::from_fn(next).collect()
     }
 
-    /// The messages that the node sends at present.
+    /// Drains the outputs and returns the unicast peer messages.
     fn sent(&mut self) -> Vec<(NodeId, Message)> {
         let sent = self
             .outputs()
@@ -851,46 +825,42 @@ impl Core {
         sent.collect()
     }
 
-    /// Sends the node a complete snapshot from the member `from`, and lets the snapshot store work.
-    /// Returns all other outputs.
+    /// Delivers a whole snapshot from `from` and runs the snapshot store. Returns all other
+    /// outputs.
     fn transfer(
         &mut self,
         from: u16,
         info: SnapshotInfo,
-        giving: &mut MemorySnapshotStore,
+        source: &mut MemorySnapshotStore,
     ) -> Vec<Output> {
-        let mut said = Vec::new();
+        let mut outputs = Vec::new();
         for number in 0..info.chunks() {
-            let chunk = giving.read(info.id, number).unwrap().unwrap();
+            let chunk = source.read(info.id, number).unwrap().unwrap();
             self.receive(
                 from,
                 2,
                 &Message::SnapshotChunk(SnapshotChunk { info, chunk }),
             );
         }
+
         for _ in 0..100 {
             for output in self.outputs() {
-                match output {
-                    Output::SnapshotStore(work) => {
-                        if let Some(event) = carry_out(
-                            &mut self.snapshot_store,
-                            (&mut MemoryJournal::default(), None),
-                            work,
-                        )
-                        .unwrap()
-                        {
-                            self.node.handle_snapshot_store(self.now, event);
-                        }
-                    }
-                    output => said.push(output),
+                let Output::SnapshotStore(work) = output else {
+                    outputs.push(output);
+                    continue;
+                };
+                let journal = &mut MemoryJournal::default();
+                let event = carry_out(&mut self.snapshot_store, (journal, None), work).unwrap();
+                if let Some(event) = event {
+                    self.node.handle_snapshot_store(self.now, event);
                 }
             }
         }
-        said
+        outputs
     }
 }
 
-/// A snapshot that another node has taken in the term `known_in`.
+/// A snapshot that another node took in term `known_in`.
 fn snapshot(index: LogIndex, term: Term, known_in: Term) -> (SnapshotInfo, MemorySnapshotStore) {
     let sessionless = vec![(SESSIONLESS, Digest(77), std::time::Duration::ZERO)];
     let meta = Meta {

@@ -1,14 +1,14 @@
-//! The path of a [direct read](crate::node::requests::reads) through a running node
-//! (docs/internals/protocol/normal-case.md#direct-reads).
+//! The path of a [direct read](crate::node::requests::reads). See
+//! docs/internals/protocol/normal-case.md#direct-reads.
 //!
-//! | Node | Input | Then |
+//! | Node | Input | Action |
 //! |---|---|---|
-//! | Any | The request: [`admit`] | Asks the leader for a read index |
-//! | Leader | The query: [`handle_ack`] | Starts a round, unless it and the asker are a quorum |
-//! | Follower | The round: [`handle_round`] | Confirms it |
-//! | Leader | A confirmation: [`handle_ack`] | Releases the read index once it has a quorum |
-//! | Asker | The read index: [`handle_round`] | Gives the applier the read after that entry |
-//! | Asker | The applier's report: [`handle_executed`] | Frees the slot, or asks again for a new entry |
+//! | Reader | Request: [`admit`] | Asks the leader for a read index |
+//! | Leader | Query: [`handle_ack`] | Starts a round, unless it forms a quorum with the reader |
+//! | Follower | Round: [`handle_round`] | Confirms it |
+//! | Leader | Confirmation: [`handle_ack`] | Releases the read index on quorum |
+//! | Reader | Read index: [`handle_round`] | Dispatches the read after that entry |
+//! | Reader | Completion: [`handle_executed`] | Frees the slot, or retries with a new entry |
 
 use r2p2::Instant;
 use r2p2::wire::Mark;
@@ -22,7 +22,7 @@ use crate::node::parts::Parts;
 use crate::node::requests::intake::ClientRequest;
 use crate::node::requests::reads;
 
-/// Queues the reads of a request, with a congestion signal from this node's backlog.
+/// Queues a request's reads, with a congestion mark based on the local backlog.
 pub(super) fn admit(parts: &mut Parts, request: &mut ClientRequest) {
     let has_passed = parts
         .leader
@@ -30,16 +30,15 @@ pub(super) fn admit(parts: &mut Parts, request: &mut ClientRequest) {
         .is_some_and(|leader| leader.pending() > 0);
     let backlog = parts.execution.backlog_mut();
     let mark = backlog.mark(parts.now, &request.head, request.arrival.queued, has_passed);
-    parts.out.counters_mut().requests_marked += u64::from(mark != Mark::NONE);
-    parts.reads.admit(
-        request,
-        mark,
-        backlog.capacity(reads::WORK_MAX),
-        &mut parts.out,
-    );
+    if mark != Mark::NONE {
+        parts.out.counters_mut().requests_marked += 1;
+    }
+
+    let capacity = backlog.capacity(reads::WORK_MAX);
+    parts.reads.admit(request, mark, capacity, &mut parts.out);
 }
 
-/// Lets a follower confirm the latest round, and ask for a read index.
+/// On a follower, confirms the latest round and requests a read index.
 #[inline]
 pub(super) fn follow(parts: &mut Parts) {
     if parts.reads.has_work_for_leader() {
@@ -49,7 +48,7 @@ pub(super) fn follow(parts: &mut Parts) {
     }
 }
 
-/// Lets the leader ask itself for a read index, if it has new reads.
+/// On the leader, requests a read index for its own new reads.
 #[inline]
 pub(super) fn query_as_leader(parts: &mut Parts) {
     let cx = context!(parts);
@@ -60,7 +59,7 @@ pub(super) fn query_as_leader(parts: &mut Parts) {
     }
 }
 
-/// Lets the leader propose the entry that reads wait for, release read indexes, and start a round.
+/// On the leader, proposes any entry that reads need, releases read indexes and starts a round.
 #[inline]
 pub(super) fn lead(parts: &mut Parts) {
     let is_entry_due = parts
@@ -68,6 +67,7 @@ pub(super) fn lead(parts: &mut Parts) {
         .as_ref()
         .is_some_and(|leader| leader.read_indexes().is_entry_due(parts.raft()));
     let has_proposed = is_entry_due && commands::propose_empty_entry(parts);
+
     let Some(leader) = &mut parts.leader else {
         return;
     };
@@ -87,9 +87,8 @@ pub(super) fn lead(parts: &mut Parts) {
     }
 }
 
-/// Handles a message of the member `from`, who leads `term`.
 pub(super) fn handle_round(parts: &mut Parts, from: MemberId, term: Term, message: &ReadRound) {
-    // Heartbeats introduce a new leader, and their replies depose an old one.
+    // Term changes are left to heartbeats and their replies.
     if guard!(
         "round-of-other-term",
         term != parts.raft().term() || parts.raft().other_leader() != Some(from)
@@ -97,7 +96,8 @@ pub(super) fn handle_round(parts: &mut Parts, from: MemberId, term: Term, messag
         parts.out.counters_mut().peer_messages_ignored_unexpected += 1;
         return;
     }
-    parts.is_unsettled = true;
+
+    parts.has_work = true;
     parts
         .election
         .note_packet(parts.now, from, &mut parts.replica);
@@ -108,22 +108,21 @@ pub(super) fn handle_round(parts: &mut Parts, from: MemberId, term: Term, messag
     if let Some(round) = message.round {
         parts.reads.handle_round(round);
     }
-    if let Some(reply) = message
-        .replies
-        .iter()
-        .find(|reply| reply.node == parts.config.me.node())
-    {
+    let me = parts.config.me.node();
+    if let Some(reply) = message.replies.iter().find(|reply| reply.node == me) {
         parts.reads.handle_read_index(reply, &mut parts.out);
     }
 }
 
-/// Handles a message of the member `from`, who is in `term`.
 pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &ReadAck) {
     let cx = context!(parts);
-    let is_of_other_term = guard!("confirmation-of-other-term", term != cx.raft.term());
-    let (Some(leader), false) = (&mut parts.leader, is_of_other_term) else {
-        cx.counters().peer_messages_ignored_unexpected += 1;
-        return;
+    let is_other_term = guard!("confirmation-of-other-term", term != cx.raft.term());
+    let leader = match &mut parts.leader {
+        Some(leader) if !is_other_term => leader,
+        _ => {
+            cx.counters().peer_messages_ignored_unexpected += 1;
+            return;
+        }
     };
 
     if let Some(round) = ack.round {
@@ -135,26 +134,24 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Re
         let (_, process) = parts.peers.process_of(from);
         leader.handle_read_query(from, process, query, cx);
     }
-    parts.is_unsettled |= leader.read_indexes().has_queries();
-    // The first message of a follower tells its boot id, which the aggregator's setup waits for.
-    if leader
-        .followers()
-        .get(from)
-        .is_none_or(|follower| follower.heard().is_none())
-    {
-        parts.unsettle();
+
+    parts.has_work |= leader.read_indexes().has_queries();
+    // Arming the aggregator waits for the boot id in each follower's first message.
+    let follower = leader.followers().get(from);
+    if follower.is_none_or(|follower| follower.heard().is_none()) {
+        parts.leave_fast_path();
     }
     parts
         .election
         .note_packet(parts.now, from, &mut parts.replica);
 }
 
-/// Handles the report of an applier that has sent the replies to these reads at the time `at`.
+/// Completes reads whose replies were sent at time `at`.
 pub(crate) fn handle_executed(parts: &mut Parts, at: Instant, executed: ExecutedReads) {
     parts.reads.handle_executed(executed.last);
     parts.execution.handle_reads_executed(at, executed.last);
     for read in executed.postponed {
         parts.reads.handle_postponed(read, &mut parts.out);
-        parts.is_unsettled = true;
+        parts.has_work = true;
     }
 }

@@ -1,52 +1,56 @@
-//! Hands each message of another node, or of the aggregator, to the part that handles it.
+//! Dispatch of messages from other nodes and the aggregator.
 
 use bytes::Bytes;
 use r2p2::server::Via;
 
-use super::replication::{self, accepts_leader, retry_pending_appends};
+use super::replication::{self, RequestSource, accepts_leader, retry_pending_appends};
 use super::{commands, direct_reads, elections, snapshot_store};
 use crate::id::{MemberId, Term};
 use crate::log::entry::RequestHead;
-use crate::message::{AppendAck, Behind, Bodies, Heartbeat, Message, RepairFetch};
+use crate::message::{AppendAck, Behind, Bodies, Heartbeat, Message, Piece, RepairFetch};
 use crate::node::context::context;
 use crate::node::parts::Parts;
 use crate::node::requests::intake::ClientRequest;
 use crate::node::roles::election::SuspicionReason;
 
-/// Handles the message of the member `from`, who is in `term`.
 #[inline]
 pub(crate) fn handle(parts: &mut Parts, from: MemberId, term: Term, message: Message) {
-    // Any message may be the first one of its process, whose start must then be stored. That holds
-    // even if the handler ignores the message, such as an acknowledgement for an earlier leader.
-    parts.is_unsettled |= !parts.replica.are_starts_safe();
+    // Any message may be the first from a new process. Its start must be persisted even if the
+    // handler ignores the message.
+    parts.has_work |= !parts.replica.are_starts_safe();
+
     match message {
         Message::Append(append) => replication::handle_append(parts, from, term, append),
         Message::AppendAck(ack) => replication::handle_ack(parts, from, term, &ack),
         Message::ReadRound(round) => direct_reads::handle_round(parts, from, term, &round),
         Message::ReadAck(ack) => direct_reads::handle_ack(parts, from, term, &ack),
-        other => handle_rare(parts, from, term, other),
+        other => handle_slow_path(parts, from, term, other),
     }
 }
 
-/// Handles the messages that are not on the hot path of a write or a direct read.
 #[inline(never)]
-fn handle_rare(parts: &mut Parts, from: MemberId, term: Term, message: Message) {
-    parts.unsettle();
-    let is_present = term == parts.raft().term();
-    // Replication has its own signs of life, and a node that takes part in an election neither
+fn handle_slow_path(parts: &mut Parts, from: MemberId, term: Term, message: Message) {
+    parts.leave_fast_path();
+    let is_current_term = term == parts.raft().term();
+    // Heartbeats have their own liveness tracking, and a node that is busy with an election neither
     // leads nor follows.
-    if is_present
-        && !matches!(
-            message,
-            Message::Heartbeat(_) | Message::Vote(_) | Message::VoteReply(_)
-        )
-    {
+    let proves_liveness = !matches!(
+        message,
+        Message::Heartbeat(_) | Message::Vote(_) | Message::VoteReply(_)
+    );
+    if is_current_term && proves_liveness {
         parts
             .election
             .note_packet(parts.now, from, &mut parts.replica);
     }
+
     let cx = context!(parts);
-    match (message, parts.leader.as_mut().filter(|_| is_present)) {
+    let leader = if is_current_term {
+        parts.leader.as_mut()
+    } else {
+        None
+    };
+    match (message, leader) {
         (Message::Heartbeat(heartbeat), _) => handle_heartbeat(parts, from, term, &heartbeat),
         (Message::CommitNotice(notice), _) => parts.follower.handle_notice(
             from,
@@ -70,7 +74,8 @@ fn handle_rare(parts: &mut Parts, from: MemberId, term: Term, message: Message) 
         (Message::Deaf(count), _) => parts.election.note_deaf_leader(cx.now, count),
         (Message::Fetch(fetch), _) => parts.bodies.handle_fetch(from, &fetch, cx),
         (Message::Bodies(bodies), _) => handle_bodies(parts, from, bodies),
-        // The requests are probably in the socket. Fetched ones would pass them, without a mark.
+        // The requests are probably in our socket. Fetched copies would jump that queue and miss
+        // their congestion mark.
         (Message::ForwardIds(_), Some(_)) if parts.follower.was_just_behind(cx.now) => {
             cx.counters().forward_ids_ignored += 1
         }
@@ -97,15 +102,14 @@ fn handle_rare(parts: &mut Parts, from: MemberId, term: Term, message: Message) 
         }
         (Message::StateHash(state), _) => {
             if parts.execution.note_state_hash(from, state) {
-                snapshot_store::judge_state(parts);
+                snapshot_store::compare_state_hashes(parts);
             }
         }
         (other, _) => handle_transfer(parts, from, other),
     }
 }
 
-/// Handles a message about the transfer of a snapshot. Any other message is ignored, and counted as
-/// unexpected.
+/// Handles snapshot transfer messages, and counts anything else as unexpected.
 pub(super) fn handle_transfer(parts: &mut Parts, from: MemberId, message: Message) {
     let execution = &parts.execution;
     let cx = context!(parts);
@@ -125,22 +129,21 @@ pub(super) fn handle_transfer(parts: &mut Parts, from: MemberId, message: Messag
         }
         Message::Hold(hold) => {
             parts.snapshots.handle_hold(cx.now, from, hold);
-            parts.follow_holds();
+            parts.sync_holds();
         }
         Message::SnapshotMissing(missing) => {
             parts.transfer.handle_missing(from, missing, execution, cx)
         }
-        // The message is for a node in another state or term, or only an aggregator may send it.
+        // Meant for another state or term, or only valid from an aggregator.
         _ => cx.counters().peer_messages_ignored_unexpected += 1,
     }
 }
 
-/// Handles a message from the aggregator, the process that merges the followers' acknowledgements.
-/// `term` is the Raft term that the message refers to.
 pub(crate) fn handle_aggregator(parts: &mut Parts, term: Term, message: Message) {
     match (message, &mut parts.leader) {
         (Message::AggCommit(commit), _) => {
-            return replication::handle_agg_commit(parts, term, &commit);
+            replication::handle_agg_commit(parts, term, &commit);
+            return;
         }
         (Message::Armed(armed), Some(leader)) => {
             leader
@@ -150,111 +153,125 @@ pub(crate) fn handle_aggregator(parts: &mut Parts, term: Term, message: Message)
         (Message::Armed(_), None) => parts.out.counters_mut().aggregator_arms_confirmed_late += 1,
         _ => parts.out.counters_mut().peer_messages_ignored_unexpected += 1,
     }
-    parts.unsettle();
+    parts.leave_fast_path();
 }
 
 fn handle_heartbeat(parts: &mut Parts, from: MemberId, term: Term, heartbeat: &Heartbeat) {
-    if accepts_leader(parts, from, term) {
-        if parts.follower.must_answer(heartbeat, parts.replica.raft()) {
-            parts.step(|raft| raft.step_heartbeat(from, term));
-        } else {
-            parts.replica.exempt_leader();
-        }
-        parts.time.follow(parts.now, term, heartbeat.time);
-        parts
-            .follower
-            .handle_heartbeat(parts.now, heartbeat, &mut parts.replica);
-        parts
-            .execution
-            .note_commit_of_leader(parts.now, heartbeat.commit, parts.replica.raft());
+    if !accepts_leader(parts, from, term) {
+        return;
     }
+
+    if parts.follower.must_answer(heartbeat, parts.replica.raft()) {
+        parts.step(|raft| raft.step_heartbeat(from, term));
+    } else {
+        parts.replica.exempt_leader();
+    }
+
+    let now = parts.now;
+    parts.time.follow(now, term, heartbeat.time);
+    parts
+        .follower
+        .handle_heartbeat(now, heartbeat, &mut parts.replica);
+    parts
+        .execution
+        .note_commit_of_leader(now, heartbeat.commit, parts.replica.raft());
 }
 
-/// Handles a `Bodies` message from the member `from`. It has either request bodies that this node
-/// has asked for, or a client's session update (such as a keep-alive) that a follower forwards.
+/// Handles fetched request bodies, or a session update forwarded by a follower.
 fn handle_bodies(parts: &mut Parts, from: MemberId, bodies: Bodies) {
     parts
         .bodies
         .note_unavailable(parts.now, from, &bodies.missing, &mut parts.out);
-    let mut is_any_new = false;
+
+    let mut has_new_bodies = false;
     for piece in bodies.found {
         let head = piece.head;
-        let cx = context!(parts);
-        if !head.updates_session() {
-            if let Some(body) = parts.bodies.take_piece(cx.now, from, piece, cx.out) {
-                is_any_new = true;
-                take_fetched(parts, head, body);
-            }
-        } else if !parts.bodies.is_genuine(&head, &piece.bytes) {
-            guard!("session-update-not-genuine");
-            cx.counters().bodies_unexpected += 1;
-        } else if parts.leader.is_some() {
-            parts.time.take_update(Via::Group, head, piece.bytes, cx);
-        } else {
-            // A node that no longer leads must not pass the update on again.
-            cx.counters().session_updates_ignored_not_leader += 1;
+        if head.updates_session() {
+            handle_forwarded_update(parts, piece);
+        } else if let Some(body) = parts
+            .bodies
+            .take_piece(parts.now, from, piece, &mut parts.out)
+        {
+            has_new_bodies = true;
+            handle_fetched_body(parts, head, body);
         }
     }
-    if is_any_new {
+
+    if has_new_bodies {
         retry_pending_appends(parts);
     }
     parts.bodies.fetch(parts.peers.sources(), context!(parts));
 }
 
-/// Handles a request body that this node has fetched from another member.
-///
-/// On the leader, the request may be one that only a follower has received. It is then treated like
-/// any other client request. On a follower, a log entry needs the body, so the body is stored even
-/// if the buffer for unordered requests is full. The number of fetched bodies is limited anyway.
-fn take_fetched(parts: &mut Parts, head: RequestHead, body: Bytes) {
-    let now = parts.now;
-    let is_known = parts.bodies.has(&head.identity, parts.raft().log());
-    match parts.leader {
-        None if !is_known => parts.bodies.insert_needed(now, head, body),
-        // An old operation gets another entry, so that a follower can reply. Failure that this
-        // prevents: a leader that is deaf to clients replies from its cache, and never hears the
-        // client ask for the rest of that long reply.
-        Some(_)
-            if is_known
-                && !parts
-                    .bodies
-                    .is_old_operation(now, &head, parts.raft().log()) =>
-        {
-            replication::take_request(parts, &mut ClientRequest::at(now, head, body));
-        }
-        Some(_)
-            if !guard!(
-                "fetched-request-was-ordered",
-                parts.bodies.was_ordered(now, &head)
-            ) =>
-        {
-            let mut request = ClientRequest::at(now, head, body);
-            let queued = parts
-                .intake
-                .insert(&mut request, &mut parts.bodies, context!(parts));
-            replication::enqueue(parts, queued, true);
-        }
-        _ => {}
+fn handle_forwarded_update(parts: &mut Parts, piece: Piece) {
+    let cx = context!(parts);
+    if !parts.bodies.is_genuine(&piece.head, &piece.bytes) {
+        guard!("session-update-not-genuine");
+        cx.counters().bodies_unexpected += 1;
+    } else if parts.leader.is_some() {
+        parts
+            .time
+            .take_update(Via::Group, piece.head, piece.bytes, cx);
+    } else {
+        // A former leader must not forward the update again.
+        cx.counters().session_updates_ignored_not_leader += 1;
     }
 }
 
-/// Answers a request for log entries from the member `from`, which is repairing its storage. `term`
-/// is that member's term.
+fn handle_fetched_body(parts: &mut Parts, head: RequestHead, body: Bytes) {
+    let now = parts.now;
+    let is_known = parts.bodies.has(&head.identity, parts.raft().log());
+    if parts.leader.is_none() {
+        // An entry needs this body, so keep it even if the unordered set is full. The number of
+        // fetches is bounded.
+        if !is_known {
+            parts.bodies.insert_needed(now, head, body);
+        }
+        return;
+    }
+
+    // An old operation gets a new entry so that a follower can reply. Otherwise a deaf leader would
+    // reply from its cache and never hear the client ask for the rest of a large reply.
+    if is_known
+        && !parts
+            .bodies
+            .is_old_operation(now, &head, parts.raft().log())
+    {
+        replication::admit_request(parts, &mut ClientRequest::at(now, head, body));
+        return;
+    }
+    if guard!(
+        "fetched-request-was-ordered",
+        parts.bodies.was_ordered(now, &head)
+    ) {
+        return;
+    }
+
+    let mut request = ClientRequest::at(now, head, body);
+    let queued = parts
+        .intake
+        .insert(&mut request, &mut parts.bodies, context!(parts));
+    replication::enqueue(parts, queued, RequestSource::Follower);
+}
+
+/// Serves log entries to a member that is repairing its storage.
 fn handle_repair_fetch(parts: &mut Parts, from: MemberId, term: Term, fetch: RepairFetch) {
     let raft = parts.raft();
     let has_entry = raft.log().term_at(fetch.index) == Some(fetch.term);
     if raft.is_leader() && term > raft.term() {
         guard!("repair-fetch-of-later-term");
-        // The member drops an entry only for the log of a leader that is not behind its term.
+        // The member won't drop an entry based on the log of a leader from an older term.
         parts.step(|raft| raft.step_ack(from, term, &AppendAck::default()));
     } else if fetch.ends_snapshot
         && raft.leader().is_none()
         && fetch.index > raft.commit()
         && !guard!("repair-commit-of-other-entry", !has_entry)
     {
-        // Otherwise this node could take no snapshot for the member, whose vote a leader may need.
+        // Otherwise we couldn't take a snapshot for the member, whose vote may be needed to elect a
+        // leader.
         parts.step(|raft| raft.commit_known(fetch.index, term));
     }
+
     parts
         .repair_source
         .handle_fetch(from, fetch, None, context!(parts));

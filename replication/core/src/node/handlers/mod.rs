@@ -1,19 +1,18 @@
-//! The control flow between the parts of a node. A handler borrows the
-//! [`Parts`](super::parts::Parts) for one input, and has no state of its own.
+//! Stateless control flow between the [`Parts`](super::parts::Parts) of a node.
 //!
-//! | module | handles |
+//! | Module | Handles |
 //! |---|---|
-//! | [`unreplicated`] | requests and timeouts of a node without a group |
-//! | [`repairing`] | the few inputs that a node takes while it repairs its storage |
-//! | [`messages`] | messages of other nodes: it passes on those of replication, and handles the rare ones |
-//! | [`timeouts`] | timers, and the work of each tick |
-//! | [`snapshot_store`] | snapshots, reads from the journal, and hashes of the state |
-//! | [`replication`] | **the path of every operation,** from its request to its execution |
-//! | [`direct_reads`] | reads without a log entry |
-//! | [`commands`] | changes of members, settings and leader |
-//! | [`elections`] | suspicion of the leader, and votes |
+//! | [`unreplicated`] | Requests and timeouts of an unreplicated node |
+//! | [`repairing`] | The few inputs accepted during a storage repair |
+//! | [`messages`] | Peer message dispatch and slow-path messages |
+//! | [`timeouts`] | Timers and ticks |
+//! | [`snapshot_store`] | Snapshots, WAL reads and state hashes |
+//! | [`replication`] | **The main path,** from request to execution |
+//! | [`direct_reads`] | Reads without a log entry |
+//! | [`commands`] | Membership, settings and leadership changes |
+//! | [`elections`] | Leader suspicion and votes |
 //!
-//! A module calls only those below it.
+//! Each module calls only those below it.
 
 pub(super) mod commands;
 pub(super) mod direct_reads;

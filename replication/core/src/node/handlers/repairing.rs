@@ -1,5 +1,5 @@
-//! A node that repairs the damage that it has found at its start
-//! (docs/internals/protocol/restart.md). It neither votes nor executes, and to clients it is down.
+//! Handlers for a node that is repairing its storage. It neither votes nor executes, and appears
+//! down to clients. See docs/internals/protocol/restart.md.
 
 use super::{commands, messages, snapshot_store};
 use crate::id::MemberId;
@@ -12,7 +12,6 @@ use crate::node::parts::Parts;
 use crate::node::recovery::repair::Repair;
 use crate::snapshot::{Sealed, SnapshotStoreEvent};
 
-/// Handles the message of the member `from`.
 pub(crate) fn handle_message(
     parts: &mut Parts,
     repair: &mut Repair,
@@ -32,7 +31,6 @@ pub(crate) fn handle_message(
     }
 }
 
-/// Handles a report of the snapshot store.
 pub(crate) fn handle_snapshot_store(
     parts: &mut Parts,
     repair: &mut Repair,
@@ -49,7 +47,7 @@ pub(crate) fn handle_snapshot_store(
             sealed: Sealed::Whole(info),
             meta,
         } => {
-            snapshot_store::take_snapshot(parts, info, |parts| {
+            snapshot_store::finish_transfer(parts, info, |parts| {
                 repair.handle_snapshot(parts.now, info, meta.unwrap_or_default())
             });
         }
@@ -57,15 +55,13 @@ pub(crate) fn handle_snapshot_store(
     }
 }
 
-/// Returns the earliest timer of the repair.
 pub(crate) fn next_timeout(parts: &Parts, repair: &Repair) -> Deadline {
     Deadline::NEVER
         .or(Some(parts.next_tick), "tick")
-        .or(repair.next_due(), "ask again for a damaged entry")
-        .or(parts.transfer.next_due(), "ask again for a snapshot")
+        .or(repair.next_due(), "retry fetching a damaged entry")
+        .or(parts.transfer.next_due(), "retry fetching a snapshot")
 }
 
-/// Handles the due timers of a node that is repairing the damaged data which it found at startup.
 pub(crate) fn handle_timeout(parts: &mut Parts) {
     if parts.now >= parts.next_tick {
         parts.next_tick = parts.now + parts.config.timing.tick;
@@ -79,36 +75,36 @@ pub(crate) fn handle_timeout(parts: &mut Parts) {
     parts.transfer.advance(&parts.execution, context!(parts));
 }
 
-/// Carries out an operator's recovery command, which abandons the repair of the storage. Refuses
-/// all other changes.
-pub(crate) fn carry_out(
+/// Abandons the repair on a recovery command, and rejects any other change.
+pub(crate) fn apply_change(
     parts: &mut Parts,
     repair: &mut Repair,
     change: &Change,
 ) -> Result<(), CommandError> {
-    parts.unsettle();
+    parts.leave_fast_path();
     match change {
-        Change::Recover(_) => repair.give_up(),
+        Change::Recover(_) => repair.abandon(),
         _ => Err(CommandError::Damaged(repair.position())),
     }
 }
 
-/// Advances the repair of this node's damaged storage, using the inputs received since the last
-/// call. Returns whether the repair is complete.
-pub(crate) fn settle(parts: &mut Parts, repair: &mut Repair) -> bool {
-    if repair.advance(
+/// Advances the repair and returns whether it is complete.
+pub(crate) fn process_batch(parts: &mut Parts, repair: &mut Repair) -> bool {
+    let is_complete = repair.advance(
         parts.now,
         &parts.peers,
         &parts.replica,
         &mut parts.transfer,
         &mut parts.out,
-    ) {
+    );
+    if is_complete {
         return true;
     }
+
     parts
         .snapshots
         .advance(&parts.execution, &parts.bodies, context!(parts));
-    // The journal must stay as it is during a repair, so nothing is compacted.
+    // No compaction, because the WAL must stay intact during a repair.
     parts
         .replica
         .persist(None, parts.snapshots.wal_mut(), &mut parts.out);
@@ -116,13 +112,13 @@ pub(crate) fn settle(parts: &mut Parts, repair: &mut Repair) -> bool {
     false
 }
 
-/// Resumes normal operation with the repaired log, once the repair of the storage has ended.
+/// Resumes normal operation with the repaired log.
 pub(crate) fn finish(parts: &mut Parts, repair: Repair) {
-    let continues_alone = repair.is_given_up();
+    let continues_alone = repair.is_abandoned();
     let (restored, stored) = repair.finish(&mut parts.out);
     parts.resume(restored, stored);
     if continues_alone {
-        // The operator waits until this node reports itself as the only member.
+        // The operator is waiting for this node to report itself as the only member.
         commands::try_change(parts, |changes| changes.recover());
     }
 }

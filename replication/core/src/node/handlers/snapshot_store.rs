@@ -1,19 +1,20 @@
-//! Snapshots, reads from the journal, and the comparison of the state with other replicas
-//! (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins,
-//! docs/internals/protocol/divergence.md#replicas-that-differ).
+//! Snapshots, WAL reads and state comparison between replicas.
+//!
+//! See docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins and
+//! docs/internals/protocol/divergence.md#replicas-that-differ.
 
 use super::elections::hand_over;
 use super::replication;
 use crate::applier::digests::StateDigest;
+use crate::id::LogIndex;
 use crate::message::Message;
 use crate::node::context::context;
 use crate::node::parts::Parts;
 use crate::node::roles::follower::Follower;
 use crate::node::snapshots::Meta;
 use crate::snapshot::{Sealed, SnapshotInfo, SnapshotStoreEvent};
-use crate::storage::StorageError;
+use crate::storage::{StorageError, StoredRecord};
 
-/// Handles a report of the snapshot store, or of the applier about a snapshot.
 pub(crate) fn handle(parts: &mut Parts, event: SnapshotStoreEvent) {
     let now = parts.now;
     let execution = &parts.execution;
@@ -39,34 +40,16 @@ pub(crate) fn handle(parts: &mut Parts, event: SnapshotStoreEvent) {
             parts.snapshots.refuse_chunk(to, id, cx);
         }
         SnapshotStoreEvent::Scrubbed(id, result) => {
-            parts.scrubber.handle_step(now, false, cx.out);
-            result.unwrap_or_else(|error| parts.snapshots.handle_damaged(id, &error, cx.out));
+            parts.scrubber.handle_step(now);
+            if let Err(error) = result {
+                parts.snapshots.handle_damaged(id, &error, cx.out);
+            }
         }
-        SnapshotStoreEvent::TablesScrubbed(last) => {
-            parts.scrubber.handle_tables_step(now, last, cx.out)
+        SnapshotStoreEvent::TablesScrubbed(is_last) => {
+            parts.scrubber.handle_tables_step(now, is_last)
         }
-        SnapshotStoreEvent::JournalScrubbed(result) => {
-            parts.scrubber.handle_step(now, result != Ok(false), cx.out);
-            result
-                .map(drop)
-                .unwrap_or_else(|error| replace_journal(parts, &error));
-        }
-        SnapshotStoreEvent::JournalRead(first, read) => {
-            let taken = if parts.repair_source.awaits(first) {
-                parts.repair_source.handle_read(read, cx)
-            } else {
-                parts.log_reader.handle_read(
-                    now,
-                    first,
-                    read,
-                    &mut parts.replica,
-                    execution,
-                    &mut parts.out,
-                )
-            };
-            taken.unwrap_or_else(|error| replace_journal(parts, &error));
-            parts.bodies.answer_deferred(context!(parts));
-        }
+        SnapshotStoreEvent::JournalScrubbed(result) => handle_wal_scrubbed(parts, result),
+        SnapshotStoreEvent::JournalRead(first, read) => handle_wal_read(parts, first, read),
         SnapshotStoreEvent::Received { number, received } => parts
             .transfer
             .handle_written(number, received, execution, cx),
@@ -79,8 +62,10 @@ pub(crate) fn handle(parts: &mut Parts, event: SnapshotStoreEvent) {
             sealed: Sealed::Whole(info),
             meta,
         } => {
-            take_snapshot(parts, info, |parts| {
-                Meta::of(&info, meta.as_deref()).map(|meta| continue_from(parts, info, &meta))
+            finish_transfer(parts, info, |parts| {
+                let meta = Meta::of(&info, meta.as_deref())?;
+                install_snapshot(parts, info, &meta);
+                Ok(())
             });
         }
         SnapshotStoreEvent::Sealed { sealed, .. } => {
@@ -95,43 +80,77 @@ pub(crate) fn handle(parts: &mut Parts, event: SnapshotStoreEvent) {
     }
 }
 
-/// Finishes the download of the snapshot `info`, which has arrived completely, and adds it to the
-/// node's snapshots. Then calls `use_it`, the caller's action on the new snapshot, and stops the
-/// node if that fails.
-pub(super) fn take_snapshot(
+/// Handles one step of the WAL scrub. `Ok(true)` means that it reached the end.
+fn handle_wal_scrubbed(parts: &mut Parts, result: Result<bool, StorageError>) {
+    match result {
+        Ok(false) => parts.scrubber.handle_step(parts.now),
+        Ok(true) => parts.scrubber.finish_pass(parts.now, &mut parts.out),
+        Err(error) => {
+            parts.scrubber.finish_pass(parts.now, &mut parts.out);
+            replace_wal(parts, &error);
+        }
+    }
+}
+
+fn handle_wal_read(
+    parts: &mut Parts,
+    first: LogIndex,
+    read: Result<Vec<StoredRecord>, StorageError>,
+) {
+    let result = if parts.repair_source.awaits(first) {
+        parts.repair_source.handle_read(read, context!(parts))
+    } else {
+        parts.log_reader.handle_read(
+            parts.now,
+            first,
+            read,
+            &mut parts.replica,
+            &parts.execution,
+            &mut parts.out,
+        )
+    };
+    if let Err(error) = result {
+        replace_wal(parts, &error);
+    }
+
+    parts.bodies.answer_deferred(context!(parts));
+}
+
+/// Registers a fully received snapshot and runs `install`, stopping the node if that fails.
+pub(super) fn finish_transfer(
     parts: &mut Parts,
     info: SnapshotInfo,
-    use_it: impl FnOnce(&mut Parts) -> Result<(), StorageError>,
+    install: impl FnOnce(&mut Parts) -> Result<(), StorageError>,
 ) {
     parts.transfer.finish(parts.now, &mut parts.out);
     parts.snapshots.keep(parts.now, info);
-    use_it(parts).unwrap_or_else(|error| parts.out.stop(error.into()));
+    if let Err(error) = install(parts) {
+        parts.out.stop(error.into());
+    }
     parts
         .snapshots
         .remove_unused(parts.now, &parts.execution, &mut parts.out);
 }
 
-/// Handles damage in the journal: starts the journal afresh, and arranges for a snapshot to replace
-/// its contents so far.
-fn replace_journal(parts: &mut Parts, error: &StorageError) {
-    if parts.snapshots.handle_damaged_journal(
-        parts.replica.raft().log().last(),
-        error,
-        &mut parts.out,
-    ) {
+/// Starts a new WAL and requests a snapshot to replace the damaged one.
+fn replace_wal(parts: &mut Parts, error: &StorageError) {
+    let last = parts.replica.raft().log().last();
+    if parts
+        .snapshots
+        .handle_damaged_journal(last, error, &mut parts.out)
+    {
         parts.replica.start_journal_afresh();
     }
 }
 
-/// Installs a snapshot that this node has received, unless the node leads, has committed that far,
-/// or may not use the snapshot. If the log already has the snapshot's last entry, the node only
-/// commits up to that entry.
-fn continue_from(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
+/// Installs a received snapshot, unless it is outdated or unusable or this node is the leader.
+fn install_snapshot(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     let SnapshotInfo { index, term, .. } = info;
     let raft = parts.replica.raft();
     let out = &mut parts.out;
     let divergence = parts.execution.divergence();
     let is_usable = !divergence.is_repair_held() && index >= divergence.trusted_from();
+
     guard!(
         "install-on-leader",
         raft.is_leader() && index > raft.commit() && is_usable
@@ -145,45 +164,57 @@ fn continue_from(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
         !raft.is_leader() && index > raft.commit() && !is_usable
     );
     if raft.is_leader() || index <= raft.commit() || !is_usable {
-        return out.counters_mut().snapshots_outdated += 1;
+        out.counters_mut().snapshots_outdated += 1;
+        return;
     }
+
     if raft.log().term_at(index) == Some(term) {
         guard!("install-over-matching-log");
-        // The log has the last entry of the snapshot already, so it stays as it is. The entries
-        // behind that may have been acknowledged and counted, and must not be lost.
+        // Keep the log, because entries after the snapshot may have been acknowledged and counted.
         out.counters_mut().snapshots_outdated += 1;
-        return parts.step(|raft| raft.commit_known(index, meta.known_in));
+        parts.step(|raft| raft.commit_known(index, meta.known_in));
+        return;
     }
     if !parts.execution.can_execute(&meta.settings.service, out) {
         guard!("install-of-unfit-service");
         return;
     }
-    tracing::info!(node = %parts.config.me.node(), index, term, len = info.len, "goes on from a snapshot");
+
+    replace_state(parts, info, meta);
+}
+
+/// Replaces the log and the replicated state with a snapshot.
+fn replace_state(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
+    let SnapshotInfo {
+        index, term, len, ..
+    } = info;
+    let out = &mut parts.out;
+    tracing::info!(node = %parts.config.me.node(), index, term, len, "installed snapshot");
     out.counters_mut().snapshots_installed += 1;
-    // Entries from before this process started were mostly executed long ago. They may be older
-    // than anything that a leader remembers, so ordering them again could execute them twice.
-    let own = raft
-        .log()
-        .last()
-        .saturating_sub(parts.execution.replace_log(index));
-    let replaced = parts
-        .replica
-        .restore(meta.log_after(&parts.config.membership), meta.known_in);
+
+    // Requeue only the requests appended since startup. Earlier ones may predate anything a leader
+    // remembers, so ordering them again could execute them twice.
+    let last = parts.replica.raft().log().last();
+    let recent = last.saturating_sub(parts.execution.replace_log(index));
+    let log = meta.log_after(&parts.config.membership);
+    let replaced = parts.replica.restore(log, meta.known_in);
     out.counters_mut().entries_replaced += replaced.len() as u64;
+
     let remembered = meta.remembered(parts.now, parts.config.limits.plain);
-    guard!("put-back-from-before-restart", replaced.len() as u64 > own);
-    parts.bodies.restore(
-        parts.now,
-        remembered,
-        replaced.into_iter().take(own as usize),
-        out,
+    guard!(
+        "put-back-from-before-restart",
+        replaced.len() as u64 > recent
     );
+    let requeued = replaced.into_iter().take(recent as usize);
+    parts.bodies.restore(parts.now, remembered, requeued, out);
     parts.follower.drop_pending();
     parts.snapshots.log_replaced();
+
     verify!(
-        parts.bodies.unordered().len() as u64 <= own && parts.bodies.missing() == 0,
-        "after a snapshot, which may contain any request, only those of replaced entries wait"
+        parts.bodies.unordered().len() as u64 <= recent && parts.bodies.missing() == 0,
+        "a snapshot may contain any request, so only those of replaced entries stay unordered"
     );
+
     parts
         .execution
         .install(info, parts.replica.raft().log(), out);
@@ -193,72 +224,59 @@ fn continue_from(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     }
 }
 
-/// Handles a hash of this replica's state.
 pub(crate) fn handle_digest(parts: &mut Parts, digest: StateDigest) {
     let cx = context!(parts);
-    if let Some(index) =
-        parts
-            .execution
-            .check_replay(cx.now, digest, parts.snapshots.newest_begun(), cx.out)
-    {
+    let newest = parts.snapshots.newest_begun();
+    if let Some(index) = parts.execution.check_replay(cx.now, digest, newest, cx.out) {
         parts.snapshots.want(index);
     }
-    if parts
-        .execution
-        .share_digest(digest, parts.peers.members(), cx)
-    {
-        judge_state(parts);
+
+    let members = parts.peers.members();
+    if parts.execution.share_digest(digest, members, cx) {
+        compare_state_hashes(parts);
     }
 }
 
-/// Compares the members' hashes of the replicated state. Stores this replica's hash if a quorum has
-/// confirmed it, or if the replica keeps its state although a quorum disagrees.
-pub(super) fn judge_state(parts: &mut Parts) {
-    if let Some(hash) = parts
-        .execution
-        .judge_state(parts.snapshots.newest_begun(), context!(parts))
-    {
-        parts
-            .replica
-            .store_hash(hash, &parts.peers.take_storage_news());
+/// Stores this replica's hash once a quorum confirms it, or if the replica keeps its state against
+/// the quorum.
+pub(super) fn compare_state_hashes(parts: &mut Parts) {
+    let newest = parts.snapshots.newest_begun();
+    if let Some(hash) = parts.execution.judge_state(newest, context!(parts)) {
+        let updates = parts.peers.take_storage_updates();
+        parts.replica.store_hash(hash, &updates);
     }
 }
 
-/// Transfers leadership if this node leads, and fetches a fresh state, because this replica's state
-/// has diverged.
+/// Hands over leadership, if held, and fetches a snapshot to replace a diverged state.
 pub(super) fn repair_state(parts: &mut Parts) {
     let now = parts.now;
-    let own = parts.execution.applied();
-    hand_over(
-        parts,
-        parts
-            .leader
-            .as_ref()
-            .and_then(|leader| leader.abdicate(now, own, parts.raft())),
-    );
-    if let Some(min) = parts
-        .execution
-        .repair_state(parts.snapshots.kept(), context!(parts))
-    {
-        let followers = if parts.execution.divergence().defers() {
-            &[]
-        } else {
-            parts.peers.sources()
-        };
-        parts
-            .transfer
-            .fetch(now, min, followers, parts.replica.raft());
+    let applied = parts.execution.applied();
+    if let Some(leader) = &parts.leader {
+        let successor = leader.abdicate(now, applied, parts.raft());
+        hand_over(parts, successor);
     }
+
+    let snapshots = parts.snapshots.kept();
+    let Some(min) = parts.execution.repair_state(snapshots, context!(parts)) else {
+        return;
+    };
+    let followers = if parts.execution.divergence().defers() {
+        &[]
+    } else {
+        parts.peers.sources()
+    };
+    parts
+        .transfer
+        .fetch(now, min, followers, parts.replica.raft());
 }
 
-/// Expires what this node keeps for others, and renews its own hold on their logs.
+/// Expires the holds of other nodes, and renews this node's hold on their logs.
 pub(super) fn tick(parts: &mut Parts) {
     let cx = context!(parts);
     parts.snapshots.tick(cx.now, &parts.execution, cx.out);
-    if let Some(hold) = parts
-        .transfer
-        .tick(parts.snapshots.disk(), &parts.execution, cx)
-    {
+
+    let disk = parts.snapshots.disk();
+    if let Some(hold) = parts.transfer.tick(disk, &parts.execution, cx) {
         for member in parts.peers.sources() {
             cx.send(member.node(), &Message::Hold(hold));
         }

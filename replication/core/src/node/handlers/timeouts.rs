@@ -1,4 +1,4 @@
-//! The timers of a running node, and the work of each tick.
+//! Timers and ticks of a running node.
 
 use super::commands::{check_time_of_day, try_change};
 use super::elections::{campaign_in_turn, hand_over, suspect_leader};
@@ -10,9 +10,8 @@ use crate::node::parts::Parts;
 use crate::node::roles::election::SuspicionReason;
 use crate::node::roles::leader::Leader;
 
-/// Returns the earliest of the timers that ordinary client operations never set, such as the tick
-/// and the election timers.
-pub(crate) fn next_rare(parts: &Parts) -> Deadline {
+/// Returns the earliest timer that client operations can't affect.
+pub(crate) fn slow_path_deadline(parts: &Parts) -> Deadline {
     Deadline::NEVER
         .or(
             parts.intake.forwarders().next_announcement(),
@@ -24,14 +23,13 @@ pub(crate) fn next_rare(parts: &Parts) -> Deadline {
         .or(parts.bodies.next_due(), "ask for missing bodies")
         .or(
             parts.follower.next_overdue(parts.raft()),
-            "give up on a missing Append",
+            "time out a missing Append",
         )
-        .or(parts.transfer.next_due(), "ask again for a snapshot")
+        .or(parts.transfer.next_due(), "retry fetching a snapshot")
 }
 
-/// Returns the earliest of `deadline` and the timers that start and stop as client operations are
-/// processed, such as the timer for retransmitting an Append.
-pub(crate) fn next_of_operations(parts: &Parts, deadline: Deadline) -> Deadline {
+/// Returns the earliest of `deadline` and the timers that client operations start and stop.
+pub(crate) fn fast_path_deadline(parts: &Parts, deadline: Deadline) -> Deadline {
     let Some(leader) = &parts.leader else {
         return deadline
             .or(parts.follower.report_at(), "report applied entries")
@@ -40,10 +38,11 @@ pub(crate) fn next_of_operations(parts: &Parts, deadline: Deadline) -> Deadline 
                 "ask for a read index",
             );
     };
-    let aggregator_due = parts
-        .out
-        .aggregator()
-        .and_then(|_| leader.aggregator_due(parts.raft()));
+
+    let aggregator_due = match parts.out.aggregator() {
+        Some(_) => leader.aggregator_due(parts.raft()),
+        None => None,
+    };
     deadline
         .or(
             leader.followers().next_retransmission(),
@@ -56,12 +55,11 @@ pub(crate) fn next_of_operations(parts: &Parts, deadline: Deadline) -> Deadline 
         .or(aggregator_due, "arm the aggregator, or continue without it")
 }
 
-/// Sends the current membership to gateways and routers, if that report is due.
+/// Announces the membership to gateways and routers when due.
 pub(super) fn announce(parts: &mut Parts) {
     let members = || {
-        parts
-            .peers
-            .located(parts.peers.shareable_membership(parts.replica.raft()))
+        let membership = parts.peers.shareable_membership(parts.replica.raft());
+        parts.peers.located(membership)
     };
     parts.intake.forwarders_mut().announce(
         parts.now,
@@ -71,28 +69,27 @@ pub(super) fn announce(parts: &mut Parts) {
     );
 }
 
-/// Handles all timers that are due.
 pub(crate) fn handle(parts: &mut Parts) {
     let now = parts.now;
     announce(parts);
     if let Some(leader) = &mut parts.leader {
         leader.aggregation_mut().check_deadline(now);
     }
+
     if now >= parts.next_tick {
-        // A process that was paused does not make up for the ticks that it has missed. It would
-        // conclude from its own absence that the leader has failed, although datagrams of the
-        // leader may be waiting in its sockets.
-        if now.since(parts.next_tick) >= parts.config.timing.tick {
+        // Don't make up for ticks missed while the process was paused. We'd suspect a leader whose
+        // datagrams may be waiting in our socket.
+        let delay = now.since(parts.next_tick);
+        if delay >= parts.config.timing.tick {
             parts.election.note_missed_tick();
             if parts.leader.is_some() {
-                parts
-                    .election
-                    .note_stall_as_leader(now.since(parts.next_tick));
+                parts.election.note_stall_as_leader(delay);
             }
         }
         parts.next_tick = now + parts.config.timing.tick;
         tick(parts);
     }
+
     if parts.election.take_overdue(now) {
         suspect_leader(parts, SuspicionReason::Silence);
     }
@@ -102,6 +99,7 @@ pub(crate) fn handle(parts: &mut Parts) {
         parts.step(|raft| raft.step_append(leader, raft.term(), append));
     }
     campaign_in_turn(parts);
+
     let cx = context!(parts);
     parts.bodies.fetch(parts.peers.sources(), cx);
     if let Some(leader) = &mut parts.leader {
@@ -110,7 +108,6 @@ pub(crate) fn handle(parts: &mut Parts) {
     parts.transfer.advance(&parts.execution, cx);
 }
 
-/// Advances Raft's clock by one tick, and lets each component of the node do its periodic work.
 fn tick(parts: &mut Parts) {
     let now = parts.now;
     if let Some(leader) = &mut parts.leader {
@@ -120,10 +117,12 @@ fn tick(parts: &mut Parts) {
     } else if parts.election.is_leader_silent(parts.replica.raft()) {
         suspect_leader(parts, SuspicionReason::Silence);
     }
+
     if parts.peers.may_campaign(now) {
         parts.replica.step(Consensus::tick);
     }
     parts.advance();
+
     parts
         .bodies
         .expire(now, parts.leader.is_some(), &mut parts.out);
@@ -135,18 +134,18 @@ fn tick(parts: &mut Parts) {
             .follower
             .send_forward_ids(&parts.bodies, context!(parts));
     }
-    parts.peers.tick(
-        now,
-        Leader::silence(parts.leader.as_ref(), now),
-        &mut parts.replica,
-        &mut parts.out,
-    );
+
+    let is_silent = Leader::silence(parts.leader.as_ref(), now);
+    parts
+        .peers
+        .tick(now, is_silent, &mut parts.replica, &mut parts.out);
     parts
         .execution
         .retransmit_state_hash(parts.peers.members(), context!(parts));
     if parts.execution.divergence().diverged_at().is_some() && !parts.out.is_stopped() {
         snapshot_store::repair_state(parts);
     }
+
     snapshot_store::tick(parts);
     parts
         .scrubber
@@ -158,20 +157,18 @@ fn tick(parts: &mut Parts) {
         .set_acknowledging(parts.acknowledges_handshakes());
 }
 
-/// Does the periodic work of a leader: it checks the clocks, its own health, and the addresses and
-/// programs of the members.
+/// Checks the clocks, the leader's own health, and the members' addresses and builds.
 fn tick_as_leader(parts: &mut Parts) {
     let now = parts.now;
     let raft = parts.replica.raft();
-    if parts
-        .leader
-        .as_ref()
-        .is_some_and(|leader| leader.has_quorum(now, raft))
+    if let Some(leader) = &parts.leader
+        && leader.has_quorum(now, raft)
     {
         parts
             .execution
             .note_commit_of_leader(now, raft.commit(), raft);
     }
+
     check_time_of_day(parts);
     let Some(leader) = &mut parts.leader else {
         return;
@@ -179,11 +176,13 @@ fn tick_as_leader(parts: &mut Parts) {
     leader.choose_first_replier(now, parts.load.service_wait(), parts.replica.raft());
     let successor = leader.watch_for_deafness(&mut parts.election, context!(parts));
     hand_over(parts, successor);
+
     let Some(leader) = &mut parts.leader else {
         return;
     };
     let successor = leader.watch_for_standstill(parts.execution.applied(), context!(parts));
     hand_over(parts, successor);
+
     let may_change = parts.changes().may_change().is_ok();
     if let Some(next) = parts
         .peers
@@ -191,14 +190,14 @@ fn tick_as_leader(parts: &mut Parts) {
     {
         try_change(parts, |changes| changes.membership(&next));
     }
+
     let agrees = parts.execution.agrees_to_upgrade();
-    if parts
-        .leader
-        .as_mut()
-        .is_some_and(|leader| leader.watch_upgrade(now, agrees, parts.replica.raft()))
+    if let Some(leader) = &mut parts.leader
+        && leader.watch_upgrade(now, agrees, parts.replica.raft())
     {
         try_change(parts, |changes| changes.upgrade());
     }
+
     let disk_size = parts.intake.quota().disk_size();
     try_change(parts, |changes| changes.derive_quota(disk_size));
 }

@@ -1,13 +1,10 @@
-//! A node in mode `unreplicated`. It has no log, and executes requests in the order of their
-//! arrival.
+//! Handlers for an unreplicated node, which has no log and executes requests in arrival order.
 
 use super::timeouts;
 use crate::node::output::deadline::Deadline;
 use crate::node::parts::Parts;
 use crate::node::requests::intake::{ClientRequest, Incoming, count_received};
 
-/// Handles a client's message. Passes requests and session updates (such as keep-alives) on for
-/// execution, and acknowledges handshakes.
 pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) {
     match incoming {
         Incoming::Request(_, request) | Incoming::DirectRead(request) => execute(parts, request),
@@ -24,8 +21,8 @@ pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) {
     }
 }
 
-/// Hands a client request over for execution. Does not do so if it duplicates a queued read, if it
-/// would probably miss its deadline, or if the execution queue is full.
+/// Dispatches a request unless it duplicates a queued read, would likely miss its deadline, or the
+/// window is full.
 fn execute(parts: &mut Parts, request: &mut ClientRequest) {
     let Parts {
         now,
@@ -37,6 +34,7 @@ fn execute(parts: &mut Parts, request: &mut ClientRequest) {
         out,
         ..
     } = parts;
+
     let body = request.take_body();
     let ClientRequest { arrival, head, .. } = &*request;
     if *now >= arrival.deadline {
@@ -46,7 +44,7 @@ fn execute(parts: &mut Parts, request: &mut ClientRequest) {
     }
 
     let mut entry = intake.entry_for(head, &body, config.me.node(), *now);
-    // The session detects copies of a write, so only a read is worth the hash.
+    // Sessions already deduplicate writes, so only reads are worth hashing.
     if entry.read_only && head.session.is_some() {
         entry.request.identity = bodies.identity_of(head, &body);
         if execution.has_read(&entry.request) {
@@ -66,30 +64,27 @@ fn execute(parts: &mut Parts, request: &mut ClientRequest) {
     execution.dispatch_alone(*now, *arrival, entry, body, out);
 }
 
-/// Accepts a jump of the machine's clock, which an operator has confirmed.
+/// Accepts a clock jump that an operator has confirmed.
 pub(crate) fn accept_time(parts: &mut Parts) {
     parts.time.accept_time(parts.now);
     parts
         .time
         .set_time_alone(parts.now, &mut parts.execution, &mut parts.out);
-    parts.unsettle();
+    parts.leave_fast_path();
 }
 
-/// Does the work that results from all inputs since the last call. Returns whether the node has
-/// just entered a steady state, in which later calls need to handle only ordinary client
-/// operations.
-pub(crate) fn settle(parts: &mut Parts) -> bool {
-    let is_checked = parts.steady.is_none();
-    if is_checked {
+/// Processes all inputs since the last call. Returns whether the node has just become steady.
+pub(crate) fn process_batch(parts: &mut Parts) -> bool {
+    let is_slow_path = parts.steady.is_none();
+    if is_slow_path {
         parts
             .time
             .keep_up_alone(parts.now, &mut parts.execution, &mut parts.out);
     }
     parts.observe_load(Some(0));
-    is_checked && parts.time.is_steady()
+    is_slow_path && parts.time.is_steady()
 }
 
-/// Returns the earliest timer of an unreplicated node. Client operations never set one.
 pub(crate) fn next_timeout(parts: &Parts) -> Deadline {
     Deadline::NEVER
         .or(
@@ -99,7 +94,6 @@ pub(crate) fn next_timeout(parts: &Parts) -> Deadline {
         .or(parts.time.wake_at(), "fire timers, or keep sessions alive")
 }
 
-/// Handles all timers that are due.
 pub(crate) fn handle_timeout(parts: &mut Parts) {
     timeouts::announce(parts);
     parts

@@ -1,4 +1,4 @@
-//! The request of an operator, as a node has received it.
+//! Incoming admin requests.
 
 use bytes::Bytes;
 use r2p2::Address;
@@ -7,25 +7,24 @@ use r2p2::wire::{ClientKey, Extensions};
 
 use crate::admin::{AdminMessage, AdminReply, Query, RefusalReason};
 
-/// An operator's request that this node has received. It concerns the node or its Raft group, and
-/// not the replicated service.
+/// An operator's request, addressed to the node or its group rather than to the service.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AdminRequest {
     /// Address of the sender.
     pub from: Address,
     /// The sender's request id.
     pub rid: u16,
-    /// The key with which the sender has authenticated. Without one, the network is trusted, and
-    /// the sender may do everything.
+    /// The key the sender authenticated with. If `None`, the network is trusted and every command
+    /// is permitted.
     pub key: Option<ClientKey>,
-    /// A number that the reply echoes, so that the sender can detect a replayed reply.
+    /// Echoed in the reply so that the sender can detect replays.
     pub nonce: Option<u64>,
     /// An encoded [`AdminMessage`].
     pub body: Bytes,
 }
 
 impl AdminRequest {
-    /// Converts a request that has the header extension *admin*.
+    /// Converts a request that carries the *admin* header extension.
     pub fn new(request: IncomingRequest<'_>) -> Self {
         let IncomingRequest {
             from,
@@ -43,46 +42,41 @@ impl AdminRequest {
         }
     }
 
-    /// Decodes the command.
+    /// Decodes the message and checks the sender's permission.
     ///
     /// # Errors
-    /// The refusal to send, if the request is malformed or its key lacks the right.
+    ///
+    /// Returns the refusal to send if the request is malformed or not permitted.
     pub fn decode(&self) -> Result<AdminMessage, AdminReply> {
         let may_operate =
             self.key.is_none_or(|key| key.may(ClientKey::OPERATE)) || mutated!(AnyClientOperates);
-        match AdminMessage::decode(&self.body) {
-            Ok(message)
-                if message != AdminMessage::Query(Query::Members)
-                    && guard!("command-without-permission", !may_operate) =>
-            {
-                let why = "this key has no right to operate the cluster; use the key file of the \
-                           cluster, or one from `hovercraft key client --operate`";
-                Err(AdminReply::refused(RefusalReason::Forbidden, why))
-            }
-            Ok(message) => Ok(message),
-            Err(error) => Err(AdminReply::refused(error.reason(), error.to_string())),
+        let message = AdminMessage::decode(&self.body)
+            .map_err(|error| AdminReply::refused(error.reason(), error.to_string()))?;
+
+        let is_public = message == AdminMessage::Query(Query::Members);
+        if !is_public && guard!("command-without-permission", !may_operate) {
+            let text = "this key has no permission to operate the cluster; use the cluster's key \
+                        file, or a key from `hovercraft key client --operate`";
+            return Err(AdminReply::refused(RefusalReason::Forbidden, text));
         }
+        Ok(message)
     }
 
-    /// Splits the reply `body` into packets of at most `packet_max` bytes, and passes them to
-    /// `send`. The reply's header carries `epoch`, the version number of the node's membership.
+    /// Splits a reply into packets of at most `packet_max` bytes and passes them to `send`.
+    ///
+    /// `epoch` is the epoch of the node's membership.
     pub fn respond(&self, epoch: u64, body: &[u8], packet_max: usize, send: &mut dyn FnMut(Bytes)) {
-        let key = self.key.and_then(|key| ClientKey::of_reply(key.number));
-        let epoch = Some(epoch);
-        let entry_index = self.nonce;
         let extensions = Extensions {
             admin: true,
-            epoch,
-            key,
-            entry_index,
+            epoch: Some(epoch),
+            key: self.key.and_then(|key| ClientKey::of_reply(key.number)),
+            entry_index: self.nonce,
             ..Extensions::default()
         };
+
         let written = write_response(self.rid, extensions, body, packet_max, &mut |packet| {
             send(packet)
         });
-        verify!(
-            written.is_ok(),
-            "a node writes only short replies to operators"
-        );
+        verify!(written.is_ok(), "admin replies fit in an R2P2 message");
     }
 }

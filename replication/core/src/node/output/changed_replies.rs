@@ -1,13 +1,14 @@
-//! The report that the replay of a node's log gives other results than before.
+//! The error for a log replay that doesn't reproduce the original results.
 
 use std::fmt;
 
 use crate::config::Program;
 use crate::id::LogIndex;
 
-/// Error: replaying the log gives a different state hash than a quorum confirmed before this
-/// process started (docs/internals/protocol/divergence.md#replicas-that-differ). Its `Display` text
-/// explains what that means, and what to do.
+/// Replaying the log produced a different state hash than a quorum confirmed before the restart.
+///
+/// The `Display` output lists possible causes and remedies. See
+/// docs/internals/protocol/divergence.md#replicas-that-differ.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ChangedReplies {
     equal_at: LogIndex,
@@ -17,10 +18,8 @@ pub struct ChangedReplies {
 }
 
 impl ChangedReplies {
-    /// Creates the report that replaying the log gives other results than the original execution
-    /// did. The difference arises after the log index `equal_at`, and no later than `index`.
-    /// `before` is the program that originally executed the log and stored its state hash. `now` is
-    /// the program that replays the log.
+    /// The difference lies in `equal_at + 1..=index`. `before` stored the hash and `now` replayed
+    /// the log.
     pub(crate) fn new(equal_at: LogIndex, index: LogIndex, before: Program, now: Program) -> Self {
         Self {
             equal_at,
@@ -30,20 +29,19 @@ impl ChangedReplies {
         }
     }
 
-    /// The last index at which the replay of the log was known to be correct; 0 if there is none.
+    /// Returns the last index at which the replay was known to match, or 0.
     pub fn equal_at(&self) -> LogIndex {
         self.equal_at
     }
 
-    /// The first log index at which the state hash of the replay differs from the one stored before
-    /// the restart. It is the value for
+    /// Returns the first index at which the hashes differ, which is the value to use for
     /// [`NodeConfig::accept_changed_replies`](crate::NodeConfig::accept_changed_replies).
     pub fn index(&self) -> LogIndex {
         self.index
     }
 
-    /// Whether an upgrade may explain why replaying the log gave a different state hash. It is true
-    /// if the expected hash was stored by another version or build of the program.
+    /// Whether a different version or build stored the expected hash, so that an upgrade may be the
+    /// cause.
     pub fn is_by_upgrade(&self) -> bool {
         self.before != self.now
     }
@@ -57,48 +55,51 @@ impl fmt::Display for ChangedReplies {
             before,
             now,
         } = *self;
+
         write!(
             f,
-            "the replay of the log gives other replies or another state than before, "
+            "replaying the log produced different replies or state than before, "
         )?;
         match equal_at + 1 {
             first if first == index => write!(f, "first at entry {index}. ")?,
             first => write!(f, "first at one of the entries {first} to {index}. ")?,
         }
-        if !self.is_by_upgrade() {
-            write!(
-                f,
-                "The program is the same, {now}. Check first that the service was created with \
-                 the same initial state as when the log began: the log is replayed on top of it. \
-                 Otherwise the service is not deterministic, its snapshots lack a part of its \
-                 state, or this machine has damaged data. Test the service with `sim swarm`, and \
-                 check the machine's memory. "
-            )?;
-        } else {
+
+        if self.is_by_upgrade() {
             write!(
                 f,
                 "The upgrade from {before} to {now} has changed the behaviour of the service"
             )?;
             let remedy = if now.version == before.version {
-                " without a higher `VERSION`. The stored data is intact: start the previous \
-                 program again. Then raise `VERSION`, and keep the old behaviour while \
-                 `Context::version` is the old version. "
+                " without a higher `VERSION`. The stored data is intact: restart with the previous \
+                 build. Then raise `VERSION`, and keep the old behaviour while `Context::version` \
+                 is the old version. "
             } else {
-                " under the version that was in force. The stored data is intact: start the \
-                 previous program again. Then keep the old behaviour in the new program while \
+                " under the version that was active. The stored data is intact: restart with the \
+                 previous build. Then make the new build keep the old behaviour while \
                  `Context::version` is the old version. "
             };
             f.write_str(remedy)?;
             f.write_str(
-                "Also check that both programs create the same initial state: the log is replayed \
-                 on top of it, so only a migration may change it. ",
+        "Also check that both builds create the same initial state: the log is replayed on top of \
+         it, so only a migration may change it. ",
+        )?;
+        } else {
+            write!(
+                f,
+                "The build is unchanged: {now}. First check that the service was created with the \
+                 same initial state as when the log started, because the log is replayed on top of \
+                 it. If it was, the service is not deterministic, its snapshots omit part of its \
+                 state, or this machine has corrupted data. Test the service with `sim swarm`, and \
+                 check the machine's memory. "
             )?;
         }
+
         write!(
             f,
-            "To continue with the new results although clients have received the old ones, as \
-             after a deliberate fix, start this node with `accept_changed_replies = {index}` in \
-             its entry of `nodes`"
+            "To accept the new results even though clients received the old ones, for example \
+             after a bug fix, start this node with `accept_changed_replies = {index}` in its \
+             `nodes` entry"
         )
     }
 }

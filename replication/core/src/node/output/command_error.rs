@@ -1,86 +1,86 @@
-//! The reasons for which a node refuses an operator's command.
+//! Errors for operator commands.
 
 use crate::admin::{InvalidCommand, RefusalReason};
 use crate::id::{LogIndex, NodeId};
 use crate::log::settings::SettingError;
 use crate::membership::ChangeError;
 
-/// Reason why a node does not carry out a command about its group.
+/// The reason a node rejected an operator command.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommandError {
-    /// Only the leader can carry out the command.
+    /// The command requires the leader.
     #[error(
-        "this node does not lead; {}",
-        leader.map_or("no leader is known, try again".to_owned(), |leader| format!("node {leader} does"))
+        "this node is not the leader; {}",
+        match leader {
+            Some(leader) => format!("node {leader} is"),
+            None => "no leader is known, try again".to_owned(),
+        }
     )]
     NotLeader {
-        /// The leader, if this node knows it.
+        /// The leader, if known.
         leader: Option<NodeId>,
     },
-    /// The leader cannot carry out the command now. For example, it has only just been elected, is
-    /// transferring leadership, or has an uncommitted change of the settings.
+    /// The leader can't run the command yet, e.g. because it was just elected, is transferring
+    /// leadership or has uncommitted settings.
     #[error("this node has only just been elected, or is transferring leadership; try again")]
     NotNow,
-    /// This node's disk is damaged at the given log index. It has lost that entry, or the snapshot
-    /// or on-disk tables that end there.
+    /// The entry at this index, or the snapshot or tables ending there, can't be read from disk.
     #[error(
-        "the disk of this node is damaged at entry {0}, and no other member has replaced that \
+        "this node's disk is damaged at entry {0} and has not been repaired from another member \
          yet; use another node, or restore a backup"
     )]
     Damaged(LogIndex),
-    /// The node is still reading its damaged on-disk log, and does not know yet where the intact
-    /// part ends.
-    #[error("this node is still reading its damaged journal, so nothing was changed; try again")]
+    /// The node is still reading its damaged WAL to find where the intact part ends.
+    #[error("this node is still reading its damaged WAL, so nothing was changed; try again")]
     Reading,
     /// The membership does not permit the change.
     #[error(transparent)]
     Change(#[from] ChangeError),
-    /// The setting cannot be changed in this way.
+    /// The settings change is invalid.
     #[error(transparent)]
     Setting(#[from] SettingError),
     /// The entry cannot be skipped.
     #[error("entry {index} cannot be skipped: {reason}")]
     CannotSkip {
-        /// Index of the log entry that cannot be skipped.
+        /// Index of the entry.
         index: LogIndex,
-        /// The reason, as a sentence for the operator.
+        /// Explanation for the operator.
         reason: String,
     },
-    /// The operator has asked to upgrade the service without waiting for certain nodes that are
-    /// down, but the upgrade is not possible. The string gives the reason.
+    /// The upgrade can't proceed without the given nodes, for the reason stated.
     #[error(
-        "{0}. The version changes only without nodes that are down and named, and only if all \
-         other members run the same newer program and are a majority"
+        "{0}. An upgrade can skip only nodes that are down and listed explicitly, and only if the \
+         remaining members form a majority and all run the same newer build"
     )]
     CannotRelease(String),
     /// Recovery is refused, because the group still has a majority.
     #[error(
-        "node {leader} leads, so this group has a majority and there is nothing to recover. \
-         Requests that the other nodes acknowledge would be lost. Remove the lost nodes with \
-         `hovercraft cluster remove`"
+        "node {leader} is the leader, so this group has a majority and there is nothing to \
+         recover. Requests that the other nodes acknowledge would be lost. Remove the lost nodes \
+         with `hovercraft cluster remove`"
     )]
     NotLost {
-        /// The leader that this node follows.
+        /// The current leader.
         leader: NodeId,
     },
-    /// The node runs in mode `unreplicated`, so it has no group and no log.
+    /// The node is unreplicated, so it has no group or log.
     #[error("an unreplicated node has no group")]
     Unreplicated,
-    /// The command's precondition does not hold. The string names what differs.
+    /// The command's precondition no longer holds. The string names what has changed.
     #[error(
         "{0} has changed since the command was sent, so it had no effect; check the cluster \
          before you repeat it"
     )]
     Outdated(&'static str),
-    /// An argument of the command is invalid.
+    /// An argument is invalid.
     #[error(transparent)]
     Invalid(#[from] InvalidCommand),
-    /// The state of this node rules the command out.
+    /// The node's state doesn't allow the command.
     #[error("{text}")]
     Refused {
         /// The reason code.
         reason: RefusalReason,
-        /// The reason, as a sentence for the operator.
+        /// Explanation for the operator.
         text: String,
     },
 }

@@ -1,20 +1,26 @@
-//! The earliest of a node's timers.
+//! Finding the earliest of a node's timers.
 
 use r2p2::Instant;
 
-/// The expiry time of a node's earliest timer, and a label that says what is due then.
+/// A timer's expiry, labeled for diagnostics.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Deadline(pub(crate) Instant, pub(crate) &'static str);
+pub(crate) struct Deadline {
+    pub(crate) at: Instant,
+    pub(crate) reason: &'static str,
+}
 
 impl Deadline {
-    /// A deadline that never expires, for when no timer is set.
-    pub(crate) const NEVER: Self = Self(Instant::FAR_FUTURE, "nothing");
+    pub(crate) const NEVER: Self = Self {
+        at: Instant::FAR_FUTURE,
+        reason: "nothing",
+    };
 
-    /// Returns the earlier of this deadline and `timer`, whose label is `why`.
+    /// Returns the earlier of `self` and `timer`.
     #[must_use]
-    pub(crate) fn or(self, timer: Option<Instant>, why: &'static str) -> Self {
-        timer
-            .filter(|at| *at < self.0)
-            .map_or(self, |at| Self(at, why))
+    pub(crate) fn or(self, timer: Option<Instant>, reason: &'static str) -> Self {
+        match timer {
+            Some(at) if at < self.at => Self { at, reason },
+            _ => self,
+        }
     }
 }

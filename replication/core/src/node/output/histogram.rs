@@ -1,22 +1,22 @@
-//! Distributions of durations in status reports.
+//! Latency histograms for status reports.
 
 use std::time::Duration;
 
-/// Number of buckets per power of two. A quantile is thus wrong by at most a quarter.
+/// Buckets per power of two, which bounds a quantile's error to 25%.
 const STEPS: usize = 4;
-/// Index of the last bucket. It has all durations above 2^24 µs, which is 16.8 s.
+/// Index of the overflow bucket, for durations above 2^24 µs (16.8 s).
 const LAST: usize = 23 * STEPS;
 
 /// A distribution of durations.
 ///
-/// All nodes and program versions use the same buckets, so histograms can be added and subtracted.
-/// A histogram received from the network may contain arbitrary numbers.
+/// Buckets are the same across nodes and versions, so histograms can be added and subtracted. One
+/// received from the network may contain arbitrary counts.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Histogram {
-    /// Name of the histogram, in the form `component.measurement`.
+    /// Name in the form `component.measurement`.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Number of durations in each bucket, without empty buckets at the end.
+    /// Count per bucket, omitting trailing empty buckets.
     #[prost(uint64, repeated, tag = "2")]
     counts: Vec<u64>,
     /// Sum of all durations in nanoseconds. An integer would overflow within a year.
@@ -33,17 +33,18 @@ impl Histogram {
         }
     }
 
-    /// Adds a duration in nanoseconds.
+    /// Records a duration in nanoseconds.
     #[inline]
     pub fn record(&mut self, nanos: u64) {
         self.record_many(nanos, 1);
     }
 
-    /// Adds `count` equal durations in nanoseconds.
+    /// Records a duration in nanoseconds `count` times.
     pub fn record_many(&mut self, nanos: u64, count: u8) {
         let micros = nanos.saturating_sub(1) / 1000;
         let shift = (micros | STEPS as u64).ilog2() - STEPS.ilog2();
         let bucket = (shift as usize * STEPS + (micros >> shift) as usize).min(LAST);
+
         if bucket >= self.counts.len() {
             self.counts.resize(bucket + 1, 0);
         }
@@ -51,33 +52,30 @@ impl Histogram {
         self.sum_ns += nanos as f64 * f64::from(count);
     }
 
-    /// Number of recorded durations.
+    /// Returns the number of recorded durations.
     pub fn count(&self) -> u64 {
         self.count_in(LAST + 1)
     }
 
-    /// Adds the durations of another histogram.
+    /// Merges `other` into this histogram.
     pub fn add(&mut self, other: &Self) {
-        self.counts
-            .resize(self.counts.len().max(other.counts.len()), 0);
-        self.counts
-            .iter_mut()
-            .zip(&other.counts)
-            .for_each(|(own, other)| *own = own.saturating_add(*other));
+        let len = self.counts.len().max(other.counts.len());
+        self.counts.resize(len, 0);
+        for (count, added) in self.counts.iter_mut().zip(&other.counts) {
+            *count = count.saturating_add(*added);
+        }
         self.sum_ns += other.sum_ns;
     }
 
-    /// Removes the durations that an earlier copy of this histogram had.
+    /// Subtracts an earlier copy of this histogram.
     pub fn subtract(&mut self, earlier: &Self) {
-        self.counts
-            .iter_mut()
-            .zip(&earlier.counts)
-            .for_each(|(own, other)| *own = own.saturating_sub(*other));
+        for (count, removed) in self.counts.iter_mut().zip(&earlier.counts) {
+            *count = count.saturating_sub(*removed);
+        }
         self.sum_ns -= earlier.sum_ns;
     }
 
-    /// Returns the upper bound of the bucket that contains the given quantile, which must be
-    /// between 0 and 1. `None` if the histogram is empty.
+    /// Returns the upper bound of the bucket containing `quantile` (0 to 1), or `None` if empty.
     pub fn quantile(&self, quantile: f64) -> Option<Duration> {
         let rank = ((self.count() as f64 * quantile).ceil() as u64).max(1);
         (0..=LAST)
@@ -85,7 +83,7 @@ impl Histogram {
             .map(bound)
     }
 
-    /// Number of durations up to each power of two from 4 µs to 16.8 s.
+    /// Returns the cumulative count at each power of two from 4 µs to 16.8 s.
     pub fn cumulative(&self) -> impl Iterator<Item = (Duration, u64)> {
         (STEPS..=LAST)
             .step_by(STEPS)
@@ -100,7 +98,7 @@ impl Histogram {
     }
 }
 
-/// Longest duration in a bucket.
+/// Returns a bucket's inclusive upper bound.
 fn bound(bucket: usize) -> Duration {
     let shift = (bucket / STEPS).saturating_sub(1);
     Duration::from_micros(((bucket - shift * STEPS + 1) as u64) << shift)
@@ -112,7 +110,9 @@ mod tests {
 
     fn of(nanos: impl IntoIterator<Item = u64>) -> Histogram {
         let mut histogram = Histogram::default();
-        nanos.into_iter().for_each(|nanos| histogram.record(nanos));
+        for nanos in nanos {
+            histogram.record(nanos);
+        }
         histogram
     }
 

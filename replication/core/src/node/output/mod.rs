@@ -1,5 +1,4 @@
-//! Everything that leaves a node: the [`Output`]s for its driver, which wait in the [`Outbox`], and
-//! the types of its counters, reports and errors.
+//! A node's [`Output`]s, counters, reports and errors.
 
 mod admin_request;
 mod changed_replies;

@@ -1,8 +1,7 @@
-//! The outbox: everything that leaves a node. It holds the outputs that wait for the driver,
-//! encodes messages and replies into them, and keeps the counters.
+//! The queue of outputs for the driver, along with message encoding and counters.
 //!
-//! Every other part of the node may write here. The outbox knows no other part: it is told the
-//! addresses of the members, the cluster and the packet length whenever they change.
+//! Any part may write to the outbox. It depends on none of them, so routes, the cluster id and the
+//! packet size are pushed to it when they change.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,52 +20,49 @@ use crate::id::{ClusterId, GroupId, MemberId, NodeId, Term};
 use crate::message::{Envelope, Message};
 use crate::snapshot::SnapshotStoreWork;
 
-/// Outputs of a node in the order in which the driver must carry them out.
 #[derive(Debug)]
 pub(crate) struct Outbox {
     outputs: VecDeque<Output>,
     counters: Counters,
     is_stopped: bool,
-    /// The address at which each node receives the messages of other nodes.
+    /// Peer address of each node.
     routes: BTreeMap<NodeId, Address>,
-    /// Address of the aggregator; always `None` in a mode that uses none.
+    /// Always `None` in modes without an aggregator.
     aggregator: Option<Address>,
     mode: Mode,
     group: GroupId,
     me: MemberId,
-    /// The cluster of this node, as far as it is known.
     cluster: ClusterId,
     boot_id: u64,
     process: u32,
-    /// Number of the last journal batch that this node has stored. Every message to other nodes
-    /// carries it.
+    /// Last stored WAL batch, included in every peer message.
     stored: u64,
     /// Maximum UDP payload between nodes, in bytes.
     packet_max: usize,
-    /// Key for the keyed hash that authenticates each Append sent through the aggregator, so that
-    /// the aggregator cannot alter it. `None` if the cluster has no keys.
+    /// Authenticates Appends relayed by the aggregator, so it can't alter them. `None` without
+    /// cluster keys.
     digest_key: Option<r2p2::DigestKey>,
-    /// R2P2 request id of the last message to other nodes.
+    /// R2P2 request id of the last peer message.
     rid: u16,
-    /// Whether all work for the applier is dropped, because the replica's state has diverged or is
-    /// lost.
+    /// Set while the replica's state is diverged or lost.
     withholds_work: bool,
-    /// Whether this node drops work that only sends packets to a client and has no log entry, such
-    /// as retransmitting a reply. It does so while its replicated state is not yet verified.
+    /// Set while the replica's state is unverified.
     withholds_replies: bool,
 }
 
 impl Outbox {
-    /// Creates an empty outbox that knows no addresses of nodes yet.
     pub(crate) fn new(config: &NodeConfig) -> Self {
+        let aggregator = match config.mode {
+            Mode::HovercraftPlusPlus => config.aggregator,
+            _ => None,
+        };
+
         Self {
             outputs: VecDeque::new(),
             counters: Counters::default(),
             is_stopped: false,
             routes: BTreeMap::new(),
-            aggregator: config
-                .aggregator
-                .filter(|_| config.mode == Mode::HovercraftPlusPlus),
+            aggregator,
             mode: config.mode,
             group: config.group,
             me: config.me,
@@ -82,123 +78,108 @@ impl Outbox {
         }
     }
 
-    /// The counters of the node since its start.
     pub(crate) fn counters(&self) -> &Counters {
         &self.counters
     }
 
-    /// The counters of the node, to count an event.
     pub(crate) fn counters_mut(&mut self) -> &mut Counters {
         &mut self.counters
     }
 
-    /// Whether the node has stopped, and ignores all inputs.
     pub(crate) fn is_stopped(&self) -> bool {
         self.is_stopped
     }
 
-    /// The address of each node to which this node can send.
     pub(crate) fn routes(&self) -> &BTreeMap<NodeId, Address> {
         &self.routes
     }
 
-    /// Replaces the addresses of the nodes, because the members have changed or moved.
     pub(crate) fn set_routes(&mut self, routes: &BTreeMap<NodeId, Address>) {
         self.routes.clone_from(routes);
     }
 
-    /// Address of the aggregator, if the group has one.
     pub(crate) fn aggregator(&self) -> Option<Address> {
         self.aggregator
     }
 
-    /// Sets the address of the aggregator. Modes without an aggregator ignore it.
+    /// No-op in modes without an aggregator.
     pub(crate) fn set_aggregator(&mut self, at: Option<Address>) {
-        self.aggregator = at.filter(|_| self.mode == Mode::HovercraftPlusPlus);
+        if self.mode == Mode::HovercraftPlusPlus {
+            self.aggregator = at;
+        }
     }
 
-    /// Maximum UDP payload of a datagram to other nodes, in bytes.
     pub(crate) fn packet_max(&self) -> usize {
         self.packet_max
     }
 
-    /// Sets the maximum UDP payload of later datagrams to other nodes, in bytes.
     pub(crate) fn set_packet_max(&mut self, packet_max: usize) {
         self.packet_max = packet_max;
     }
 
-    /// Returns the cluster of this node, as far as it is known.
     pub(crate) fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// Sets the cluster id that all later messages and replies carry.
     pub(crate) fn set_cluster(&mut self, cluster: ClusterId) {
         self.cluster = cluster;
     }
 
-    /// Sets the number of the last stored journal batch, which all later messages to other nodes
-    /// carry.
     pub(crate) fn set_stored(&mut self, number: u64) {
         self.stored = number;
     }
 
-    /// Removes and returns the next output.
     pub(crate) fn pop(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// Appends an output to the queue for the driver.
     pub(crate) fn push(&mut self, output: Output) {
         self.outputs.push_back(output);
     }
 
-    /// Stops the node: drops all waiting outputs, and tells the driver the reason.
+    /// Stops the node, discarding all queued outputs.
     pub(crate) fn stop(&mut self, reason: StopReason) {
         self.is_stopped = true;
         self.outputs.clear();
         self.push(Output::Stop(reason));
     }
 
-    /// Queues `work` for the applier, which executes committed entries. The work is dropped while
-    /// the node suspends execution, for example because its state has diverged.
+    /// Queues `work` for the applier, unless it is being withheld.
     #[inline(always)]
     pub(crate) fn apply(&mut self, work: Work) {
-        if !(guard!("work-for-diverged-state", self.withholds_work)
-            || guard!(
-                "reply-from-unverified-replay",
-                self.withholds_replies && work.is_optional()
-            ))
-        {
-            self.push(Output::Apply(work));
+        if guard!("work-for-diverged-state", self.withholds_work) {
+            return;
         }
+        if guard!(
+            "reply-from-unverified-replay",
+            self.withholds_replies && work.is_optional()
+        ) {
+            return;
+        }
+        self.push(Output::Apply(work));
     }
 
-    /// Whether [`Self::apply`] drops any work at present.
+    /// Whether [`Self::apply`] is dropping any work.
     pub(crate) fn is_withholding(&self) -> bool {
         self.withholds_work || self.withholds_replies
     }
 
-    /// Sets whether committed entries and other work for the state machine are dropped instead of
-    /// executed. This is used when this replica's state has diverged from the others. Clients then
-    /// retransmit, and get their replies from another node.
+    /// Sets whether to drop all applier work. Clients retransmit and get replies from another node.
     pub(crate) fn withhold_work(&mut self, withholds: bool) {
         self.withholds_work = withholds;
     }
 
-    /// Sets whether this node drops work that answers clients outside the log, such as reads served
-    /// from its local state. After a restart, the node must drop such work until its state has been
-    /// verified. The affected clients retransmit their requests.
+    /// Sets whether to drop work that answers clients outside the log, such as direct reads and
+    /// resent replies. Clients retransmit.
     pub(crate) fn withhold_replies(&mut self, withholds: bool) {
         self.withholds_replies = withholds;
     }
 
-    /// Gives work to the snapshot store.
     pub(crate) fn snapshot_store(&mut self, work: SnapshotStoreWork) {
         self.push(Output::SnapshotStore(work));
     }
 
-    /// Sends a message to one node. If its address is unknown, the message is counted and dropped.
+    /// Sends a message to a node, or counts and drops it if there is no route.
     pub(crate) fn send(&mut self, to: NodeId, term: Term, message: &Message) {
         match self.routes.get(&to) {
             Some(&at) => self.send_to(Destination::Peer { node: to, at }, term, message),
@@ -206,21 +187,17 @@ impl Outbox {
         }
     }
 
-    /// Sends a message to the aggregator, if the group has one.
     pub(crate) fn send_to_aggregator(&mut self, term: Term, message: &Message) {
         if let Some(at) = self.aggregator {
             self.send_to(Destination::Aggregator { at }, term, message);
         }
     }
 
-    /// Sends a message to an explicit destination: the group, or an address that need not belong to
-    /// a member.
     pub(crate) fn send_to(&mut self, to: Destination, term: Term, message: &Message) {
         self.write(to, term, message, self.packet_max);
     }
 
-    /// Sends `message` as a single datagram, without splitting it, however long it is. The Raft
-    /// term in its header is 0.
+    /// Sends `message` with term 0 as a single datagram, regardless of its size.
     pub(crate) fn send_whole(&mut self, to: Destination, message: &Message) {
         self.write(to, 0, message, usize::MAX);
     }
@@ -236,9 +213,12 @@ impl Outbox {
             process: self.process,
         };
         self.rid = self.rid.wrapping_add(1);
-        let key = self
-            .digest_key
-            .filter(|_| matches!(message, Message::Append(append) if append.arm != 0));
+
+        // The digest affects the header length, so reserve space for it before encoding.
+        let key = match message {
+            Message::Append(append) if append.arm != 0 => self.digest_key,
+            _ => None,
+        };
         let mut extensions = Extensions {
             digest: key.map(|_| Digest(0)),
             ..Extensions::default()
@@ -246,34 +226,33 @@ impl Outbox {
         let header_len = extensions.header_len();
         let mut packet = message.emit_behind(header_len, &envelope);
         extensions.digest = key.map(|key| r2p2::digest(&key, None, &packet[header_len..]));
-        let kind = MessageType::RaftMessage;
-        let policy = Policy::Fixed;
-        let rid = self.rid;
-        let outputs = &mut self.outputs;
+
         if packet.len() <= packet_max {
-            Header {
-                kind,
-                policy,
+            let header = Header {
+                kind: MessageType::RaftMessage,
+                policy: Policy::Fixed,
                 first: true,
                 last: true,
-                rid,
+                rid: self.rid,
                 order: 1,
                 extensions,
-            }
-            .emit(&mut packet);
-            return outputs.push_back(Output::Peers {
+            };
+            header.emit(&mut packet);
+            self.outputs.push_back(Output::Peers {
                 to,
                 packet: packet.into(),
             });
+            return;
         }
+
         let head = MessageHead {
-            kind,
-            policy,
-            rid,
+            kind: MessageType::RaftMessage,
+            policy: Policy::Fixed,
+            rid: self.rid,
             extensions,
         };
         let written = write_packets(&head, &packet[header_len..], packet_max, &mut |packet| {
-            outputs.push_back(Output::Peers { to, packet });
+            self.outputs.push_back(Output::Peers { to, packet });
         });
         verify!(
             written.is_ok(),
@@ -281,25 +260,26 @@ impl Outbox {
         );
     }
 
-    /// Sends a datagram to a client, gateway or router.
     pub(crate) fn send_to_client(&mut self, to: Address, packet: Bytes) {
         self.push(Output::Client { to, packet });
     }
 
-    /// Answers the request `rid` of a client.
     pub(crate) fn respond(&mut self, to: Address, rid: u16, extensions: Extensions, body: &[u8]) {
         let cluster = self.cluster.is_complete().then_some(self.cluster.0);
         let extensions = Extensions {
             cluster,
             ..extensions
         };
+
         let written = write_response(rid, extensions, body, BASE_PACKET_MAX, &mut |packet| {
             self.outputs.push_back(Output::Client { to, packet });
         });
-        verify!(written.is_ok(), "the node itself writes only short replies");
+        verify!(
+            written.is_ok(),
+            "the node's own replies fit in an R2P2 message"
+        );
     }
 
-    /// Answers a request about the node or its group.
     pub(crate) fn respond_to_admin(&mut self, request: &AdminRequest, epoch: u64, body: &[u8]) {
         let to = request.from;
         let packet_max = self.packet_max.min(BASE_PACKET_MAX);
@@ -308,15 +288,14 @@ impl Outbox {
         });
     }
 
-    /// Checks that an `Output::Stop` is queued only if the node has stopped, and that it is then
-    /// the first output in the queue.
+    /// Checks that an `Output::Stop` is only ever first in the queue of a stopped node.
     pub(crate) fn check(&self) -> Result<(), String> {
         let stop = self
             .outputs
             .iter()
             .position(|output| matches!(output, Output::Stop(_)));
         invariant!(
-            stop.is_none() || self.is_stopped && stop == Some(0),
+            stop.is_none() || (self.is_stopped && stop == Some(0)),
             "output {stop:?} tells the driver to stop"
         );
         Ok(())
@@ -339,7 +318,9 @@ mod tests {
     #[test]
     fn a_message_to_a_node_without_an_address_is_counted_and_dropped() {
         let mut parts = Parts::new(|_| {});
-        (3..=4).for_each(|to| parts.out.send(NodeId(to), 1, &Message::TimeoutNow));
+        for to in 3..=4 {
+            parts.out.send(NodeId(to), 1, &Message::TimeoutNow);
+        }
         assert_eq!(parts.sent(), [(To::Member(3), Message::TimeoutNow)]);
         assert_eq!(parts.out.counters().peer_messages_without_address, 1);
     }
@@ -363,6 +344,7 @@ mod tests {
         let [Output::Peers { packet, .. }] = &parts.outputs()[..] else {
             panic!("the probe is split")
         };
+
         for (packet_max, packets) in [(packet.len(), 1), (packet.len() - 1, 2)] {
             parts.out.set_packet_max(packet_max);
             parts.out.send_to(Destination::Group, 0, &message);

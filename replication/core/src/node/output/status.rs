@@ -1,9 +1,8 @@
-//! The report of a node about itself (`hovercraft status`), and the definition of "ready".
+//! The status report behind `hovercraft status`, and the definition of *ready*.
 //!
-//! A node is ready if its current process may vote and has the committed data
-//! (docs/internals/protocol/membership.md#membership). That is, it has no reason to be
-//! [`NotReady`], and its execution lags behind the commit index by at most [`LAG_MAX`]. Every
-//! command, probe and notification that says "ready" uses this definition.
+//! A node is ready if no [`NotReady`] reason applies and its execution lags the commit index by at
+//! most [`LAG_MAX`]. All commands, probes and notifications share this definition. See
+//! docs/internals/protocol/membership.md#membership.
 
 use std::fmt;
 use std::time::Duration;
@@ -15,40 +14,40 @@ use crate::config::Program;
 use crate::id::{LogIndex, MemberId, NodeId};
 use crate::membership::{MemberRole, Membership};
 
-/// Maximum time by which a node's execution may lag behind the commit index while it counts as
-/// ready. Heartbeats come every few milliseconds, but a busy machine may delay them.
+/// How far execution may lag behind the commit index on a ready node.
+///
+/// Heartbeats arrive every few milliseconds, but a busy machine can delay them.
 pub const LAG_MAX: Duration = Duration::from_secs(1);
 
-/// Time for which a node may execute none of its waiting work and still count as
-/// [serving](StatusReport::is_serving). Overloaded disks stall for a second or two.
+/// How long execution may stall on a node that counts as [serving](StatusReport::is_serving).
+///
+/// Overloaded disks can stall for a second or two.
 pub const STALL_MAX: Duration = Duration::from_secs(5);
 
-/// A node's report about itself. It is sent as protobuf, because it is rare, structured, and read
-/// by programs of other versions.
+/// A node's status.
+///
+/// Encoded as protobuf because it is infrequent, structured and read by other versions.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct StatusReport {
     /// Node id.
     #[prost(uint32, tag = "1")]
     pub node: u32,
-    /// Incarnation of the node: the generation number of its storage. A node that has lost its
-    /// storage rejoins with the next one.
+    /// Incremented each time the node loses its storage and rejoins.
     #[prost(uint32, tag = "2")]
     pub incarnation: u32,
-    /// Name of the replication mode, such as `raft` or `hovercraft`.
+    /// Replication mode, such as `raft` or `hovercraft`.
     #[prost(string, tag = "3")]
     pub mode: String,
-    /// Maximum length of a datagram to other nodes in bytes, without the overhead of encryption and
-    /// authentication.
+    /// Maximum size of a datagram to other nodes in bytes, excluding seal overhead.
     #[prost(uint64, tag = "50")]
     pub packet_max: u64,
-    /// Role in the current term: `leader`, `follower`, `candidate` or `unreplicated`. A node that
-    /// is not yet a member of any cluster is [`waiting`](Self::is_waiting).
+    /// One of `leader`, `follower`, `candidate`, `unreplicated` or [`waiting`](Self::is_waiting).
     #[prost(string, tag = "4")]
     pub role: String,
     /// Current term.
     #[prost(uint64, tag = "5")]
     pub term: u64,
-    /// Node id of the leader; 0 if none is known.
+    /// Node id of the leader, or 0 if unknown.
     #[prost(uint32, tag = "6")]
     pub leader: u32,
     /// First index in the log.
@@ -63,247 +62,239 @@ pub struct StatusReport {
     /// Applied index.
     #[prost(uint64, tag = "10")]
     pub applied: u64,
-    /// Number of received requests that no log entry names yet (the unordered set).
+    /// Number of received requests without a log entry.
     #[prost(uint64, tag = "11")]
     pub unordered: u64,
-    /// Number of requests that wait to be ordered, on the leader.
+    /// Number of requests queued for ordering. Leader only.
     #[prost(uint64, tag = "12")]
     pub pending: u64,
-    /// Number of request bodies that this node needs and has not received.
+    /// Number of missing request bodies.
     #[prost(uint64, tag = "13")]
     pub missing: u64,
-    /// The state of each follower. Empty unless this node is the leader.
+    /// Progress of each follower. Leader only.
     #[prost(message, repeated, tag = "14")]
     pub peers: Vec<PeerStatus>,
-    /// The node's counters, each with its name and value.
+    /// Counter names and values.
     #[prost(message, repeated, tag = "15")]
     pub counters: Vec<CounterValue>,
-    /// Distributions of durations since the node started.
+    /// Latency histograms since startup.
     #[prost(message, repeated, tag = "60")]
     pub histograms: Vec<Histogram>,
-    /// Node ids of the voters in the latest committed membership. Empty for an unreplicated node.
+    /// Node ids of the voters in the latest committed membership. Empty if unreplicated.
     #[prost(uint32, repeated, tag = "61")]
     pub voters: Vec<u32>,
-    /// The durability policy: what an acknowledged entry survives.
+    /// Durability policy.
     #[prost(string, tag = "16")]
     pub durability: String,
-    /// Name of the service.
+    /// Service name.
     #[prost(string, tag = "17")]
     pub service: String,
-    /// Id of the group.
+    /// Group id.
     #[prost(uint32, tag = "18")]
     pub group: u32,
     /// Hash of the replicated state at `applied`, if the service computes one.
     #[prost(uint64, optional, tag = "19")]
     pub state_hash: Option<u64>,
-    /// Epoch of the latest committed membership in the log.
+    /// Epoch of the latest committed membership.
     #[prost(uint64, tag = "30")]
     pub epoch: u64,
-    /// The last change of leaders, as this node has seen it.
+    /// The last leader change that this node observed.
     #[prost(message, optional, tag = "31")]
     pub election: Option<ElectionStatus>,
-    /// The cluster to which the node belongs; 0 if it does not know it yet.
+    /// Cluster id, or 0 if not yet known.
     #[prost(fixed64, tag = "32")]
     pub cluster: u64,
-    /// The committed settings that operators can change.
+    /// Committed values of the settings that operators can change.
     #[prost(message, repeated, tag = "33")]
     pub settings: Vec<CounterValue>,
-    /// Indexes of the log entries that an operator has told all nodes to skip.
+    /// Indexes of the entries that an operator has skipped.
     #[prost(uint64, repeated, tag = "34")]
     pub skipped: Vec<u64>,
-    /// Numbers of the revoked client keys.
+    /// Revoked client keys.
     #[prost(fixed32, repeated, tag = "80")]
     pub revoked: Vec<u32>,
-    /// Index of the entry at which the service has panicked on this node, if any. The node has
-    /// executed nothing since.
+    /// Index of the entry on which the service panicked, halting execution.
     #[prost(uint64, optional, tag = "35")]
     pub halted: Option<u64>,
-    /// Position of the operation that panicked within the entry `halted`. It is 0 unless that entry
-    /// is a bundle of several operations.
+    /// Position of the panicking operation if the `halted` entry is a bundle, otherwise 0.
     #[prost(uint32, tag = "141")]
     pub halted_position: u32,
-    /// The log index at which this replica's state differs from that of a majority, if any. The
-    /// replica answers no client until it has a fresh state.
+    /// Index at which this replica diverged from the majority. It serves no clients until repaired.
     #[prost(uint64, optional, tag = "70")]
     pub diverged_at: Option<u64>,
-    /// The disk space that this node lacks, if any, and the consequence.
+    /// Disk space shortage, if any.
     #[prost(message, optional, tag = "161")]
     pub missing_room: Option<MissingRoom>,
-    /// The committed quota, and how much of it this node's tables use.
+    /// The committed quota and this node's usage.
     #[prost(message, optional, tag = "180")]
     pub quota: Option<QuotaStatus>,
-    /// Whether this replica's state has diverged, but is not being repaired because the majority
-    /// runs a different program. While this is set, it is not safe to stop any node.
+    /// Whether repair of a diverged state is on hold because the majority runs a different build.
+    /// No node is safe to stop while this is set.
     #[prost(bool, tag = "75")]
     pub is_repair_held: bool,
-    /// Whether a majority has confirmed the state of this replica since the process started.
+    /// Whether a majority has confirmed this replica's state since startup.
     #[prost(bool, tag = "76")]
     pub is_compared: bool,
-    /// Log index at which the replicas' states begin to differ. Set only if no majority of replicas
-    /// has the same state.
+    /// Index from which the replicas differ, if no state has a majority.
     #[prost(uint64, optional, tag = "71")]
     pub disputed_at: Option<u64>,
-    /// The last index at which a majority had the same state as this replica.
+    /// Last index at which a majority had the same state as this replica.
     #[prost(uint64, tag = "72")]
     pub confirmed: u64,
-    /// The last difference between this replica's state and that of others since the process
-    /// started, even if it was repaired.
+    /// The last divergence since startup, even if it was repaired.
     #[prost(message, optional, tag = "73")]
     pub difference: Option<Difference>,
-    /// Number that distinguishes the node's executable from other builds with the same service
-    /// version. See [`NodeConfig::build`](crate::NodeConfig::build).
+    /// Identifies the [build](crate::NodeConfig::build) among those with the same service version.
     #[prost(fixed64, tag = "74")]
     pub build: u64,
-    /// Lag of this node's execution in microseconds: it has executed everything that was committed
-    /// this long ago. Absent if it has not caught up since its start.
+    /// Execution lag in microseconds. `None` if the node hasn't caught up since startup.
     #[prost(uint64, optional, tag = "40")]
     pub behind_us: Option<u64>,
-    /// Why the node is not ready: for example, it has no vote yet, knows no leader, or its state
-    /// has diverged. Absent if there is no such reason. Lag in execution is not reported here, but
-    /// in `behind_us`.
+    /// Why the node isn't ready, not counting the lag in `behind_us`.
     #[prost(string, optional, tag = "41")]
     pub not_ready: Option<String>,
-    /// Whether the log has a membership or settings that are not committed yet.
+    /// Whether a membership or settings change is uncommitted.
     #[prost(bool, tag = "42")]
     pub is_changing: bool,
-    /// Ids of the nodes that have lost their state and are [expected to
-    /// rejoin](crate::Membership::awaited) as new members.
+    /// Nodes that lost their state and are [expected to rejoin](crate::Membership::awaited).
     #[prost(uint32, repeated, tag = "43")]
     pub awaited: Vec<u32>,
-    /// Seconds by which this node's system clock has jumped; negative for a jump backwards. Present
-    /// only while the node refuses to accept the new time of day.
+    /// Unaccepted jump of the local wall clock in seconds, negative if backwards.
     #[prost(sint64, optional, tag = "110")]
     pub clock_jump_s: Option<i64>,
-    /// Seconds by which the median of the members' clocks is ahead of the cluster's agreed time of
-    /// day; negative if it is behind. Present only on a leader that refuses to adjust the agreed
-    /// time to that median.
+    /// Seconds by which the median of the members' clocks is ahead of the agreed time, if the
+    /// leader refuses to follow it.
     #[prost(sint64, optional, tag = "111")]
     pub median_jump_s: Option<i64>,
-    /// Offset in seconds of the cluster's agreed time of day from this node's wall clock; positive
-    /// if the agreed time is ahead. The agreed time comes from the log entries that this node has
-    /// executed. Absent if the node knows no agreed time.
+    /// Seconds by which the agreed time, as of the applied entries, is ahead of the local wall
+    /// clock. `None` if there is no agreed time yet.
     #[prost(sint64, optional, tag = "112")]
     pub agreed_ahead_s: Option<i64>,
-    /// Version of the service in this node's program.
+    /// Service version of this build.
     #[prost(uint32, tag = "130")]
     pub program_version: u32,
-    /// Fingerprint of the name, the version and the schemas of the service in this node's program.
+    /// Fingerprint of the service name, version and schemas in this build.
     #[prost(fixed64, tag = "131")]
     pub program_fingerprint: u64,
-    /// Version of the service in the committed settings; 0 if the node knows none yet.
+    /// Active service version according to the committed settings, or 0 if unknown.
     #[prost(uint32, tag = "132")]
     pub version_in_force: u32,
-    /// Index of the last log entry that changed the version of the service, or of HovercRaft's
-    /// message and file formats. 0 if no entry has.
+    /// Index of the last entry that changed the service version or the format, or 0.
     #[prost(uint64, tag = "133")]
     pub version_since: u64,
-    /// Whether an operator has put the next change of the service version on hold.
+    /// Whether an operator has put upgrades on hold.
     #[prost(bool, tag = "134")]
     pub is_upgrade_held: bool,
-    /// Whether the node still needs the previous version of the service: it has not executed the
-    /// version change, or it is durable and has no snapshot from after the change.
+    /// Whether the node still needs the previous service version, because it hasn't applied the
+    /// upgrade or is durable and has no later snapshot.
     #[prost(bool, tag = "135")]
     pub needs_previous_version: bool,
-    /// Why the service version does not change although a member runs a newer program. Only a
-    /// leader reports this.
+    /// Why the upgrade is blocked although a member runs a newer build. Leader only.
     #[prost(string, optional, tag = "136")]
     pub upgrade_waits: Option<String>,
-    /// Describes a stored key-value pair that the cluster's active service version cannot decode,
-    /// and why decoding fails. A newer program wrote the pair before the cluster had finished
-    /// upgrading. Absent if there is no such pair.
+    /// Describes a row that the active version can't decode, because a newer build wrote it before
+    /// the upgrade completed.
     #[prost(string, optional, tag = "162")]
     pub premature_pair: Option<String>,
-    /// Number of the latest [format](crate::Format) that this node's program knows.
+    /// Newest [format](crate::Format) that this build supports.
     #[prost(uint32, tag = "137")]
     pub program_format: u32,
-    /// Version number of the data layouts that the cluster currently uses, according to its
-    /// committed settings.
+    /// Active format according to the committed settings.
     #[prost(uint32, tag = "138")]
     pub format_in_force: u32,
-    /// Whether the group is overloaded. Only a leader or an unreplicated node knows. An overload
-    /// makes no node [unready](Self::unready).
+    /// Whether the group is overloaded, as reported by a leader or unreplicated node. This doesn't
+    /// affect [readiness](Self::unready).
     #[prost(bool, tag = "142")]
     pub is_overloaded: bool,
-    /// How long work has recently waited on this node.
+    /// Recent queueing delays.
     #[prost(message, required, tag = "143")]
     pub waits: Waits,
-    /// Whether this node executes the requests of a working cluster: its state is intact, its
-    /// leader has committed an entry, it has caught up since its start, and it has not stalled for
-    /// [`STALL_MAX`]. Unlike a ready node, it may lag and needs no vote.
+    /// Whether the node is executing requests for a working cluster.
+    ///
+    /// This requires that its state is intact, its leader has committed an entry, it has caught up
+    /// since startup, and it hasn't stalled for [`STALL_MAX`]. Unlike a ready node, it may lag and
+    /// needn't be a voter.
     #[prost(bool, tag = "144")]
     pub is_serving: bool,
-    /// Microseconds for which entries or requests have been waiting without any being executed.
+    /// Microseconds for which work has been pending without any progress.
     #[prost(uint64, tag = "145")]
     pub stalled_us: u64,
-    /// What this node must fetch from another member before it can vote again.
+    /// Data that must be repaired before the node can vote again.
     #[prost(message, optional, tag = "146")]
     pub damage: Option<Damage>,
-    /// The random boot id of a process that has no data and waits to become a member.
-    /// `cluster init` identifies the process by it.
+    /// Boot id of a waiting process, by which `cluster init` identifies it.
     #[prost(fixed64, optional, tag = "150")]
     pub boot_id: Option<u64>,
-    /// Whether this node, while it waits to become a member, currently gets replies from a node
-    /// that already stores the cluster's data.
+    /// Whether a waiting process currently hears from a node that has cluster data.
     #[prost(bool, tag = "151")]
     pub hears_data: bool,
-    /// Whether this process, which waits to become a member, has ever had a reply from a node that
-    /// already stores cluster data.
+    /// Whether a waiting process has ever heard from a node that has cluster data.
     #[prost(bool, tag = "152")]
     pub has_heard_data: bool,
 }
 
 impl StatusReport {
-    /// Value of `role` for a node that is not yet a member of any cluster.
+    /// The `role` of a node that isn't a member of any cluster yet.
     pub const WAITING: &str = "waiting";
 
-    /// Whether the node is not a member yet, and waits until it is added or a cluster begins. It
-    /// then has no log, and [`Self::unready`] says what it waits for.
+    /// Whether the node is waiting to be added to a cluster, or for one to be initialized.
+    ///
+    /// Such a node has no log, and [`Self::unready`] explains what it is waiting for.
     pub fn is_waiting(&self) -> bool {
         self.role == Self::WAITING
     }
 
-    /// Whether the service has failed on this node at the entry that changes its version. An
-    /// operator cannot skip that entry.
+    /// Whether the service panicked on the entry that changes its version, which can't be skipped.
     pub fn has_upgrade_failed(&self) -> bool {
         self.halted == Some(self.version_since)
     }
 
-    /// Whether the node has seen a clock jump that it will not accept until an operator confirms
-    /// the time. The jump is in its own clock, or in the median of the members' clocks.
+    /// Whether a jump of the local or median clock is waiting for an operator's confirmation.
     pub fn refuses_clock(&self) -> bool {
         self.clock_jump_s.or(self.median_jump_s).is_some()
     }
 
-    /// Returns the reason why the node is not ready, or `None` if it is ready. A ready node is a
-    /// voter or permanent learner, knows a leader, and has intact state. It also executes committed
-    /// entries with little lag. An unreplicated node is always ready.
+    /// Returns why the node isn't ready, or `None` if it is.
+    ///
+    /// A ready node is a voter or permanent learner with intact state, a known leader and little
+    /// execution lag. An unreplicated node is always ready.
     pub fn unready(&self) -> Option<String> {
-        match (self.leader, self.behind_us) {
-            _ if self.role == "unreplicated" => None,
-            _ if self.not_ready.is_some() => self.not_ready.clone(),
-            // During an upgrade, nodes with an earlier program report no reason.
-            _ if self.diverged_at.is_some() => Some(NotReady::Diverged.to_string()),
-            (0, _) => Some(NotReady::NoLeader.to_string()),
-            (_, None) => Some(format!(
+        if self.role == "unreplicated" {
+            return None;
+        }
+        if let Some(reason) = &self.not_ready {
+            return Some(reason.clone());
+        }
+
+        // Older builds don't set `not_ready`, which matters during an upgrade.
+        if self.diverged_at.is_some() {
+            return Some(NotReady::Diverged.to_string());
+        }
+        if self.leader == 0 {
+            return Some(NotReady::NoLeader.to_string());
+        }
+
+        match self.behind_us {
+            None => Some(format!(
                 "it has not caught up since its start, and is at entry {}",
                 self.applied
             )),
-            (_, Some(behind)) if Duration::from_micros(behind) > LAG_MAX => Some(format!(
+            Some(micros) if Duration::from_micros(micros) > LAG_MAX => Some(format!(
                 "it is {:.1} s behind the leader",
-                behind as f64 / 1e6
+                micros as f64 / 1e6
             )),
-            (_, Some(_)) => None,
+            Some(_) => None,
         }
     }
 }
 
-/// The quota and its usage (docs/internals/protocol/upgrades.md#quota).
+/// The storage quota and its usage. See docs/internals/protocol/upgrades.md#quota.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct QuotaStatus {
     /// The quota in bytes.
     #[prost(uint64, tag = "1")]
     pub bytes: u64,
-    /// Bytes that count against the quota; 0 for a service without tables.
+    /// Bytes counted against the quota. 0 for a service without tables.
     #[prost(uint64, tag = "2")]
     pub used: u64,
     /// Whether an operator has set the quota.
@@ -311,20 +302,19 @@ pub struct QuotaStatus {
     pub is_explicit: bool,
 }
 
-/// The disk space that a node lacks, and the consequence
-/// (docs/internals/protocol/snapshots.md#disk-space).
+/// A shortage of disk space. See docs/internals/protocol/snapshots.md#disk-space.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct MissingRoom {
-    /// Lower bound on the disk space that is missing, in bytes.
+    /// Minimum number of additional bytes needed.
     #[prost(uint64, tag = "1")]
     pub bytes: u64,
-    /// The consequence of the missing disk space, as a clause about the node.
+    /// The consequence, phrased as a clause about the node.
     #[prost(string, tag = "2")]
     pub effect: String,
 }
 
 impl MissingRoom {
-    /// Describes the most serious shortage, given the bytes that are missing for each purpose.
+    /// Returns the most serious shortage, given the bytes missing for each purpose.
     pub(crate) fn find(to_receive: u64, to_save: u64, for_others: u64) -> Option<Self> {
         let shortages = [
             (to_receive, "it cannot receive the snapshot that it needs"),
@@ -342,48 +332,44 @@ impl MissingRoom {
     }
 }
 
-/// Mean waits on one node during a quarter of a second, in microseconds.
+/// Mean queueing delays over a quarter of a second, in microseconds.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Waits {
     /// From the arrival of a client's datagram until the node reads it.
     #[prost(uint32, tag = "1")]
     pub socket_us: u32,
-    /// From appending an entry until it is persisted. After a stall, the length of that stall.
+    /// From appending an entry until it is persisted. After a stall, the stall's duration.
     #[prost(uint32, tag = "2")]
     pub disk_us: u32,
-    /// From handing an entry to the service until it is executed.
+    /// From dispatching an entry until it is executed.
     #[prost(uint32, tag = "3")]
     pub service_us: u32,
 }
 
-/// Data that a node cannot read from its disk (docs/internals/protocol/restart.md).
+/// Data that a node can't read from its disk.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Damage {
     /// Index of the lost entry, or of the last entry in the lost state.
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// Whether the node has lost its state (a snapshot or tables), rather than a log entry.
+    /// Whether a snapshot or tables are lost, as opposed to a log entry.
     #[prost(bool, tag = "2")]
     pub is_state: bool,
 }
 
-/// The extent and the cause of a difference between the states of replicas. Its `Display` text also
-/// says what the operator should do.
+/// The extent and cause of a divergence between replicas. Its `Display` output includes the remedy.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Difference {
-    /// Index of the first log entry whose reply to the client may be wrong, because the states of
-    /// the replicas differ.
+    /// Index of the first entry whose reply may be wrong.
     #[prost(uint64, tag = "1")]
     pub affected_from: u64,
-    /// A sentence for the operator, present if the replicas whose states differ also run different
-    /// programs. It names the programs, and says what is wrong with the upgrade.
+    /// Explanation for the operator, if the replicas run different builds.
     #[prost(string, optional, tag = "2")]
     pub upgrade: Option<String>,
 }
 
 impl Difference {
-    /// Creates the report of a state divergence that no upgrade explains, because the replicas run
-    /// the same program. `affected_from` is the first log index that may be affected.
+    /// A divergence between replicas that run the same build.
     pub(crate) fn unexplained(affected_from: LogIndex) -> Self {
         Self {
             affected_from,
@@ -391,22 +377,20 @@ impl Difference {
         }
     }
 
-    /// Creates the report that the states of the nodes `one` and `two` have diverged, and that an
-    /// upgrade is the cause, because they run different programs. `affected_from` is the first log
-    /// index that may be affected.
+    /// A divergence between replicas that run different builds.
     pub(crate) fn by_upgrade(
         affected_from: LogIndex,
-        one: (NodeId, Program),
-        two: (NodeId, Program),
+        (node, build): (NodeId, Program),
+        (other_node, other_build): (NodeId, Program),
     ) -> Self {
-        let fault = if one.1.version == two.1.version {
+        let fault = if build.version == other_build.version {
             "without a higher `VERSION`"
         } else {
-            "before the new version is in force"
+            "before the new version is active"
         };
         let upgrade = format!(
-            "{} runs {} and {} runs {}: the upgrade changes the behaviour of the service {fault}",
-            one.0, one.1, two.0, two.1
+            "{node} runs {build} and {other_node} runs {other_build}: the upgrade changes the \
+             behaviour of the service {fault}"
         );
         Self {
             affected_from,
@@ -414,38 +398,34 @@ impl Difference {
         }
     }
 
-    /// Creates a record of a state divergence that this node had already detected before its
-    /// restart. In that divergence, this replica's state differs from that of a majority of
-    /// replicas, which run a different executable.
+    /// A divergence from a majority on another build, first detected before the restart.
     pub(crate) fn before_restart(affected_from: LogIndex) -> Self {
         let upgrade =
-            "the replay has given the state that differed from a majority with another program";
+            "the replay reproduced a state that differed from a majority running another build";
         Self {
             affected_from,
             upgrade: Some(upgrade.to_owned()),
         }
     }
 
-    /// The remedy for the operator.
+    /// Returns what the operator should do.
     pub fn remedy(&self) -> &'static str {
         if self.upgrade.is_some() {
-            "Stop the upgrade, and start the previous program on all nodes. The new program must \
-             create the same initial state. For new behaviour it needs a higher `VERSION`, and \
-             must keep the old behaviour while `Context::version` is the old version"
+            "Stop the upgrade and restart all nodes with the previous build. The new build must \
+             create the same initial state. New behaviour needs a higher `VERSION`, and the old \
+             behaviour must be kept while `Context::version` is the old version"
         } else {
-            "Check that all nodes create the same initial state. Test with `sim swarm` whether the \
-             service is deterministic, and check the memory of the machine"
+            "Check that all nodes create the same initial state, test the service for determinism \
+             with `sim swarm`, and check the machine's memory"
         }
     }
 
-    /// Describes this difference between replicas' states: its cause, if known, and the first log
-    /// entry whose reply may be affected.
+    /// Describes the cause, if known, and the first entry affected.
     pub fn summary(&self) -> String {
-        match (&self.upgrade, self.affected_from) {
-            (Some(upgrade), from) => {
-                format!("{upgrade}. Replies from entry {from} on may be affected")
-            }
-            (None, from) => format!("Replies from entry {from} on may be affected"),
+        let from = self.affected_from;
+        match &self.upgrade {
+            Some(upgrade) => format!("{upgrade}. Replies from entry {from} on may be affected"),
+            None => format!("Replies from entry {from} on may be affected"),
         }
     }
 }
@@ -456,26 +436,24 @@ impl fmt::Display for Difference {
     }
 }
 
-/// The last change of leaders. All times are nanoseconds before the report.
+/// Timing of the last leader change, in nanoseconds before the report.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ElectionStatus {
-    /// Nanoseconds since this node last suspected that its leader had failed; absent if it never
-    /// did.
+    /// When this node last suspected its leader, if ever.
     #[prost(uint64, optional, tag = "1")]
     pub suspected_ns_ago: Option<u64>,
-    /// Why this node last suspected that its leader had failed: `connection ended`, `silence` or
-    /// `asked to`.
+    /// The reason for that suspicion: `connection ended`, `silence` or `asked to`.
     #[prost(string, tag = "2")]
     pub suspected_because: String,
-    /// When this node was elected; absent if it does not lead.
+    /// When this node was elected. Leader only.
     #[prost(uint64, optional, tag = "3")]
     pub elected_ns_ago: Option<u64>,
-    /// Nanoseconds since this leader committed the first entry of its term.
+    /// When this leader committed the first entry of its term.
     #[prost(uint64, optional, tag = "4")]
     pub committed_ns_ago: Option<u64>,
 }
 
-/// A follower, as its leader sees it.
+/// The leader's view of a follower.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct PeerStatus {
     /// Node id.
@@ -484,50 +462,47 @@ pub struct PeerStatus {
     /// Highest index up to which the follower's log is known to match.
     #[prost(uint64, tag = "2")]
     pub matched: u64,
-    /// Highest index that the follower has reported applied.
+    /// Highest index that the follower has reported as applied.
     #[prost(uint64, tag = "3")]
     pub applied: u64,
-    /// Whether the leader has sent its whole log to the follower. All such followers get new
-    /// entries in one shared Append message.
+    /// Whether the follower has been sent the whole log, and so receives the shared Append.
     #[prost(bool, tag = "4")]
     pub in_step: bool,
-    /// Whether the follower needs entries that the log no longer has.
+    /// Whether the follower needs entries that have been compacted.
     #[prost(bool, tag = "5")]
     pub needs_snapshot: bool,
-    /// Number of entries for which the follower was chosen to reply to the client, and that it has
-    /// not yet reported as applied.
+    /// Entries assigned to the follower as replier that it hasn't reported as applied.
     #[prost(uint64, tag = "6")]
     pub owed: u64,
-    /// Whether the follower gets unicast copies, because the leader's multicast does not reach it.
+    /// Whether the follower gets unicast copies because multicast doesn't reach it.
     #[prost(bool, tag = "50")]
     pub without_multicast: bool,
-    /// Microseconds since the follower's last acknowledgement; absent if there was none in this
-    /// term.
+    /// Microseconds since the follower's last acknowledgement in this term.
     #[prost(uint64, optional, tag = "7")]
     pub heard_us_ago: Option<u64>,
 }
 
-/// A reason why a node is not ready, other than lag in executing the log.
+/// Why a node isn't ready, other than execution lag.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NotReady {
     /// The data directory has been rolled back.
     #[error("its store is stale")]
     StaleStore,
-    /// The node is fetching damaged data, from this entry on.
+    /// The node is repairing damaged data, starting at this entry.
     #[error("it cannot read its data at entry {0}, and asks the other members for it")]
     Damaged(LogIndex),
-    /// The replica has diverged, and is being repaired.
+    /// The replica has diverged and is being repaired.
     #[error("its state differs from that of the majority")]
     Diverged,
     /// The replica has diverged, and an operator must decide which state is right.
     #[error(
-        "its state differs from that of a majority with another program, and may be the right one"
+        "its state differs from that of a majority running another build, and may be the right one"
     )]
     RepairHeld,
     /// The service has panicked on this entry.
     #[error("its service has panicked on entry {0}")]
     Halted(LogIndex),
-    /// There is no leader, or the node does not hear it.
+    /// There is no leader, or it is unreachable.
     #[error("it knows no leader")]
     NoLeader,
     /// The node is joining.
@@ -539,9 +514,7 @@ pub enum NotReady {
 }
 
 impl NotReady {
-    /// Returns the reason why `me` is not ready according to its role in `membership`, if any. A
-    /// permanent learner needs no vote. Another incarnation of the same node (one with other
-    /// storage) does not count as `me`.
+    /// Returns the reason implied by the role of `me`, which must match in incarnation too.
     pub(crate) fn in_membership(membership: &Membership, me: MemberId) -> Option<Self> {
         match membership.get(me).map(|member| member.role) {
             Some(MemberRole::Voter | MemberRole::Learner { promote: false }) => None,
@@ -553,14 +526,14 @@ impl NotReady {
     }
 }
 
-/// A queue of a node, or another amount that can accumulate, with its limit.
+/// The fill level of a bounded queue or similar resource.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Queue {
-    /// Plural name of the items in this queue, such as "session updates".
+    /// What the queue holds, such as "session updates".
     pub what: &'static str,
-    /// Current length of the queue: a number of items, or of bytes if the field `what` says so.
+    /// Current length in items, or in bytes if `what` says so.
     pub len: usize,
-    /// The limit on `len`, the current length of the queue, in the same unit.
+    /// The limit on `len`.
     pub max: usize,
 }
 
@@ -595,13 +568,11 @@ mod tests {
                 "{unready:?}"
             );
         }
-        assert_eq!(
-            StatusReport {
-                role: "unreplicated".to_owned(),
-                ..report(0, None)
-            }
-            .unready(),
-            None
-        );
+
+        let unreplicated = StatusReport {
+            role: "unreplicated".to_owned(),
+            ..report(0, None)
+        };
+        assert_eq!(unreplicated.unready(), None);
     }
 }

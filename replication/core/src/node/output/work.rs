@@ -1,4 +1,4 @@
-//! Outputs of the node core: the work that it gives to its driver.
+//! The work that a node hands to its driver.
 
 use bytes::Bytes;
 use r2p2::{Address, Instant};
@@ -12,17 +12,17 @@ use crate::service::Incompatibility;
 use crate::snapshot::SnapshotStoreWork;
 use crate::storage::{Persist, StorageError};
 
-/// Work for the driver. [`crate::node`] describes the order in which outputs must be carried out.
+/// Work for the driver. See [`crate::node`] for the ordering rules.
 #[derive(Debug)]
 pub enum Output {
-    /// Send a datagram to other nodes, from the socket on which this node receives their unicast.
+    /// Send a datagram to other nodes from the unicast peer socket.
     Peers {
         /// The receivers.
         to: Destination,
         /// The UDP payload.
         packet: Bytes,
     },
-    /// Send a datagram to a client, from the socket on which this node receives unicast requests.
+    /// Send a datagram to a client from the unicast request socket.
     Client {
         /// The client's address.
         to: Address,
@@ -31,115 +31,108 @@ pub enum Output {
     },
     /// Persist a batch, after all earlier batches.
     Persist(Persist),
-    /// Run this work item on the replicated state machine, after the work of all earlier `Apply`
-    /// outputs.
+    /// Pass work to the applier, after all earlier work.
     Apply(Work),
-    /// Let the snapshot store do a piece of work, after all earlier ones; see
-    /// [`SnapshotStoreWork`].
+    /// Pass work to the snapshot store, after all earlier work.
     SnapshotStore(SnapshotStoreWork),
-    /// The membership of the group has changed. If the network does not make copies of a datagram
-    /// for [`Destination::Group`], the driver sends one to each of these members.
+    /// The membership has changed. Without multicast, send [`Destination::Group`] datagrams to each
+    /// of these members.
     Members(Membership),
-    /// An administrative request about the node or its cluster has arrived. The caller must pass it
-    /// to the node's `serve_admin` method to have it answered.
+    /// Answer an admin request by passing it to
+    /// [`Node::serve_admin`](crate::node::Node::serve_admin).
     Admin(AdminRequest),
-    /// Fail a local read. If the applier already has it, ignore its result.
+    /// Fail a local read, and ignore any later result from the applier.
     LocalReadFailed {
-        /// The read that has failed.
+        /// The read that failed.
         id: LocalReadId,
         /// The error for its caller.
         error: LocalReadError,
     },
-    /// Stop this node, and report the reason.
+    /// Stop the node and report the reason.
     Stop(StopReason),
-    /// Wait for input, at most until this time. The text names what is due then.
+    /// Wait for input until this time at the latest. The string labels the timer.
     Timeout(Instant, &'static str),
 }
 
 impl Output {
-    /// Whether this is a heartbeat, a request for a vote, or the reply to one. Such a datagram must
-    /// not wait behind others, because its delay can cause or prolong an election
-    /// (docs/internals/protocol/elections.md#leader-dies).
+    /// Whether this is a heartbeat, a vote request or a reply to either.
+    ///
+    /// These must be sent ahead of other datagrams, because delaying them can cause or prolong an
+    /// election (docs/internals/protocol/elections.md#leader-dies).
     #[inline]
     pub fn is_urgent(&self) -> bool {
         matches!(self, Self::Peers { packet, .. } if crate::message::is_urgent(packet))
     }
 }
 
-/// The receivers of a datagram between nodes. The core chooses them, and the driver decides how to
-/// reach them.
+/// The receivers of a peer datagram. How to reach them is up to the driver.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Destination {
-    /// The datagram goes to a single node.
+    /// A single node.
     Peer {
-        /// Id of the node.
+        /// The node's id.
         node: NodeId,
-        /// Address at which the node receives the messages of other nodes.
+        /// The node's peer address.
         at: Address,
     },
-    /// All other nodes and, if there is one, the aggregator: by IP multicast, or one copy each.
+    /// All other nodes and the aggregator, if any, by IP multicast or individual copies.
     Group,
-    /// The datagram goes to the aggregator, the process that merges the followers' acknowledgements
-    /// for the leader.
+    /// The aggregator.
     Aggregator {
-        /// Address of the aggregator.
+        /// The aggregator's address.
         at: Address,
     },
 }
 
-/// Reason why a node must stop.
+/// The reason a node has stopped.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StopReason {
-    /// A peer has already heard from a process with this node's member id but different stored
-    /// data. This can happen if the node was restored twice (docs/internals/protocol/restart.md).
+    /// A peer has seen this member id with different data, e.g. because the node was restored
+    /// twice.
     #[error(
-        "node {by} has already heard {me:?} with other data, as after a second restore of this \
-         node. This data lacks the votes and acknowledgements of the first \
-         (docs/internals/protocol/restart.md). If the first data directory still exists, start \
-         the node with that. Otherwise start it with an empty one: the group then adds it as a \
-         new member, which receives a copy of everything. Keep the present data until you know \
-         that nothing is missing"
+        "node {by} has already seen {me:?} with different data, as happens when a node is restored \
+         twice. This copy is missing the votes and acknowledgements of the first \
+         (docs/internals/protocol/restart.md). If the first data directory still exists, start the \
+         node from it. Otherwise start it with an empty directory, and the group will add it as a \
+         new member with a full copy of the data. Keep this directory until you are sure that \
+         nothing is missing"
     )]
     OtherProcess {
-        /// The member that has already heard from this node when it had different data. That
-        /// happens, for example, if this node is restored from a backup a second time.
+        /// The peer that detected the conflict.
         by: NodeId,
-        /// The identity of this node.
+        /// This node.
         me: MemberId,
     },
-    /// The node's data directory has been rolled back, so the node has forgotten votes and
-    /// acknowledgements. The other members have a leader, so the node can rejoin as a new member
-    /// after a restart.
+    /// The data directory was rolled back, losing votes and acknowledgements.
+    ///
+    /// The other members have a leader, so the node can restart and rejoin as a new member.
     #[error(
-        "node {by} knows that {me:?} had stored batch {stored}, but its data ({loaded} batches at \
-         its start) lacks that one: it is a stale store, or a power failure has taken its end. So \
-         the node has forgotten votes and acknowledgements (docs/internals/protocol/restart.md). \
-         At its next start, it keeps its old data aside, and joins the group as a new member"
+        "node {by} knows that {me:?} had stored batch {stored}, but that batch is missing from its \
+         data ({loaded} batches at startup): either this is a stale store, or a power failure \
+         truncated it. The node has lost votes and acknowledgements \
+         (docs/internals/protocol/restart.md). On its next start, it sets its old data aside and \
+         joins the group as a new member"
     )]
     StaleStore {
-        /// The peer that detected the loss. It remembers that this node had persisted a write batch
-        /// which is now missing from this node's storage.
+        /// The peer that detected the rollback.
         by: NodeId,
-        /// The identity of this node.
+        /// This node.
         me: MemberId,
-        /// Sequence number of the last batch of writes that this node's write-ahead log contained
-        /// at startup.
+        /// The last batch in this node's WAL at startup.
         loaded: u64,
-        /// Sequence number of the last batch of writes that this node had stored in its write-ahead
-        /// log, as the peer `by` remembers it.
+        /// The last batch that the peer knows this node had stored.
         stored: u64,
     },
-    /// The group has admitted this node again as a later incarnation (a new generation of its
-    /// storage), so this identity is obsolete.
+    /// The node has since rejoined as a later incarnation, so this one is obsolete.
     #[error(
-        "node {by} says that this node has gone on as another incarnation than {me:?}: the group \
-         has admitted it again since then. If that incarnation is no longer running, this node's \
-         next start sets its old data aside and rejoins (docs/internals/protocol/restart.md)"
+        "node {by} reports that {me:?} has been superseded: this node has since rejoined the group \
+         as another incarnation. If that incarnation is no longer running, the next start sets the \
+         old data aside and rejoins (docs/internals/protocol/restart.md)"
     )]
     OtherIncarnation {
-        /// The node that has reported the change of the membership.
+        /// The node that reported the change.
         by: NodeId,
-        /// The identity of this node.
+        /// This node.
         me: MemberId,
     },
     /// The node has been removed from the group.
@@ -148,49 +141,48 @@ pub enum StopReason {
          it again with an empty data directory (`hovercraft cluster add`)"
     )]
     Removed {
-        /// The node that has reported the change of the membership.
+        /// The node that reported the removal.
         by: NodeId,
-        /// The identity of this node.
+        /// This node.
         me: MemberId,
     },
-    /// The group executes a version of the service with which this program is incompatible
-    /// (docs/internals/protocol/upgrades.md#rolling-upgrade).
+    /// This build is incompatible with the active service version. See
+    /// docs/internals/protocol/upgrades.md#rolling-upgrade.
     #[error(transparent)]
     Incompatible(Incompatibility),
-    /// The service has panicked on a log entry on this node, and the cluster is now skipping that
-    /// entry. This node cannot roll back, because it has no snapshot from before the entry.
+    /// The cluster is skipping an entry that panicked the service, but this node has no earlier
+    /// snapshot to roll back to.
     #[error(
-        "the group skips entry {index}, on which the service has panicked, but this node has no \
-         snapshot from before it. Its next start resolves that: with durability `os` or `sync` it \
-         executes its log without the entry, and with `memory` it receives the state of another \
+        "the group skips entry {index}, on which the service panicked, but this node has no \
+         earlier snapshot. A restart resolves this: with durability `os` or `sync` the node \
+         replays its log without the entry, and with `memory` it receives the state from another \
          node"
     )]
     CannotSkip {
-        /// Index of the log entry that the group skips, because the service has panicked on it.
+        /// Index of the skipped entry.
         index: LogIndex,
     },
-    /// The cluster has decided to skip a log entry that this node has already executed, so this
-    /// node's state differs from that of the other replicas.
+    /// The cluster is skipping an entry that this node has already executed.
     #[error(
         "the group skips entry {index}, but this node has executed it, so its state differs from \
-         that of the others. Keep its data directory for an investigation, and start it with \
-         another directory, so that it joins as a new member"
+         the other replicas. Keep its data directory for investigation, and start it with another \
+         directory so that it joins as a new member"
     )]
     HasExecuted {
-        /// Index of the log entry that the group skips, but that this node has already executed.
+        /// Index of the skipped entry.
         index: LogIndex,
     },
-    /// The replay of the log gives other results than before the restart.
+    /// Replaying the log didn't reproduce the original results.
     #[error(transparent)]
     ChangedReplies(ChangedReplies),
-    /// The storage has failed, so the node could break promises that it has made.
+    /// Storage failed, so the node can no longer guarantee its votes and acknowledgements.
     #[error(transparent)]
     Storage(#[from] StorageError),
 }
 
 impl StopReason {
-    /// Whether this program is incompatible with the node's data or its cluster, so that only
-    /// another program can continue.
+    /// Whether this build is incompatible with the node's data or cluster, so that a different one
+    /// is needed.
     pub fn is_incompatible(&self) -> bool {
         match self {
             Self::Incompatible(_) | Self::ChangedReplies(_) => true,
@@ -199,9 +191,8 @@ impl StopReason {
         }
     }
 
-    /// Whether the node stopped because data that it needs is damaged on disk. The node repairs
-    /// such damage at startup (docs/internals/protocol/restart.md), so the code that runs the node
-    /// restarts it.
+    /// Whether the node found damage on its disk. The driver should restart it, because damage is
+    /// repaired at startup.
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Storage(StorageError::Damaged(_)))
     }

@@ -1,9 +1,7 @@
-//! The cluster to which this node belongs (docs/internals/protocol/clusters.md#cluster-id).
+//! Tracks the cluster id and filters out other clusters' messages.
 //!
-//! A node belongs to the cluster that the first committed settings of its log name, and never
-//! changes it. Only an operator can end a cluster and let one node begin another
-//! (`hovercraft cluster recover`). The node ignores messages of other clusters, and reports each
-//! cluster once.
+//! The id comes from the first committed settings, and changes only when an operator runs
+//! `hovercraft cluster recover`. See docs/internals/protocol/clusters.md#cluster-id.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,29 +17,25 @@ use crate::node::output::Outbox;
 use crate::node::replica::Replica;
 use crate::storage::Stored;
 
-/// Maximum number of foreign clusters about which a node logs a warning.
-const NEIGHBOURS_MAX: usize = 16;
+/// Maximum number of foreign clusters to warn about.
+const FOREIGN_CLUSTERS_MAX: usize = 16;
 
-/// Placeholder member id under which a node persists the cluster id. The node already persists a
-/// random id for each member's storage (its boot id), and never forgets it. The cluster id must
-/// never be forgotten either, so it is stored in the same list.
+/// Placeholder member under which the cluster id is stored among the boot ids, which likewise must
+/// never be forgotten.
 const CLUSTER: MemberId = MemberId::from_raft(0);
 
-/// The id of the cluster to which this node belongs, and the filter for messages of other clusters.
 #[derive(Debug)]
-pub(super) struct Belonging {
+pub(super) struct ClusterIdentity {
     config: Arc<NodeConfig>,
-    /// Id of the cluster, as far as it is known.
+    /// May be incomplete until the first settings are committed.
     id: ClusterId,
-    /// The foreign groups and clusters about which a warning was already logged.
-    neighbours: BTreeSet<(GroupId, ClusterId)>,
-    /// Whether a warning about a request that names no cluster was already logged.
+    /// Foreign clusters that were already warned about.
+    foreign_clusters: BTreeSet<(GroupId, ClusterId)>,
     has_reported_anonymous: bool,
 }
 
-impl Belonging {
-    /// Determines which cluster this starting node belongs to. Uses the cluster id stored before a
-    /// restart if there is one, and otherwise the id from the configuration or the log.
+impl ClusterIdentity {
+    /// Prefers the stored cluster id, and falls back to the configuration and then the log.
     pub(super) fn new(
         config: &Arc<NodeConfig>,
         stored: &Stored,
@@ -54,53 +48,51 @@ impl Belonging {
             .rev()
             .find(|(member, _)| *member == CLUSTER)
             .map(|(_, id)| ClusterId(*id));
-        // The identity of a node names the cluster or its origin. A restored node has the origin in
-        // its snapshot.
+
+        // The configured identity has the cluster id or its origin. A restored node finds the
+        // origin in its snapshot.
         let log = replica.raft().log();
-        let told = config.settings.cluster;
-        let known = if told == ClusterId::UNKNOWN {
+        let configured = config.settings.cluster;
+        let known = if configured == ClusterId::UNKNOWN {
             log.settings_at(log.oldest() - 1).cluster
         } else {
-            told
+            configured
         };
-        if stored.is_none() && told.is_complete() {
-            replica.store_boot_id(CLUSTER, told.0);
+        if stored.is_none() && configured.is_complete() {
+            replica.store_boot_id(CLUSTER, configured.0);
         }
+
         let id = stored.unwrap_or(known);
         out.set_cluster(id);
         Self {
             config: Arc::clone(config),
             id,
-            neighbours: BTreeSet::new(),
+            foreign_clusters: BTreeSet::new(),
             has_reported_anonymous: false,
         }
     }
 
-    /// Id of the cluster, as far as it is known.
     pub(super) fn id(&self) -> ClusterId {
         self.id
     }
 
-    /// Adopts the cluster id from the first committed settings entry of the log, unless this node
-    /// already knows its cluster.
+    /// Adopts the cluster id from the committed settings if it isn't known yet.
     pub(super) fn follow_settings(&mut self, replica: &mut Replica, out: &mut Outbox) {
-        if !self.id.is_complete() {
-            let committed = replica.raft().committed_settings().cluster;
-            if committed.is_complete() {
-                self.enter(committed, replica, out);
-            }
+        if self.id.is_complete() {
+            return;
+        }
+        let committed = replica.raft().committed_settings().cluster;
+        if committed.is_complete() {
+            self.enter(committed, replica, out);
         }
     }
 
-    /// Makes this node leave its present cluster and found a new one, with a newly drawn cluster
-    /// id.
+    /// Switches to a new cluster with a random id.
     pub(super) fn found(&mut self, replica: &mut Replica, out: &mut Outbox) {
         let random = mix(&[self.config.cluster_seed, self.id.0]);
         self.enter(ClusterId::UNKNOWN.drawn(random), replica, out);
     }
 
-    /// Sets `cluster` as the id of the cluster to which this node belongs, for outgoing messages
-    /// and in the node's storage.
     fn enter(&mut self, cluster: ClusterId, replica: &mut Replica, out: &mut Outbox) {
         tracing::info!(node = %self.config.me.node(), %cluster, "cluster");
         self.id = cluster;
@@ -108,8 +100,7 @@ impl Belonging {
         replica.store_boot_id(CLUSTER, cluster.0);
     }
 
-    /// Returns whether the group id and cluster id of a message are compatible with this node's. If
-    /// not, counts the message, and logs at most one warning for each foreign group and cluster.
+    /// Whether a message may be from this group and cluster. Counts and reports it otherwise.
     pub(super) fn admits(&mut self, from: Address, envelope: &Envelope, out: &mut Outbox) -> bool {
         if envelope.group != self.config.group && !mutated!(AnyGroupAccepted) {
             guard!("peer-of-other-group");
@@ -120,43 +111,45 @@ impl Belonging {
         } else {
             return true;
         }
-        self.report_neighbour(from, envelope.group, envelope.cluster);
+
+        self.report_foreign_cluster(from, envelope.group, envelope.cluster);
         false
     }
 
-    /// Logs a warning, once for each cause, about requests that were ignored because they name
-    /// another cluster or none.
-    pub(super) fn report_misdirected(&mut self, Misdirected { from, cluster }: Misdirected) {
+    /// Warns once per cause about requests with a foreign or missing cluster id.
+    pub(super) fn report_misdirected(&mut self, misdirected: Misdirected) {
+        let Misdirected { from, cluster } = misdirected;
         match cluster {
             Some(_) if !self.id.is_complete() => {}
-            Some(cluster) => self.report_neighbour(from, self.config.group, ClusterId(cluster)),
+            Some(cluster) => {
+                self.report_foreign_cluster(from, self.config.group, ClusterId(cluster))
+            }
             None if !self.has_reported_anonymous => {
                 self.has_reported_anonymous = true;
                 tracing::warn!(
                     node = %self.config.me.node(),
                     %from,
-                    "ignoring requests that do not name a cluster; to serve plain R2P2 clients, \
-                     set `sessionless_clients = true` and give this cluster multicast addresses of \
-                     its own"
+                    "ignoring requests without a cluster id; to serve plain R2P2 clients, set \
+                     `sessionless_clients = true` and give this cluster its own multicast addresses"
                 );
             }
             None => {}
         }
     }
 
-    /// Warns once about another cluster that uses addresses of this one.
-    fn report_neighbour(&mut self, from: Address, group: GroupId, other: ClusterId) {
-        let neighbours = &mut self.neighbours;
-        if neighbours.len() < NEIGHBOURS_MAX && neighbours.insert((group, other)) {
+    fn report_foreign_cluster(&mut self, from: Address, group: GroupId, other: ClusterId) {
+        let foreign_clusters = &mut self.foreign_clusters;
+        if foreign_clusters.len() < FOREIGN_CLUSTERS_MAX && foreign_clusters.insert((group, other))
+        {
             tracing::warn!(
                 node = %self.config.me.node(),
                 %from,
                 group = group.0,
                 %other,
                 ours = %self.id,
-                "another cluster uses addresses of this one, and its messages are ignored; give \
-                 each cluster its own `request_group` and `peer_group`, and stop nodes and clients \
-                 of clusters that were replaced"
+                "ignoring messages from another cluster that shares addresses with this one; give \
+                 each cluster its own `request_group` and `peer_group`, and stop the nodes and \
+                 clients of clusters that were replaced"
             );
         }
     }
@@ -173,15 +166,15 @@ mod tests {
         let mut parts = Parts::new(|_| {});
         let ours = settings().cluster;
         let admits = |(group, cluster)| {
-            parts.peers.belonging.admits(
-                CLIENT,
-                &Envelope {
-                    group: GroupId(group),
-                    cluster,
-                    ..envelope(2)
-                },
-                &mut parts.out,
-            )
+            let envelope = Envelope {
+                group: GroupId(group),
+                cluster,
+                ..envelope(2)
+            };
+            parts
+                .peers
+                .identity
+                .admits(CLIENT, &envelope, &mut parts.out)
         };
         assert_eq!(
             [
@@ -197,13 +190,16 @@ mod tests {
 
     #[test]
     fn other_clusters_at_the_limit_and_one_past_it() {
-        let mut belonging = Parts::new(|_| {}).peers.belonging;
-        for other in 1..=NEIGHBOURS_MAX + 1 {
-            belonging.report_misdirected(Misdirected {
+        let mut identity = Parts::new(|_| {}).peers.identity;
+        for other in 1..=FOREIGN_CLUSTERS_MAX + 1 {
+            identity.report_misdirected(Misdirected {
                 from: CLIENT,
                 cluster: Some(other as u64),
             });
-            assert_eq!(belonging.neighbours.len(), other.min(NEIGHBOURS_MAX));
+            assert_eq!(
+                identity.foreign_clusters.len(),
+                other.min(FOREIGN_CLUSTERS_MAX)
+            );
         }
     }
 
@@ -212,22 +208,21 @@ mod tests {
         let mut parts = Parts::new(|config| config.durable = true);
         parts
             .peers
-            .belonging
+            .identity
             .found(&mut parts.replica, &mut parts.out);
         parts.write_batch();
         let Some(Output::Persist(batch)) = parts.out.pop() else {
             panic!("the id is not stored")
         };
+
         let stored = Stored {
             boot_ids: batch.boot_ids,
             ..Stored::default()
         };
         let mut restarted =
-            Belonging::new(&parts.config, &stored, &mut parts.replica, &mut parts.out);
+            ClusterIdentity::new(&parts.config, &stored, &mut parts.replica, &mut parts.out);
         restarted.follow_settings(&mut parts.replica, &mut parts.out);
-        assert!(
-            restarted.id() == parts.peers.cluster()
-                && !restarted.id().agrees_with(settings().cluster)
-        );
+        assert_eq!(restarted.id(), parts.peers.cluster());
+        assert!(!restarted.id().agrees_with(settings().cluster));
     }
 }

@@ -1,33 +1,28 @@
-//! Timers and rate limits for the membership queries that nodes send each other
-//! (docs/internals/protocol/membership.md#membership).
+//! Timers and rate limits for membership queries. See
+//! docs/internals/protocol/membership.md#membership.
 
 use std::time::Duration;
 
 use r2p2::{Address, Instant};
 
 use crate::id::{MemberId, NodeId};
+use crate::node::output::Destination;
 
-/// Maximum number of messages from unknown senders (not members, see [`peers`](super)) that a node
-/// answers between two ticks.
-const STRANGERS_MAX: u32 = 16;
+/// Maximum number of replies to unknown senders per tick.
+const REPLIES_PER_TICK: u32 = 16;
 
-/// Timers and rate limits for the membership queries that a node sends and answers.
 #[derive(Debug)]
 pub(super) struct Inquiries {
-    /// When this node last heard a leader, or last asked a member for the membership.
+    /// When a leader was last heard or last searched for.
     led_at: Instant,
-    /// Number of times that this node has asked for the membership because it heard no leader.
+    /// Round-robin counter for the search.
     searches: usize,
-    /// The latest node that has rejected this node's messages and is not in the membership that
-    /// this node knows. This node will ask it for the current membership, and then clears the
-    /// field.
-    refuser: Option<(NodeId, Address)>,
-    /// Earliest time for the next membership query to a node that rejects this node's messages and
-    /// is not a known member.
+    /// The last unknown node that refused this process, to be asked for its membership.
+    refuser: Option<Destination>,
+    /// Earliest time to query a refuser again.
     ask_refuser_at: Instant,
-    /// Number of messages from unknown senders that this node may still answer in the current tick
-    /// of Raft's clock. It is a rate limit.
-    strangers: u32,
+    /// Replies to unknown senders left in this tick.
+    reply_budget: u32,
 }
 
 impl Inquiries {
@@ -37,17 +32,16 @@ impl Inquiries {
             searches: 0,
             refuser: None,
             ask_refuser_at: now,
-            strangers: STRANGERS_MAX,
+            reply_budget: REPLIES_PER_TICK,
         }
     }
 
-    /// Notes that a leader was heard.
     pub(super) fn heard_leader(&mut self, now: Instant) {
         self.led_at = now;
     }
 
-    /// Returns the member to ask for the membership now, if no leader was heard for `timeout`.
-    /// Successive calls go round-robin through `sources`.
+    /// Returns the next of `sources` to ask for the membership if no leader was heard for
+    /// `timeout`.
     pub(super) fn search(
         &mut self,
         now: Instant,
@@ -62,36 +56,32 @@ impl Inquiries {
         Some(sources[self.searches % sources.len()])
     }
 
-    /// Records that `node`, which is not in the membership known here, has rejected this node's
-    /// messages. A later query for the current membership is sent to `at`, the address of `node`.
     pub(super) fn refused_by(&mut self, node: NodeId, at: Address) {
-        self.refuser = Some((node, at));
+        self.refuser = Some(Destination::Peer { node, at });
     }
 
-    /// Returns the node to ask next for the current membership: one that has rejected this node's
-    /// messages, but is not a known member. Returns a node at most once per `interval`, because it
-    /// may reject the query too.
-    pub(super) fn take_refuser(
-        &mut self,
-        now: Instant,
-        interval: Duration,
-    ) -> Option<(NodeId, Address)> {
-        let refuser = self.refuser.take().filter(|_| now >= self.ask_refuser_at)?;
+    /// Returns the refuser to query, at most once per `interval` because it may refuse the query
+    /// too.
+    pub(super) fn take_refuser(&mut self, now: Instant, interval: Duration) -> Option<Destination> {
+        let refuser = self.refuser.take()?;
+        if now < self.ask_refuser_at {
+            return None;
+        }
         self.ask_refuser_at = now + interval;
         Some(refuser)
     }
 
-    /// Whether one more message from an unknown sender may be answered before the next tick. If so,
-    /// counts it.
-    pub(super) fn admits_stranger(&mut self) -> bool {
-        let has_room = self.strangers > 0;
-        self.strangers = self.strangers.saturating_sub(1);
-        has_room
+    /// Consumes one reply from this tick's budget, or returns `false` if it is exhausted.
+    pub(super) fn try_reply(&mut self) -> bool {
+        if self.reply_budget == 0 {
+            return false;
+        }
+        self.reply_budget -= 1;
+        true
     }
 
-    /// Refills the budget of replies to unknown senders. Called at every tick.
     pub(super) fn tick(&mut self) {
-        self.strangers = STRANGERS_MAX;
+        self.reply_budget = REPLIES_PER_TICK;
     }
 }
 
@@ -104,8 +94,8 @@ mod tests {
     fn strangers_at_the_limit_and_one_past_it() {
         let mut inquiries = Inquiries::new(Instant::ZERO);
         for _ in 0..2 {
-            assert!((0..STRANGERS_MAX).all(|_| inquiries.admits_stranger()));
-            assert!(!inquiries.admits_stranger());
+            assert!((0..REPLIES_PER_TICK).all(|_| inquiries.try_reply()));
+            assert!(!inquiries.try_reply());
             inquiries.tick();
         }
     }
@@ -136,6 +126,7 @@ mod tests {
             [9, 10, 19, 20].map(&mut search),
             [None, Some(sources[1]), None, Some(sources[0])]
         );
+
         inquiries.heard_leader(Instant::from_nanos(25));
         assert_eq!(
             inquiries.search(Instant::from_nanos(34), timeout, &sources),

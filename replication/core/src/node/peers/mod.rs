@@ -1,15 +1,15 @@
-//! The other members: whose messages this node accepts, from which address, and from which process
-//! (docs/internals/protocol/restart.md, docs/internals/protocol/membership.md#membership). Every
-//! datagram of another node passes [`Peers::receive`].
+//! Decides whose messages to accept, from which address and from which process.
 //!
-//! A node counts votes and acknowledgements by the latest membership in its log. It accepts
-//! messages from the members of that membership and of the latest committed one. A membership that
-//! is not committed may still be replaced, possibly by the very leader that it was to remove.
+//! Quorums are counted by the latest membership in the log, but messages are also accepted from the
+//! latest committed one. An uncommitted membership may still be overwritten, possibly by the very
+//! leader it was meant to remove.
 //!
-//! All other senders are *strangers*. A node that was away for long may know none of the present
-//! members. It then asks strangers for the membership, and listens to the members that they name,
-//! but never counts a quorum by such a membership. Nodes tell each other only *committed*
-//! memberships, so an epoch that a node was told always means the same members.
+//! A node that was down for a long time may know none of the current members. It then asks unknown
+//! senders for the membership and listens to the members they list, but never counts a quorum by
+//! that list. Nodes share only *committed* memberships, so an epoch always denotes the same
+//! members.
+//!
+//! See docs/internals/protocol/restart.md and docs/internals/protocol/membership.md#membership.
 
 mod cluster_id;
 mod inquiries;
@@ -27,12 +27,12 @@ use r2p2::server::Misdirected;
 use r2p2::wire::{Header, MessageType, Packet};
 use r2p2::{Address, Instant, Recurring, digest_of};
 
-use self::cluster_id::Belonging;
+use self::cluster_id::ClusterIdentity;
 use self::inquiries::Inquiries;
 use self::moves::{Moves, Sender};
 use self::path_mtu::PathMtu;
 use self::peer_hellos::PeerHellos;
-use self::roster::{Process, Roster, UNLISTED_MAX};
+use self::roster::{Departed, Process, Roster, UNLISTED_MAX};
 use self::stale_stores::StaleStores;
 use crate::config::{NodeConfig, StaleStore};
 use crate::consensus::Consensus;
@@ -45,83 +45,61 @@ use crate::message::{
 };
 use crate::node::context::Context;
 use crate::node::output::status::Queue;
-use crate::node::output::{Counters, Destination, Outbox, Output, StopReason};
+use crate::node::output::{Destination, Outbox, Output, StopReason};
 use crate::node::replica::Replica;
 use crate::snapshot::CHUNK_LEN;
 use crate::storage::starts::Starts;
 use crate::storage::{PeerStorage, Stored};
 
-/// First word of the hash input when the authentication tag of an acknowledgement is computed. It
-/// separates this use of the hash function from the hashes of requests, whose first word ends in
-/// the byte 0 or 1.
+/// Domain separator for acknowledgement tags. The first word of a request digest ends in 0 or 1.
 const ACKNOWLEDGEMENT: u64 = 2;
 
-/// A node's knowledge of the other members and their processes.
+/// What a node knows about the other members and their processes.
 pub(super) struct Peers {
     config: Arc<NodeConfig>,
     roster: Roster,
-    belonging: Belonging,
-    /// Reassembles multi-packet messages from other nodes, and holds those that are still
-    /// incomplete.
-    packets: Reassembler,
-    /// Maximum length of a client request, last copied from the cluster's settings to configure the
-    /// reassembler `packets`. It is 0 until the settings are known.
+    identity: ClusterIdentity,
+    reassembler: Reassembler,
+    /// The request size limit last applied to `reassembler`, or 0 until the settings are known.
     request_max: usize,
-    /// Rate limiter for the warning about messages whose source address belongs to no cluster
-    /// member.
-    strangers: Recurring,
-    /// Rate limiter for the warning about datagrams that cannot be parsed as messages from another
-    /// node.
-    malformed: Recurring,
+    unknown_sender_warning: Recurring,
+    malformed_warning: Recurring,
     inquiries: Inquiries,
     peer_hellos: PeerHellos,
     moves: Moves,
     path_mtu: PathMtu,
     stale_stores: StaleStores,
-    /// When this node next reports to the other members how far its write-ahead log has been
-    /// persisted. It then also persists the positions that they have reported.
+    /// When to next exchange WAL positions with the other members.
     exchange_at: Instant,
-    /// Number of the last batch in this node's write-ahead log that it has reported to the other
-    /// members as stored. They remember it, to detect a later rollback of this node's data.
-    told_stored: u64,
+    /// The last WAL batch reported to the other members, who use it to detect a rollback.
+    reported_batch: u64,
 }
 
-/// A parsed message with its envelope, or the parse error.
 type Parsed = Result<(Envelope, Message), MessageError>;
 
-/// Error: a datagram is not a valid packet of a message between nodes.
+/// The datagram is not a valid packet of a peer message.
 struct Malformed;
 
-/// The outcome of handling a datagram from another node or from the aggregator, which combines the
-/// followers' acknowledgements.
+/// The outcome of [`Peers::receive`].
 #[derive(Debug)]
 pub(super) enum Received {
-    /// The caller has nothing to do: the datagram was rejected, or has already been handled
-    /// completely.
+    /// Rejected or fully handled.
     Nothing,
-    /// This node's own multicast, looped back, or that of an earlier process with its identity.
+    /// Looped-back multicast from this node, or from an earlier process with its id.
     Own,
-    /// The datagram came from a member's address, and is one packet of a message that is still
-    /// incomplete.
-    Part,
-    /// The datagram may have told this node of a new membership or address, so its list of members
-    /// and addresses may need an update.
-    News,
-    /// Another member has confirmed that it accepts this node's current process as a member of the
-    /// group.
+    /// Part of an incomplete message, from a member's address.
+    Fragment,
+    /// May have revealed a new membership or address, so the roster may need updating.
+    RosterUpdate,
+    /// A member has accepted this process.
     PeerHelloAck,
-    /// A message from the aggregator, the process that merges the followers' acknowledgements, and
-    /// the Raft term in the message's header.
     Aggregator(Term, Message),
-    /// A message of an accepted member: the sender, its term, and the message.
+    /// A message from an accepted member.
     Member(MemberId, Term, Message),
 }
 
-/// Methods that track the other members, and the cluster to which this node belongs.
 impl Peers {
-    /// Creates this node's record of the other members. Restores from `stored` the ids by which it
-    /// recognises their data and their processes. No member's messages are accepted before the
-    /// first call of [`Self::follow_membership`].
+    /// No member is accepted until the first [`Self::follow_membership`].
     pub(super) fn new(
         now: Instant,
         config: &Arc<NodeConfig>,
@@ -130,8 +108,7 @@ impl Peers {
         replica: &mut Replica,
         out: &mut Outbox,
     ) -> Self {
-        // Only Bodies, snapshot chunks, and Appends that carry a body are ever larger than one
-        // datagram.
+        // Only Bodies, snapshot chunks and Appends with a body span several datagrams.
         let limits = ReassemblyLimits {
             message_max: message_max(config.limits.request_max),
             slots_per_peer: 256,
@@ -139,12 +116,14 @@ impl Peers {
             bytes_max: config.limits.reassembly_bytes_max,
             ..ReassemblyLimits::default()
         };
-        // The id of the cluster is stored among the boot ids.
+
+        // Skip the cluster id, which is stored among the boot ids.
         let boot_ids = stored
             .boot_ids
             .iter()
             .copied()
             .filter(|(member, _)| member.node() != NodeId::NONE);
+
         Self {
             config: Arc::clone(config),
             roster: Roster::new(
@@ -153,33 +132,31 @@ impl Peers {
                 boot_ids,
                 &stored.peers,
             ),
-            belonging: Belonging::new(config, stored, replica, out),
-            packets: Reassembler::new(limits, config.digest_key),
+            identity: ClusterIdentity::new(config, stored, replica, out),
+            reassembler: Reassembler::new(limits, config.digest_key),
             request_max: 0,
-            strangers: Recurring::default(),
-            malformed: Recurring::default(),
+            unknown_sender_warning: Recurring::default(),
+            malformed_warning: Recurring::default(),
             inquiries: Inquiries::new(now),
             peer_hellos: PeerHellos::new(now, starts),
             moves: Moves::new(config),
             path_mtu: PathMtu::default(),
             stale_stores: StaleStores::new(now, config.me, stored.number, config.stale_store),
             exchange_at: now,
-            told_stored: stored.number,
+            reported_batch: stored.number,
         }
     }
 
-    /// The other members by the latest membership in the log, committed or not.
+    /// The other members in the log's latest membership, committed or not.
     pub(super) fn members(&self) -> &[MemberId] {
         self.roster.peers()
     }
 
-    /// The members from which this node can fetch request bodies and snapshots. They come from the
-    /// latest membership that this node knows of, even if that membership is not in its log yet.
+    /// The members to fetch data from. See [`Roster::sources`].
     pub(super) fn sources(&self) -> &[MemberId] {
         self.roster.sources()
     }
 
-    /// The other member that sends from this address.
     pub(super) fn member_at(&self, address: Address) -> Option<MemberId> {
         self.members()
             .iter()
@@ -187,36 +164,29 @@ impl Peers {
             .find(|member| self.roster.address(member.node()) == Some(address))
     }
 
-    /// Returns the boot id that `member` stated in its first message to this node. A boot id is a
-    /// random number that a node draws when it starts without data.
     pub(super) fn boot_id(&self, member: MemberId) -> Option<u64> {
         self.roster.boot_id(member)
     }
 
-    /// Returns whether a report that a process has exited concerns the current process of `member`.
-    /// `boot_id` is the random id of the exited process or of its stored data. It must match the id
-    /// that this node knows for `member`; otherwise the report is counted as outdated.
+    /// Whether an exit notification is for the known process of `member`. Counts it if not.
     pub(super) fn accepts_exit(&self, member: MemberId, boot_id: u64, out: &mut Outbox) -> bool {
         let is_known = self.boot_id(member) == Some(boot_id);
-        out.counters_mut().process_exits_outdated += u64::from(!is_known);
+        if !is_known {
+            out.counters_mut().process_exits_outdated += 1;
+        }
         is_known
     }
 
-    /// Returns the members whose boot id (the random id of a member's copy of its data) this node
-    /// remembers. This node's log may not list them as members yet.
+    /// The members with a known boot id, some of which may not be in the log yet.
     pub(super) fn heard(&self) -> impl Iterator<Item = MemberId> {
         self.roster.heard()
     }
 
-    /// Number of members whose boot id this node remembers. A boot id is the random number that a
-    /// member draws when it starts without data.
     pub(super) fn boot_id_count(&self) -> usize {
         self.roster.boot_id_count()
     }
 
-    /// Returns two random ids from the last accepted message of `member`, each 0 if unknown. The
-    /// first (the boot id) identifies the member's copy of its data, and the second its running
-    /// process.
+    /// Returns the boot id and process id of `member`, each 0 if unknown.
     pub(super) fn process_of(&self, member: MemberId) -> (u64, u32) {
         (
             self.roster.boot_id(member).unwrap_or(0),
@@ -224,100 +194,91 @@ impl Peers {
         )
     }
 
-    /// Returns `membership` with the new addresses of those members that have moved and proved
-    /// their new address.
+    /// Returns `membership` with all verified address changes applied.
     pub(super) fn located(&self, membership: &Membership) -> Membership {
         self.roster.located(membership)
     }
 
-    /// The membership that other nodes may be told: the latest that this node knows to be
-    /// committed.
+    /// The latest membership known to be committed, and so safe to share.
     pub(super) fn shareable_membership<'a>(&'a self, raft: &'a Consensus) -> &'a Membership {
         self.roster.latest_committed(raft.committed_membership())
     }
 
-    /// The cluster to which this node belongs, as far as it is known.
     pub(super) fn cluster(&self) -> ClusterId {
-        self.belonging.id()
+        self.identity.id()
     }
 
-    /// Whether the replicated settings in the log name a service version and this node's cluster.
-    /// Until they do, a leader appends no client requests to the log.
+    /// Whether the log's settings have a service version and this node's cluster id. A leader
+    /// orders no requests until they do.
     pub(super) fn has_own_settings(&self, raft: &Consensus) -> bool {
         let settings = raft.settings();
         let cluster = self.cluster();
         settings.is_complete() && (settings.cluster == cluster || !cluster.is_complete())
     }
 
-    /// Adopts two values from the replicated settings in the log: the cluster id, and the maximum
-    /// length of a request.
+    /// Adopts the cluster id and request size limit from the settings.
     pub(super) fn follow_settings(&mut self, replica: &mut Replica, out: &mut Outbox) {
-        self.belonging.follow_settings(replica, out);
+        self.identity.follow_settings(replica, out);
         self.follow_request_max(replica.raft().settings());
     }
 
-    /// Adjusts the maximum length of messages from other nodes, so that they can carry the longest
-    /// request that the latest `settings` allow.
+    /// Resizes the reassembler to fit the largest request that `settings` allow.
     pub(super) fn follow_request_max(&mut self, settings: &Settings) {
         if settings.request_max != self.request_max && settings.is_complete() {
             self.request_max = settings.request_max;
-            self.packets
+            self.reassembler
                 .set_message_max(message_max(settings.request_max));
         }
     }
 
-    /// Whether a membership was committed or learnt, or a member has moved, since the last
-    /// [`Self::follow_membership`].
+    /// Whether [`Self::follow_membership`] has changes to pick up.
     pub(super) fn is_outdated(&self, raft: &Consensus) -> bool {
         self.roster.is_outdated(raft.committed_membership().epoch)
     }
 
-    /// Adopts the latest memberships of the log. Returns false if this node was removed, and has
+    /// Adopts the log's latest memberships. Returns `false` if this node was removed and has
     /// stopped.
     pub(super) fn follow_membership(&mut self, cx: &mut Context<'_>) -> bool {
         let raft = cx.raft;
         let me = self.config.me.node();
         let latest = raft.membership();
         let committed = raft.committed_membership();
+
         let departed = self.roster.update(latest, committed);
         cx.out.set_routes(self.roster.addresses());
-        departed
-            .iter()
-            .for_each(|(member, _)| self.peer_hellos.forget(*member));
+        for Departed { member, .. } in &departed {
+            self.peer_hellos.forget(*member);
+        }
         if committed.was_removed(self.config.me) {
-            self.leave(me, committed.expects(me), cx);
+            self.leave(me, committed, cx);
             return false;
         }
-        tracing::info!(node = %me, epoch = latest.epoch, members = ?latest.members.keys(), "members");
+
+        let members = latest.members.keys();
+        tracing::info!(node = %me, epoch = latest.epoch, ?members, "members");
         cx.out.push(Output::Members(self.roster.located(latest)));
-        for (member, at) in departed.into_iter().filter(|_| raft.is_leader()) {
-            self.notify_removed(
-                member,
-                Destination::Peer {
-                    node: member.node(),
-                    at,
-                },
-                cx,
-            );
+        if raft.is_leader() {
+            for Departed { member, at } in departed {
+                self.notify_removed(member, at, cx);
+            }
         }
         true
     }
 
-    /// Tells the member `removed`, at `to`, that it is no longer in the group, so that it stops.
-    /// Without this message, that node would have to ask the members that it knows, and by then
-    /// they may all have left.
-    fn notify_removed(&self, removed: MemberId, to: Destination, cx: &mut Context<'_>) {
+    /// Tells a removed member to stop. Otherwise it would have to ask the members it knows, who may
+    /// all have left by then.
+    fn notify_removed(&self, removed: MemberId, at: Address, cx: &mut Context<'_>) {
         let committed = self.shareable_membership(cx.raft);
         if committed.was_removed(removed) {
-            let told = Message::Members(committed.as_sent_to(removed.node()));
-            cx.out.send_to(to, 0, &told);
+            let node = removed.node();
+            let message = Message::Members(committed.as_sent_to(node));
+            cx.out.send_to(Destination::Peer { node, at }, 0, &message);
         }
     }
 
-    /// Stops this node, after the node `by` has reported a membership that excludes it. If that
-    /// membership `has_successor`, it contains or awaits a later incarnation of this node.
-    fn leave(&mut self, by: NodeId, has_successor: bool, cx: &mut Context<'_>) {
-        if has_successor {
+    /// Stops this node because `membership`, as reported by `by`, has removed or superseded it.
+    fn leave(&mut self, by: NodeId, membership: &Membership, cx: &mut Context<'_>) {
+        if membership.expects(self.config.me.node()) {
             self.stale_stores
                 .handle_successor(by, self.config.durable, cx);
         } else {
@@ -328,34 +289,30 @@ impl Peers {
         }
     }
 
-    /// Founds a new cluster from this node's current data, because an operator has told the node to
-    /// continue without the other members.
+    /// Starts a new cluster from this node's data, for disaster recovery.
     pub(super) fn continue_alone(&mut self, replica: &mut Replica, out: &mut Outbox) {
         if !mutated!(RecoveryKeepsCluster) {
-            self.belonging.found(replica, out);
+            self.identity.found(replica, out);
         }
         self.stale_stores.accept(replica.next_batch());
     }
 
-    /// Reports a request that was ignored because it names another cluster or none.
+    /// Warns about a request that carried another cluster's id, or none.
     pub(super) fn report_misdirected(&mut self, misdirected: Misdirected) {
-        self.belonging.report_misdirected(misdirected);
+        self.identity.report_misdirected(misdirected);
     }
 
-    /// Returns the current size and the limit of three bounded resources. They are the number of
-    /// partly received messages, their total bytes, and the number of remembered boot ids (random
-    /// ids of the members' data stores).
     pub(super) fn queues(&self) -> [Queue; 3] {
-        let limits = self.packets.limits();
+        let limits = self.reassembler.limits();
         [
             Queue::new(
                 "incomplete messages",
-                self.packets.held_messages(),
+                self.reassembler.held_messages(),
                 limits.slots_max,
             ),
             Queue::new(
                 "bytes of incomplete messages",
-                self.packets.held_bytes(),
+                self.reassembler.held_bytes(),
                 limits.bytes_max,
             ),
             Queue::new(
@@ -366,9 +323,7 @@ impl Peers {
         ]
     }
 
-    /// Checks that this node's list of the other members matches the membership in its log, and
-    /// that each of them has an address. Also checks that `out` sends messages to the addresses in
-    /// that list.
+    /// Checks that the roster matches the log and the outbox, and has an address for every member.
     pub(super) fn check(&self, raft: &Consensus, out: &Outbox) -> Result<(), String> {
         let others = raft
             .membership()
@@ -384,22 +339,23 @@ impl Peers {
             out.routes() == self.roster.addresses(),
             "messages go to other addresses than the roster states"
         );
-        let lacks_address = |member: &&MemberId| self.roster.address(member.node()).is_none();
-        let lost = self
+
+        let has_no_address = |member: &&MemberId| self.roster.address(member.node()).is_none();
+        let unroutable = self
             .members()
             .iter()
             .chain(self.sources())
-            .find(lacks_address);
-        invariant!(lost.is_none(), "{lost:?} has no address");
-        self.packets.check()
+            .find(has_no_address);
+        invariant!(unroutable.is_none(), "{unroutable:?} has no address");
+        self.reassembler.check()
     }
 }
 
-/// Handling of the datagrams that arrive from other nodes.
+/// Receiving.
 impl Peers {
-    /// Handles a datagram from another node or from the aggregator, the process that merges
-    /// acknowledgements. Each rejected datagram increments the counter for its reason. Persistent
-    /// rejections are also logged.
+    /// Reassembles and filters a datagram from another node or the aggregator.
+    ///
+    /// Every rejection is counted by reason, and persistent ones are logged.
     pub(super) fn receive(
         &mut self,
         now: Instant,
@@ -408,127 +364,122 @@ impl Peers {
         replica: &mut Replica,
         out: &mut Outbox,
     ) -> Received {
-        let count = |counters: &Counters| {
-            let malformed =
-                counters.peer_packets_malformed + counters.peer_messages_ignored_malformed;
-            (counters.peer_messages_ignored_unknown_sender, malformed)
-        };
-        let before = count(out.counters());
-        let received = self.take_packet(now, from, packet, replica, out);
-        let after = count(out.counters());
-        let me = self.config.me.node();
-        if after.0 > before.0 && self.strangers.occurs(now) {
-            tracing::warn!(
-                node = %me,
-                %from,
-                "ignoring messages from this address, because no member has it; if it is a node of \
-                 this cluster that has moved, it cannot prove that: check that its `peers` port is \
-                 reachable from here"
-            );
-        }
-        if after.1 > before.1 && self.malformed.occurs(now) {
-            tracing::warn!(
-                node = %me,
-                %from,
-                "ignoring datagrams from this address, because they are not messages of a node; \
-                 another program sends to the port of `peers` or `peer_group`"
-            );
-        }
-        received
-    }
-
-    /// Passes a datagram from another node to reassembly. Once the message is complete, checks that
-    /// it comes from this cluster, from a member, and from an accepted process of that member.
-    #[inline]
-    fn take_packet(
-        &mut self,
-        now: Instant,
-        from: Address,
-        packet: &[u8],
-        replica: &mut Replica,
-        out: &mut Outbox,
-    ) -> Received {
         out.counters_mut().peer_packets_received += 1;
-        // Strangers are recognised first, so that they cannot fill the table of incomplete
-        // messages.
-        let is_stranger = !self.roster.has_address(from);
-        if is_stranger && !is_whole(packet) {
-            out.counters_mut().peer_messages_ignored_unknown_sender += 1;
+
+        // Check the address first, so that unknown senders can't fill the reassembly table.
+        let is_known_address = self.roster.has_address(from);
+        if !is_known_address && !is_whole(packet) {
+            self.count_unknown_sender(now, from, out);
             return Received::Nothing;
         }
-        let parsed = match self.parse(now, from, packet) {
-            Ok(Some(parsed)) => parsed,
-            Ok(None) => return Received::Part,
+
+        let (envelope, message) = match self.parse(now, from, packet) {
+            Ok(Some(Ok(parsed))) => parsed,
+            Ok(Some(Err(error))) => {
+                self.handle_parse_error(now, from, error, out);
+                return Received::Nothing;
+            }
+            Ok(None) => return Received::Fragment,
             Err(Malformed) => {
                 out.counters_mut().peer_packets_malformed += 1;
+                self.warn_malformed(now, from);
                 return Received::Nothing;
             }
         };
-        let (envelope, message) = match parsed {
-            Ok(parsed) => parsed,
-            Err(error @ MessageError::Version { theirs, .. }) => {
-                out.counters_mut().peer_messages_ignored_other_version += 1;
-                if !is_stranger && self.roster.note_foreign_version(from, theirs) {
-                    tracing::warn!(node = %self.config.me.node(), %from, %error, "a peer is not understood");
-                }
-                return Received::Nothing;
-            }
-            Err(error) => {
-                tracing::trace!(%from, %error, "malformed internal message");
-                out.counters_mut().peer_messages_ignored_malformed += 1;
-                return Received::Nothing;
-            }
-        };
-        if !self.belonging.admits(from, &envelope, out) {
+        if !self.identity.admits(from, &envelope, out) {
             return Received::Nothing;
         }
         if envelope.from == self.config.me {
             return Received::Own;
         }
-        // An armed Append that the aggregator has passed on counts as sent by its leader.
-        let is_passed_on = out.aggregator() == Some(from)
-            && matches!(&message, Message::Append(append) if append.arm != 0);
-        let sender = if is_passed_on {
+
+        // An Append relayed by the aggregator counts as coming from its leader.
+        let is_from_aggregator = out.aggregator() == Some(from);
+        let is_relayed =
+            is_from_aggregator && matches!(&message, Message::Append(append) if append.arm != 0);
+        let origin = if is_relayed {
             self.roster.address(envelope.from.node()).unwrap_or(from)
         } else {
             from
         };
-        let is_stranger = is_stranger && sender == from;
-        let from = sender;
-        if is_stranger && out.aggregator() == Some(from) {
+        let is_unknown_origin = !is_known_address && origin == from;
+        if is_unknown_origin && is_from_aggregator {
             return Received::Aggregator(envelope.term, message);
         }
         if envelope.from.node() == NodeId::NONE {
-            // The message of an aggregator, from another address. It must not count as that of a
-            // node.
-            out.counters_mut().peer_messages_ignored_unknown_sender += 1;
+            // An aggregator's message from an unexpected address must not pass as a node's.
+            self.count_unknown_sender(now, from, out);
             return Received::Nothing;
         }
-        if is_stranger {
-            self.handle_stranger(
-                from,
-                &envelope,
-                &message,
-                &mut Context::new(now, replica.raft(), out),
-            );
-            return Received::News;
+
+        if is_unknown_origin || !self.is_member_at(envelope.from, origin, replica.raft()) {
+            let cx = &mut Context::new(now, replica.raft(), out);
+            self.handle_unknown_sender(origin, &envelope, &message, cx);
+            self.count_unknown_sender(now, from, out);
+            return if is_unknown_origin {
+                Received::RosterUpdate
+            } else {
+                Received::Nothing
+            };
         }
-        if !self.is_accepted(now, from, &envelope, &message, replica, out)
+        if !self.accept_process(now, origin, &envelope, &message, replica, out)
             || !self.may_handle(now, &message, out)
         {
             return Received::Nothing;
         }
-        self.handle_member(
-            from,
-            &envelope,
-            message,
-            replica,
-            &mut Context::new(now, replica.raft(), out),
-        )
+
+        let cx = &mut Context::new(now, replica.raft(), out);
+        self.handle_member(origin, &envelope, message, replica, cx)
     }
 
-    /// Parses the message that a packet completes; `Ok(None)` if packets are still missing. A
-    /// single-packet message is parsed in place.
+    fn count_unknown_sender(&mut self, now: Instant, from: Address, out: &mut Outbox) {
+        out.counters_mut().peer_messages_ignored_unknown_sender += 1;
+        if self.unknown_sender_warning.occurs(now) {
+            tracing::warn!(
+            node = %self.config.me.node(),
+            %from,
+            "ignoring messages from an address that belongs to no member; if a node of this \
+             cluster has moved there, check that its `peers` port is reachable from here, so that \
+             the move can be verified"
+            );
+        }
+    }
+
+    fn warn_malformed(&mut self, now: Instant, from: Address) {
+        if self.malformed_warning.occurs(now) {
+            tracing::warn!(
+            node = %self.config.me.node(),
+            %from,
+            "ignoring datagrams that are not peer messages; check what else sends to the `peers` \
+             or `peer_group` port"
+            );
+        }
+    }
+
+    #[cold]
+    fn handle_parse_error(
+        &mut self,
+        now: Instant,
+        from: Address,
+        error: MessageError,
+        out: &mut Outbox,
+    ) {
+        if let MessageError::Version { theirs, .. } = error {
+            out.counters_mut().peer_messages_ignored_other_version += 1;
+            if self.roster.has_address(from) && self.roster.record_foreign_version(from, theirs) {
+                let node = self.config.me.node();
+                tracing::warn!(%node, %from, %error, "a peer uses an unsupported message format");
+            }
+            return;
+        }
+
+        tracing::trace!(%from, %error, "malformed internal message");
+        out.counters_mut().peer_messages_ignored_malformed += 1;
+        self.warn_malformed(now, from);
+    }
+
+    /// Parses the message that `packet` completes, if any. Single-packet messages are parsed in
+    /// place.
     #[inline]
     fn parse(
         &mut self,
@@ -537,25 +488,27 @@ impl Peers {
         packet: &[u8],
     ) -> Result<Option<Parsed>, Malformed> {
         let packet = Packet::new_checked(packet).map_err(|_| Malformed)?;
-        let header = Header::parse(&packet)
-            .ok()
-            .filter(|of| of.kind == MessageType::RaftMessage)
-            .ok_or(Malformed)?;
+        let header = Header::parse(&packet).map_err(|_| Malformed)?;
+        if header.kind != MessageType::RaftMessage {
+            return Err(Malformed);
+        }
+
         if header.first && header.last {
-            self.packets
+            self.reassembler
                 .check_whole(&header, packet.payload())
                 .map_err(|_| Malformed)?;
             return Ok(Some(Message::parse_borrowed(packet.payload())));
         }
+
         let whole = self
-            .packets
+            .reassembler
             .accept_parsed(now, from, &header, packet.payload())
             .map_err(|_| Malformed)?;
         Ok(whole.map(|whole| Message::parse(&whole.body)))
     }
 
-    /// Handles a member's message if it concerns the peers themselves, such as their addresses,
-    /// their restarts or the path MTU. Returns any other message to the caller.
+    /// Handles messages about addresses, restarts and path MTU, and returns all others to the
+    /// caller.
     #[inline]
     fn handle_member(
         &mut self,
@@ -567,7 +520,9 @@ impl Peers {
     ) -> Received {
         let from = envelope.from;
         let term = envelope.term;
-        tracing::trace!(node = %self.config.me.node(), ?from, message = message.name(), term, "receive");
+        let node = self.config.me.node();
+        tracing::trace!(%node, ?from, message = message.name(), term, "receive");
+
         match message {
             Message::Locate(proof) => self.moves.answer_locate(from.node(), source, proof, cx),
             Message::Located(located) => {
@@ -578,33 +533,39 @@ impl Peers {
                 };
                 self.moves
                     .handle_located(sender, &located, &mut self.roster, cx);
-                return Received::News;
+                return Received::RosterUpdate;
             }
             Message::Probe(padding) => cx.out.send(from.node(), 0, &Message::Probed(padding)),
             Message::Probed(padding) => self.path_mtu.handle_probed(from.node(), padding),
             Message::Refused(refused) => self.handle_refusal(from, refused, cx),
             Message::MembersQuery(_) => {
-                self.tell_members(from.node(), cx);
+                self.send_members(from.node(), cx);
                 self.peer_hellos.owe_peer_hello_ack(from);
                 guard!("peer-hello-ack-before-stored", !replica.are_starts_safe());
                 self.send_peer_hello_acks(replica, cx.out);
             }
             Message::Members(membership) => {
                 self.handle_members(from.node(), &membership, cx);
-                return Received::News;
+                return Received::RosterUpdate;
             }
-            Message::PeerHelloAck(peer_hello_ack) => {
-                return self.handle_peer_hello_ack(from, peer_hello_ack, cx.out);
-            }
+            Message::PeerHelloAck(ack) => return self.handle_peer_hello_ack(from, ack, cx.out),
             other => return Received::Member(from, term, other),
         }
         Received::Nothing
     }
 
-    /// Whether a message from another node may be processed. It must come from a member, from that
-    /// member's address, and from the process that this node knows as that member
-    /// (docs/internals/protocol/restart.md).
-    fn is_accepted(
+    /// Whether `sender` is a member that this node listens to, and `from` is its address.
+    fn is_member_at(&self, sender: MemberId, from: Address, raft: &Consensus) -> bool {
+        let has_moved = self.roster.is_relocated(sender, from);
+        self.roster.listened(raft).any(|membership| {
+            membership.get(sender).is_some_and(|member| {
+                member.addresses.peers == from || has_moved || mutated!(AnyAddressAccepted)
+            })
+        })
+    }
+
+    /// Checks the sending process against the one on record, and refuses it if it is unacceptable.
+    fn accept_process(
         &mut self,
         now: Instant,
         from: Address,
@@ -614,41 +575,21 @@ impl Peers {
         out: &mut Outbox,
     ) -> bool {
         let sender = envelope.from;
-        let has_moved = self.roster.is_relocated(sender, from);
-        let is_member = |membership: &Membership| {
-            let is_there =
-                |known: Address| known == from || has_moved || mutated!(AnyAddressAccepted);
-            membership
-                .get(sender)
-                .is_some_and(|member| is_there(member.addresses.peers))
+        let starts = match message {
+            Message::MembersQuery(query) => Some(&query.starts),
+            _ => None,
         };
-        if !self.roster.listened(replica.raft()).any(is_member) {
-            self.handle_stranger(
-                from,
-                envelope,
-                message,
-                &mut Context::new(now, replica.raft(), out),
-            );
-            return false;
-        }
-        let starts = if let Message::MembersQuery(query) = message {
-            Some(&query.starts)
-        } else {
-            None
-        };
+
         let (reason, stored) = match self.roster.identify(envelope, starts) {
             Process::Known => return true,
             process @ (Process::New | Process::Started) => {
                 if process == Process::New {
                     replica.store_boot_id(sender, envelope.boot_id);
                 }
-                let Envelope {
-                    process, stored, ..
-                } = *envelope;
                 replica.store_start(PeerStorage {
                     member: sender,
-                    process,
-                    stored,
+                    process: envelope.process,
+                    stored: envelope.stored,
                 });
                 self.peer_hellos.hurry_for(sender);
                 return true;
@@ -657,8 +598,8 @@ impl Peers {
                 out.counters_mut().peer_messages_ignored_other_process += 1;
                 (Refusal::OtherProcess, 0)
             }
-            // A stale store may not know this process either. It must be able to ask for a
-            // PeerHello, or it never hears a leader and never joins again.
+            // A stale store may not know our process either. It must be able to ask for a
+            // PeerHello, or it would never hear a leader and rejoin.
             _ if matches!(message, Message::Refused(_)) => return true,
             Process::NoPeerHello => {
                 out.counters_mut().peer_messages_ignored_no_peer_hello += 1;
@@ -669,22 +610,13 @@ impl Peers {
                 (Refusal::StaleStore, stored)
             }
         };
-        self.refuse(
-            from,
-            envelope,
-            message,
-            reason,
-            stored,
-            &mut Context::new(now, replica.raft(), out),
-        );
+
+        let cx = &mut Context::new(now, replica.raft(), out);
+        self.refuse(from, envelope, message, reason, stored, cx);
         false
     }
 
-    /// Whether this node may handle `message`, which comes from another member.
-    ///
-    /// After a restart, a node ignores vote requests and vote replies until all members have
-    /// confirmed that its stored data is not stale. It waits for that confirmation for at most one
-    /// election timeout. A node whose data has proved stale ignores further kinds of messages.
+    /// Filters out votes until this node's data is confirmed, and most messages if it is stale.
     fn may_handle(&self, now: Instant, message: &Message, out: &mut Outbox) -> bool {
         if matches!(message, Message::Vote(_) | Message::VoteReply(_))
             && !self.has_confirmed_data(now)
@@ -696,13 +628,11 @@ impl Peers {
         self.stale_stores.may_handle(message, out)
     }
 
-    /// Tells the sender of `message` that this node does not accept it as a member, and gives the
-    /// `reason`. If the sender's data is stale, `stored` is the number of the last write-ahead log
-    /// batch that it is known to have persisted. Otherwise it is 0.
+    /// Sends a refusal. For a stale store, `stored` is the sender's last known WAL batch, and
+    /// otherwise 0.
     ///
-    /// This node still answers the sender's queries for members or their addresses, as it would for
-    /// any unknown node. The sender may need those answers, because it trusts a refusal only if it
-    /// comes from a known member's address.
+    /// Membership and address queries are still answered. The sender may need them, because it
+    /// trusts a refusal only from a known member's address.
     fn refuse(
         &self,
         from: Address,
@@ -713,192 +643,163 @@ impl Peers {
         cx: &mut Context<'_>,
     ) {
         let node = sender.from.node();
-        let Envelope {
-            boot_id, process, ..
-        } = *sender;
         match message {
-            // A refusal is never answered, or two nodes could refuse each other forever.
+            // Never answer a refusal, or two nodes could refuse each other forever.
             Message::Refused(_) => return,
             _ if node == self.config.me.node() => return,
             Message::Locate(proof) => self.moves.answer_locate(node, from, *proof, cx),
-            Message::MembersQuery(_) => self.tell_members(node, cx),
+            Message::MembersQuery(_) => self.send_members(node, cx),
             _ => {}
         }
-        cx.out.send(
-            node,
-            0,
-            &Message::Refused(Refused {
-                reason,
-                boot_id,
-                process,
-                stored,
-            }),
-        );
+        cx.out.send(node, 0, &refusal_for(sender, reason, stored));
     }
 
-    /// Handles a message from a sender that is not a known member at its known address. It may be a
-    /// new member that this node does not know yet, or a former member that does not know that it
-    /// was removed.
-    fn handle_stranger(
+    /// Handles a sender that isn't a known member at its known address.
+    ///
+    /// It may be a new member, one that has moved, or one that doesn't know it was removed.
+    fn handle_unknown_sender(
         &mut self,
         from: Address,
         envelope: &Envelope,
         message: &Message,
         cx: &mut Context<'_>,
     ) {
-        cx.counters().peer_messages_ignored_unknown_sender += 1;
-        if let Message::Members(membership) = message {
-            // A stranger that has not had a leader yet may be of another cluster from the same
-            // backup.
-            if envelope.cluster.is_complete() {
-                self.handle_members(envelope.from.node(), membership, cx);
-            }
-            return;
-        }
+        let node = envelope.from.node();
         match message {
-            // A node refuses this process, but is none of the members that this process knows. All
-            // of them may have moved, or may have been replaced. The refusal alone proves nothing,
-            // but a later membership would. An immediate question could be refused again, for ever.
-            Message::Refused(refused) => {
-                if refused.boot_id == self.config.boot_id {
-                    self.inquiries.refused_by(envelope.from.node(), from);
+            Message::Members(membership) => {
+                // A node that hasn't had a leader yet may belong to another cluster restored from
+                // the same backup.
+                if envelope.cluster.is_complete() {
+                    self.handle_members(node, membership, cx);
                 }
                 return;
             }
-            // The question that a stranger gets would cause the next PeerHelloAck. Aggregators do
-            // not know the membership.
+            // The members we know may all have moved or been replaced. The refusal proves nothing,
+            // but a newer membership would. Ask later, since an immediate query could be refused
+            // again in an endless loop.
+            Message::Refused(refused) => {
+                if refused.boot_id == self.config.boot_id {
+                    self.inquiries.refused_by(node, from);
+                }
+                return;
+            }
+            // Answering a PeerHelloAck with a query would trigger another one, and aggregators
+            // don't know the membership.
             Message::PeerHelloAck(_) | Message::Armed(_) | Message::AggCommit(_) => return,
             _ => {}
         }
-        // The other messages of a member that has moved must not use up the turn of its proof.
-        if !self
+
+        // Exempt the move handshake from the rate limit, so the member's other messages can't
+        // starve it.
+        let is_handshake = self
             .moves
-            .is_about_a_move(from, envelope, message, &self.roster)
-            && !self.inquiries.admits_stranger()
-        {
+            .is_handshake(from, envelope, message, &self.roster);
+        if !is_handshake && !self.inquiries.try_reply() {
             return;
         }
+
         let sender = Sender {
             from,
             envelope,
             cluster: self.cluster(),
         };
         match message {
-            Message::Locate(proof) => {
-                return self
-                    .moves
-                    .answer_locate(envelope.from.node(), from, *proof, cx);
-            }
+            Message::Locate(proof) => self.moves.answer_locate(node, from, *proof, cx),
             Message::Located(located) => {
-                return self
-                    .moves
-                    .handle_located(sender, located, &mut self.roster, cx);
+                self.moves
+                    .handle_located(sender, located, &mut self.roster, cx)
             }
-            _ if self.moves.locate(sender, &mut self.roster, cx) => return,
-            _ => {}
+            _ => {
+                if !self.moves.locate(sender, &mut self.roster, cx) {
+                    let reply = self.reply_to_non_member(envelope, message, cx.raft);
+                    cx.out
+                        .send_to(Destination::Peer { node, at: from }, 0, &reply);
+                }
+            }
         }
-        let committed = self.shareable_membership(cx.raft);
-        let reply = match message {
-            Message::MembersQuery(_) => {
-                Message::Members(committed.as_sent_to(envelope.from.node()))
-            }
-            _ if committed.was_removed(envelope.from) => {
-                let is_replaced = committed.expects(envelope.from.node());
-                let reason = if is_replaced {
-                    Refusal::OtherIncarnation
-                } else {
-                    Refusal::Removed
-                };
-                let Envelope {
-                    boot_id, process, ..
-                } = *envelope;
-                Message::Refused(Refused {
-                    reason,
-                    boot_id,
-                    process,
-                    stored: 0,
-                })
-            }
-            _ => self.members_query(),
-        };
-        cx.out.send_to(
-            Destination::Peer {
-                node: envelope.from.node(),
-                at: from,
-            },
-            0,
-            &reply,
-        );
     }
 
-    /// Handles a notice that the member `from` rejects this process's messages, for example because
-    /// this node was removed. For most reasons, this node stops.
+    /// Answers a membership query, refuses a removed member, or asks for the sender's membership.
+    fn reply_to_non_member(
+        &self,
+        sender: &Envelope,
+        message: &Message,
+        raft: &Consensus,
+    ) -> Message {
+        let node = sender.from.node();
+        let committed = self.shareable_membership(raft);
+        if matches!(message, Message::MembersQuery(_)) {
+            return Message::Members(committed.as_sent_to(node));
+        }
+        if !committed.was_removed(sender.from) {
+            return self.members_query();
+        }
+
+        let reason = if committed.expects(node) {
+            Refusal::OtherIncarnation
+        } else {
+            Refusal::Removed
+        };
+        refusal_for(sender, reason, 0)
+    }
+
+    /// Handles a member's refusal of this process, which usually stops the node.
     fn handle_refusal(&mut self, from: MemberId, refused: Refused, cx: &mut Context<'_>) {
         if refused.boot_id != self.config.boot_id && !mutated!(AnyRefusalObeyed) {
-            // The refusal is for another process with the same identity.
+            // Meant for another process with the same member id.
             guard!("refusal-for-other-boot-id");
             cx.counters().peer_messages_ignored_unexpected += 1;
             return;
         }
+
         let by = from.node();
         let me = self.config.me;
-        let reason = match refused.reason {
-            Refusal::OtherProcess => StopReason::OtherProcess { by, me },
+        match refused.reason {
+            Refusal::OtherProcess => cx.out.stop(StopReason::OtherProcess { by, me }),
             Refusal::OtherIncarnation => {
-                return self
-                    .stale_stores
-                    .handle_successor(by, self.config.durable, cx);
+                self.stale_stores
+                    .handle_successor(by, self.config.durable, cx)
             }
-            Refusal::Removed => StopReason::Removed { by, me },
-            // A durable node keeps its boot id, so an earlier process may have been refused.
+            Refusal::Removed => cx.out.stop(StopReason::Removed { by, me }),
+            // A durable node keeps its boot id, so this may be meant for an earlier process.
             Refusal::StaleStore | Refusal::NoPeerHello
                 if refused.process != self.config.process() =>
             {
                 cx.counters().peer_messages_ignored_unexpected += 1;
-                return;
             }
-            Refusal::StaleStore => return self.stale_stores.handle_refusal(by, refused.stored, cx),
-            // An early PeerHello of a stale store would only be refused again.
-            Refusal::NoPeerHello if self.stale_stores.proof().is_some() => return,
-            Refusal::NoPeerHello => return self.peer_hellos.unknown_to(from),
-        };
-        cx.out.stop(reason);
+            Refusal::StaleStore => self.stale_stores.handle_refusal(by, refused.stored, cx),
+            // Retrying early would only get a stale store refused again.
+            Refusal::NoPeerHello if self.stale_stores.proof().is_some() => {}
+            Refusal::NoPeerHello => self.peer_hellos.unknown_to(from),
+        }
     }
 
-    /// Learns a committed membership from another node, if it is later than any that this node
-    /// knows to be committed.
-    fn handle_members(&mut self, by: NodeId, told: &Membership, cx: &mut Context<'_>) {
+    /// Learns a committed membership from another node if it is newer than ours.
+    fn handle_members(&mut self, by: NodeId, reported: &Membership, cx: &mut Context<'_>) {
         let me = self.config.me;
-        // An old membership proves nothing, not even that this node was removed. It may be from
-        // before this node was a member, or from another group in which this node id was used.
-        if told.epoch
-            <= self
-                .roster
-                .latest_committed(cx.raft.committed_membership())
-                .epoch
-        {
-            guard!("removal-by-old-membership", told.was_removed(me));
+        // An old membership proves nothing, not even our removal. It may predate our joining, or
+        // come from another group that used the same node id.
+        if reported.epoch <= self.shareable_membership(cx.raft).epoch {
+            guard!("removal-by-old-membership", reported.was_removed(me));
             return;
         }
-        if told.was_removed(me) {
-            self.leave(by, told.expects(me.node()), cx);
-        } else if told.get(me).is_some() {
-            self.roster.learn(told.clone());
+
+        if reported.was_removed(me) {
+            self.leave(by, reported, cx);
+        } else if reported.get(me).is_some() {
+            self.roster.learn(reported.clone());
         }
     }
 
-    /// Sends a node the latest membership that this node knows to be committed.
-    fn tell_members(&self, to: NodeId, cx: &mut Context<'_>) {
+    fn send_members(&self, to: NodeId, cx: &mut Context<'_>) {
         let committed = self.shareable_membership(cx.raft).as_sent_to(to);
         cx.out.send(to, 0, &Message::Members(committed));
     }
 }
 
-/// PeerHellos (with which a process introduces itself to the members), and other periodic work.
+/// PeerHellos and other periodic work.
 impl Peers {
-    /// Sends the periodic messages to other nodes that are due: introductions of this process
-    /// (PeerHello), membership queries and address checks. Called at every Raft tick. On a leader,
-    /// `is_silent` says whether a given follower has stopped responding.
+    /// Runs periodic work. On a leader, `is_silent` identifies unresponsive followers.
     pub(super) fn tick(
         &mut self,
         now: Instant,
@@ -908,7 +809,8 @@ impl Peers {
     ) {
         let raft = replica.raft();
         self.inquiries.tick();
-        out.counters_mut().peer_messages_ignored_incomplete += self.packets.expire(now) as u64;
+        out.counters_mut().peer_messages_ignored_incomplete += self.reassembler.expire(now) as u64;
+
         if !raft.is_leader() {
             self.search_for_leader(now, out);
         }
@@ -919,11 +821,10 @@ impl Peers {
             &mut self.roster,
             &mut Context::new(now, raft, out),
         );
-        self.exchange_storage_news(now, replica, out);
+        self.exchange_wal_positions(now, replica, out);
     }
 
-    /// Sends the introductions of this process (PeerHellos), and the replies to those of other
-    /// members, that were waiting for a write to the disk.
+    /// Sends the PeerHellos and PeerHelloAcks that were waiting for the disk.
     pub(super) fn handle_persisted(&mut self, now: Instant, replica: &Replica, out: &mut Outbox) {
         if self.peer_hellos.start_stored(now) {
             self.send_peer_hellos(&mut Context::new(now, replica.raft(), out));
@@ -931,13 +832,12 @@ impl Peers {
         self.send_peer_hello_acks(replica, out);
     }
 
-    /// Notes that a leader was heard, so that this node need not search for one.
     pub(super) fn heard_leader(&mut self, now: Instant) {
         self.inquiries.heard_leader(now);
     }
 
-    /// Periodically asks a member for the membership while no leader is heard. This node may have
-    /// been removed, or all members whose votes it wants may have been replaced.
+    /// Polls the members for the membership while no leader is heard, in case this node was removed
+    /// or the voters it knows were replaced.
     fn search_for_leader(&mut self, now: Instant, out: &mut Outbox) {
         let timeout = 2 * self.config.timing.election_min();
         if let Some(to) = self.inquiries.search(now, timeout, self.roster.sources()) {
@@ -946,46 +846,39 @@ impl Peers {
         }
     }
 
-    /// If an unknown node has rejected this process as a member, asks that node for the group's
-    /// membership. Does nothing unless such a query is due.
+    /// Asks an unknown node that refused this process for its membership.
     fn ask_refuser(&mut self, now: Instant, out: &mut Outbox) {
-        if let Some((node, at)) = self
-            .inquiries
-            .take_refuser(now, self.config.timing.election_min())
-        {
-            out.send_to(Destination::Peer { node, at }, 0, &self.members_query());
+        let interval = self.config.timing.election_min();
+        if let Some(refuser) = self.inquiries.take_refuser(now, interval) {
+            out.send_to(refuser, 0, &self.members_query());
         }
     }
 
-    /// Returns a membership query, which also introduces this process to the receiver.
+    /// Builds a membership query, which doubles as the PeerHello.
     fn members_query(&self) -> Message {
         Message::MembersQuery(MembersQuery {
             starts: self.peer_hellos.starts().clone(),
         })
     }
 
-    /// Periodically sends a PeerHello, which introduces this process, to each member that has not
-    /// accepted it yet. Both sides then remember each other.
+    /// Periodically sends a PeerHello to each member that hasn't accepted this process yet.
     ///
-    /// Followers exchange no other messages, so without this a follower might never learn of
-    /// another follower's process. If that member then restarted without its state, the follower
-    /// would not notice and would accept it (docs/internals/protocol/restart.md).
+    /// Followers exchange no other messages. Without this, one might never learn of another's
+    /// process, and would then accept it after a restart without its state.
     fn send_peer_hellos(&mut self, cx: &mut Context<'_>) {
-        // A stale store votes when its wait ends, so a few lost datagrams must not hide it until
-        // then.
-        let timing = self.config.timing;
-        let is_urgent = !self.has_confirmed_data(cx.now);
-        if !self.peer_hellos.is_due(
-            cx.now,
-            if is_urgent {
-                timing.tick
-            } else {
-                timing.election_min()
-            },
-        ) {
+        // A stale store starts voting when its wait ends, so retry quickly until confirmed. A few
+        // lost datagrams must not keep it undetected.
+        let interval = if self.has_confirmed_data(cx.now) {
+            self.config.timing.election_min()
+        } else {
+            self.config.timing.tick
+        };
+        if !self.peer_hellos.is_due(cx.now, interval) {
             return;
         }
-        // A leader that the log does not name yet also ignores this process until it is introduced.
+
+        // Include members that aren't in the log yet. A leader among them ignores this process
+        // until it is introduced.
         let members: BTreeSet<MemberId> = self
             .roster
             .listened(cx.raft)
@@ -999,51 +892,41 @@ impl Peers {
         }
     }
 
-    /// Acknowledges the PeerHello messages with which other members announce a newly started
-    /// process. It does so only once this node has persisted a record of these processes. So after
-    /// a restart this node still knows every process that it has accepted.
+    /// Acknowledges PeerHellos once their processes are persisted, so that a restart can't forget
+    /// an accepted process.
     fn send_peer_hello_acks(&mut self, replica: &Replica, out: &mut Outbox) {
         while replica.are_starts_safe()
             && let Some(member) = self.peer_hellos.take_owed()
         {
-            if let Some((boot_id, process)) =
-                self.roster.boot_id(member).zip(self.roster.process(member))
+            if let Some(boot_id) = self.roster.boot_id(member)
+                && let Some(process) = self.roster.process(member)
             {
-                out.send(
-                    member.node(),
-                    0,
-                    &Message::PeerHelloAck(PeerHelloAck { boot_id, process }),
-                );
+                let ack = PeerHelloAck { boot_id, process };
+                out.send(member.node(), 0, &Message::PeerHelloAck(ack));
             }
         }
     }
 
-    /// Handles a PeerHelloAck, with which a member confirms that it accepts this process as the
-    /// node that it claims to be. An acknowledgement for an earlier process of this node is
-    /// ignored.
     fn handle_peer_hello_ack(
         &mut self,
         from: MemberId,
-        peer_hello_ack: PeerHelloAck,
+        ack: PeerHelloAck,
         out: &mut Outbox,
     ) -> Received {
-        let is_mine = (peer_hello_ack.boot_id, peer_hello_ack.process)
-            == (self.config.boot_id, self.config.process());
-        if !is_mine {
+        if ack.boot_id != self.config.boot_id || ack.process != self.config.process() {
             guard!("peer-hello-ack-for-other-process");
             out.counters_mut().peer_messages_ignored_process_ended += 1;
             return Received::Nothing;
         }
+
         self.peer_hellos.accepted(from);
         Received::PeerHelloAck
     }
 
-    /// Whether the current leader has accepted this process as the member that it claims to be.
-    /// Returns false if any member has rejected this node because its stored data is outdated.
+    /// Whether the current leader has accepted this process, and no member has found it stale.
     ///
-    /// Some quorums are counted outside the leader: by a follower that commits on its own, or by
-    /// the aggregator, which merges acknowledgements. This node may count towards such a quorum
-    /// only if the leader has accepted it.
+    /// Only then may the node count toward a quorum formed outside the leader, by the aggregator or
+    /// by a follower that commits early.
     pub(super) fn is_accepted_by_leader(&self, raft: &Consensus) -> bool {
         self.stale_stores.proof().is_none()
             && raft
@@ -1051,80 +934,70 @@ impl Peers {
                 .is_some_and(|id| self.peer_hellos.is_accepted_by(id))
     }
 
-    /// Whether the data that this process loaded from disk at its start counts as confirmed. It
-    /// does once the other members have accepted it, or have not rejected it as stale within an
-    /// election timeout. True if the process started without data.
+    /// Whether the data loaded at startup, if any, was accepted by all members or has gone
+    /// unchallenged for an election timeout.
     fn has_confirmed_data(&self, now: Instant) -> bool {
         !self.stale_stores.has_loaded_data()
-            || self.peer_hellos.is_settled(
+            || self.peer_hellos.is_complete(
                 now,
                 self.roster.peers(),
                 self.config.timing.election_min(),
             )
     }
 
-    /// The evidence that this node's data directory has returned to an earlier state, if there is
-    /// any.
     pub(super) fn stale_store(&self) -> Option<StaleStore> {
         self.stale_stores.proof()
     }
 
-    /// Like [`Self::stale_store`], but an operator's recovery only counts once the WAL is durable
-    /// up to the batch `persisted`. A crash before that leaves the stale data in its old cluster.
+    /// Like [`Self::stale_store`], but a recovery only counts once its batch is `persisted`. A
+    /// crash before that leaves the stale data in its old cluster.
     pub(super) fn stale_store_on_disk(&self, persisted: u64) -> Option<StaleStore> {
         self.stale_stores.proof_on_disk(persisted)
     }
 
-    /// Whether this node may take part in elections. It may not if its data directory has returned
-    /// to an earlier state (a stale store).
     pub(super) fn may_campaign(&mut self, now: Instant) -> bool {
         self.stale_stores.may_campaign(now)
     }
 
-    /// Returns the storage progress (how much a member is known to have stored) of the other
-    /// members for which it has changed since the last call. The caller persists it.
-    pub(super) fn take_storage_news(&mut self) -> Vec<PeerStorage> {
-        self.roster.take_news()
+    /// Returns the members' WAL positions that changed since the last call, for the caller to
+    /// persist.
+    pub(super) fn take_storage_updates(&mut self) -> Vec<PeerStorage> {
+        self.roster.take_updates()
     }
 
-    /// Periodically tells the other members how far this node has written its write-ahead log, and
-    /// persists what they have reported about their own logs. A leader sends no such report,
-    /// because its regular messages reach all members anyway.
-    fn exchange_storage_news(&mut self, now: Instant, replica: &mut Replica, out: &mut Outbox) {
+    /// Periodically reports this node's WAL position and persists those of the other members. A
+    /// leader skips the report, because its regular messages carry it.
+    fn exchange_wal_positions(&mut self, now: Instant, replica: &mut Replica, out: &mut Outbox) {
         if now < self.exchange_at {
             return;
         }
+
         self.exchange_at = now + self.config.timing.election_min();
-        let news = self.roster.take_news();
-        replica.store_news(&news);
+        let updates = self.roster.take_updates();
+        replica.store_news(&updates);
+
         let stored = replica.promised();
-        if stored > self.told_stored && !replica.raft().is_leader() && replica.raft().term() > 0 {
-            self.told_stored = stored;
-            out.send_to(
-                Destination::Group,
-                replica.raft().term(),
-                &Message::StateHash(StateHash::default()),
-            );
+        let raft = replica.raft();
+        if stored > self.reported_batch && !raft.is_leader() && raft.term() > 0 {
+            self.reported_batch = stored;
+            // The position is in the envelope, so an empty message will do.
+            let message = Message::StateHash(StateHash::default());
+            out.send_to(Destination::Group, raft.term(), &message);
         }
     }
 }
 
-/// Tracking of the other nodes' addresses, and of the network paths to them.
+/// Addresses and path MTU.
 impl Peers {
-    /// Records the addresses that the configuration or a name server gives for `node`. If that is
-    /// another node, they serve only as hints where to look for it.
     pub(super) fn handle_address(&mut self, node: NodeId, addresses: &[Addresses]) {
         self.moves.handle_address(node, addresses, &mut self.roster);
     }
 
-    /// Sets the host name of this node, which the group writes into its membership.
     pub(super) fn set_host_name(&mut self, name: Option<HostName>) {
         self.moves.set_host_name(name);
     }
 
-    /// Returns a new membership for the leader to propose, which records changed addresses or host
-    /// names of members. `None` if there are no such changes, or if `may_change` is false because
-    /// the leader cannot change the membership now.
+    /// See [`Moves::next_membership`].
     pub(super) fn moved_membership(
         &mut self,
         now: Instant,
@@ -1135,29 +1008,22 @@ impl Peers {
             .next_membership(now, may_change, &self.roster, raft)
     }
 
-    /// Sets `limit`, the size in bytes of the longest UDP payload that this machine can send. It
-    /// includes the `seal_len` bytes that encryption and authentication add to each packet.
     pub(super) fn set_packet_limit(&mut self, limit: usize, seal_len: usize, out: &mut Outbox) {
         self.path_mtu.set_limit(limit, seal_len, out);
     }
 
-    /// Sends the next round of path MTU probes, if it is due. Returns whether it was due.
     pub(super) fn probe_paths(&mut self, now: Instant, out: &mut Outbox) -> bool {
         self.path_mtu.probe(now, &self.roster, out)
     }
 }
 
-/// Tags that authenticate the acknowledgements which pass through the aggregator
-/// (docs/internals/protocol/aggregator.md). Only nodes can compute them, so a compromised
-/// aggregator cannot invent a majority.
+/// Acknowledgement tags. Only nodes can compute them, so a compromised aggregator can't forge a
+/// majority. See docs/internals/protocol/aggregator.md.
 impl Peers {
-    /// Returns the authentication tag for member `id`'s acknowledgement of the log up to `matched`.
-    /// The tag lets nodes detect forgeries by the aggregator, the process that merges
-    /// acknowledgements. It also covers this node's term and membership, and `arm`, the id of the
-    /// aggregator's current setup.
+    /// Computes the tag for member `id`'s acknowledgement of `matched`, bound to the current term,
+    /// epoch and `arm`.
     ///
-    /// Returns `None` if the cluster has no cryptographic keys, or if this node has never heard
-    /// from the member.
+    /// Returns `None` if the cluster has no keys or the member was never heard from.
     pub(super) fn ack_tag(
         &self,
         id: MemberId,
@@ -1173,41 +1039,43 @@ impl Peers {
         } else {
             self.roster.boot_id(id)?
         };
-        let fact = [raft.term(), raft.membership().epoch, arm, matched].map(u64::to_be_bytes);
-        Some(
-            digest_of(
-                &self.config.digest_key,
-                [ACKNOWLEDGEMENT, id.raft(), boot_id],
-                fact.as_flattened(),
-            )
-            .0 as u64,
-        )
+
+        let payload = [raft.term(), raft.membership().epoch, arm, matched].map(u64::to_be_bytes);
+        let prefix = [ACKNOWLEDGEMENT, id.raft(), boot_id];
+        let digest = digest_of(&self.config.digest_key, prefix, payload.as_flattened());
+        Some(digest.0 as u64)
     }
 
-    /// Whether the aggregator's reports are trusted without authentication tags, because the
-    /// cluster has no keys.
+    /// Without cluster keys there are no tags to verify.
     pub(super) fn trusts_aggregator(&self) -> bool {
         !self.config.has_keys()
     }
 
-    /// Verifies the authentication tag in `figures`, to check that a member really acknowledged the
-    /// match index that the aggregator reports for it. The aggregator is the process that merges
-    /// acknowledgements. The tag must be valid for `arm`, the id under which the leader has
-    /// activated the aggregator. Always returns true if the cluster has no encryption keys.
+    /// Verifies that a member really acknowledged the match index that the aggregator reports for
+    /// it.
     pub(super) fn is_genuine(&self, arm: u64, figures: &Figures, raft: &Consensus) -> bool {
         self.trusts_aggregator()
             || self.ack_tag(figures.id, arm, figures.matched, raft) == Some(figures.tag)
     }
 }
 
-/// Returns the maximum length in bytes of a message between nodes, given the maximum request length
-/// `request_max`. Even if `request_max` is small, the result leaves room for a snapshot chunk or
-/// the cluster's settings.
+/// Builds a refusal addressed to the process in `sender`.
+fn refusal_for(sender: &Envelope, reason: Refusal, stored: u64) -> Message {
+    Message::Refused(Refused {
+        reason,
+        boot_id: sender.boot_id,
+        process: sender.process,
+        stored,
+    })
+}
+
+/// Returns the size limit for peer messages, which must fit a request, a snapshot chunk or the
+/// settings.
 fn message_max(request_max: usize) -> usize {
     request_max.max(CHUNK_LEN).max(SETTINGS_LEN_MAX) + 4096
 }
 
-/// Whether `packet` contains a whole message, so that it need not be buffered for reassembly.
+/// Whether `packet` is a complete message that needs no reassembly.
 fn is_whole(packet: &[u8]) -> bool {
     Packet::new_checked(packet).is_ok_and(|packet| packet.is_first() && packet.is_last())
 }
@@ -1233,14 +1101,13 @@ mod tests {
             parts.receive(envelope(2), &Message::TimeoutNow),
             Received::Member(..)
         ));
+
+        let second = Envelope {
+            boot_id: 99,
+            ..envelope(2)
+        };
         assert!(matches!(
-            parts.receive(
-                Envelope {
-                    boot_id: 99,
-                    ..envelope(2)
-                },
-                &Message::TimeoutNow
-            ),
+            parts.receive(second, &Message::TimeoutNow),
             Received::Nothing
         ));
         assert_eq!(
@@ -1253,17 +1120,14 @@ mod tests {
     fn a_refusal_is_never_answered() {
         let mut parts = Parts::new(|_| {});
         parts.receive(envelope(2), &Message::TimeoutNow);
-        for other_process_or_stranger in [
-            Envelope {
-                boot_id: 99,
-                ..envelope(2)
-            },
-            envelope(4),
-        ] {
-            parts.receive(
-                other_process_or_stranger,
-                &Message::Refused(refusal(parts.config.boot_id)),
-            );
+
+        let other_process = Envelope {
+            boot_id: 99,
+            ..envelope(2)
+        };
+        let non_member = envelope(4);
+        for sender in [other_process, non_member] {
+            parts.receive(sender, &Message::Refused(refusal(parts.config.boot_id)));
             assert!(parts.outputs().is_empty());
         }
     }
@@ -1282,7 +1146,7 @@ mod tests {
         let mut parts = Parts::new(|_| {});
         assert!(matches!(
             parts.receive(envelope(4), &Message::TimeoutNow),
-            Received::News
+            Received::RosterUpdate
         ));
         assert!(matches!(
             parts.sent()[..],
@@ -1301,6 +1165,7 @@ mod tests {
             }),
         );
         assert!(matches!(parts.sent()[..], [(_, Message::Members(_))]));
+
         parts.persist();
         parts
             .peers

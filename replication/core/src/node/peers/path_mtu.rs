@@ -1,9 +1,7 @@
-//! Finds the longest datagram that reaches all other nodes
-//! (docs/internals/protocol/networks.md#length-of-datagrams).
+//! Path MTU discovery. See docs/internals/protocol/networks.md#length-of-datagrams.
 //!
-//! A tunnel may drop long datagrams without any ICMP message. So, as in RFC 8899, a node sends
-//! padded probes and believes only the replies. It uses one length for all members, because one
-//! Append goes to all of them.
+//! Tunnels may drop large datagrams without sending ICMP, so, as in RFC 8899, we send padded probes
+//! and trust only the replies. All members share one size because one Append goes to all of them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,37 +14,31 @@ use crate::id::NodeId;
 use crate::message::{ENVELOPE_LEN, Message};
 use crate::node::output::{Destination, Outbox};
 
-/// UDP payload sizes in bytes that path MTU discovery tries, if they are below the interface's
-/// limit. They correspond to Ethernet, VXLAN, WireGuard, the minimum IPv6 MTU, and paths with still
-/// smaller MTUs.
+/// UDP payload sizes to probe: Ethernet, VXLAN, WireGuard, the IPv6 minimum, and two fallbacks.
 const LENGTHS: [usize; 6] = [1472, 1422, 1372, BASE_PACKET_MAX, 932, 512];
 
-/// Time between two rounds of probes.
+/// Interval between rounds of probes.
 const INTERVAL: Duration = Duration::from_millis(250);
 
-/// Number of rounds of path MTU probes in which a datagram length must fail before the limit is
-/// lowered. So ordinary packet loss does not lower it.
+/// Rounds a size must fail before it is lowered, to tolerate ordinary packet loss.
 const ROUNDS: usize = 3;
 
-/// Length of a probe without its padding.
+/// Size of a probe without padding.
 const PROBE_LEN: usize = HEADER_LEN + ENVELOPE_LEN + 2;
 
-/// State of the path MTU discovery. All lengths exclude the bytes that packet encryption adds.
+/// Path MTU discovery state. Sizes exclude the seal overhead.
 #[derive(Debug, Default)]
 pub(super) struct PathMtu {
-    /// The datagram lengths that path MTU discovery tries, the longest first. Empty if the driver
-    /// (the code that does the node's I/O) wants no probes.
+    /// Sizes to probe, largest first. Empty until the driver enables probing.
     lengths: Vec<usize>,
-    /// For each member, the length of the longest probe that it has answered in each of the latest
-    /// rounds, newest first; 0 if it answered none.
+    /// Each member's largest answered probe per round (0 if none), newest round first.
     answered: BTreeMap<NodeId, [usize; ROUNDS]>,
-    /// When the next round of probes begins.
+    /// When the next round is due.
     next: Instant,
 }
 
 impl PathMtu {
-    /// Sets the longest UDP payload that this machine can send, including `seal_len` bytes that the
-    /// driver adds.
+    /// Sets the largest UDP payload this machine can send, including `seal_len` bytes of overhead.
     pub(super) fn set_limit(&mut self, limit: usize, seal_len: usize, out: &mut Outbox) {
         let limit = limit.max(LENGTHS[LENGTHS.len() - 1]);
         let proved = if self.lengths.is_empty() {
@@ -54,6 +46,7 @@ impl PathMtu {
         } else {
             out.packet_max()
         };
+
         let shorter = LENGTHS.into_iter().filter(|len| *len < limit);
         self.lengths = std::iter::once(limit)
             .chain(shorter)
@@ -62,48 +55,45 @@ impl PathMtu {
         self.adopt(proved, out);
     }
 
-    /// Updates the path MTU from the answers to the last rounds of probe datagrams, and sends the
-    /// next round if it is due. Returns whether it was due.
+    /// If a round is due, sends it and updates the packet size from earlier replies. Returns
+    /// whether it was due.
     pub(super) fn probe(&mut self, now: Instant, roster: &Roster, out: &mut Outbox) -> bool {
         if self.lengths.is_empty() || now < self.next {
             return false;
         }
+
         self.next = now + INTERVAL;
         self.answered
             .retain(|node, _| roster.peers().iter().any(|peer| peer.node() == *node));
-        // A member that answers nothing is down, which says nothing about its path.
+
+        // A member that answers nothing is down, which tells us nothing about its path.
         let longest = self
             .answered
             .values()
             .filter_map(|rounds| rounds.iter().copied().max());
         let common = longest.filter(|len| *len > 0).min();
+
         for node in roster.peers().iter().map(|peer| peer.node()) {
             let Some(at) = roster.address(node) else {
                 continue;
             };
             let rounds = self.answered.entry(node).or_default();
-            // Shorter probes tell nothing while a longer one passes.
-            for len in self
-                .lengths
-                .iter()
-                .rev()
-                .filter(|len| **len >= rounds[0].min(self.lengths[0]))
-            {
-                out.send_whole(
-                    Destination::Peer { node, at },
-                    &Message::Probe((len - PROBE_LEN) as u16),
-                );
+            // Skip the sizes below one that already works.
+            let floor = rounds[0].min(self.lengths[0]);
+            for len in self.lengths.iter().rev().filter(|len| **len >= floor) {
+                let probe = Message::Probe((len - PROBE_LEN) as u16);
+                out.send_whole(Destination::Peer { node, at }, &probe);
             }
             rounds.rotate_right(1);
             rounds[0] = 0;
         }
+
         if let Some(len) = common {
             self.adopt(len, out);
         }
         true
     }
 
-    /// Handles a member's reply to a probe that had `padding` bytes of padding.
     pub(super) fn handle_probed(&mut self, from: NodeId, padding: u16) {
         let len = PROBE_LEN + usize::from(padding);
         if let Some([latest, ..]) = self.answered.get_mut(&from)
@@ -116,10 +106,7 @@ impl PathMtu {
     fn adopt(&self, len: usize, out: &mut Outbox) {
         let len = len.min(self.lengths[0]);
         if out.packet_max() != len {
-            tracing::debug!(
-                bytes = len,
-                "the longest datagram to other nodes has changed"
-            );
+            tracing::debug!(bytes = len, "path MTU changed");
             out.set_packet_max(len);
         }
     }
@@ -130,8 +117,8 @@ mod tests {
     use super::*;
     use crate::node::fixture::*;
 
-    /// Lets members 2 and 3 answer probes of these lengths, one pair per round; 0 is no reply.
-    /// Returns the packet length after each round.
+    /// Has members 2 and 3 answer probes of the given sizes (0 for no reply), and returns the
+    /// packet size after each round.
     fn lengths<const N: usize>(replies: [[usize; 2]; N]) -> [usize; N] {
         let Parts { peers, mut out, .. } = Parts::new(|_| {});
         let mut paths = PathMtu::default();

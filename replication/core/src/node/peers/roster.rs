@@ -1,10 +1,9 @@
-//! The roster: the members of the group as this node communicates with them
-//! (docs/internals/protocol/restart.md, docs/internals/protocol/membership.md#membership).
+//! The addresses and boot ids of the members that a node talks to.
 //!
-//! Votes and acknowledgements count by the latest membership in the log alone. Communication needs
-//! more than that, because the log may be far behind. A node also listens to the members of the
-//! latest committed membership, and to those of a later one that another node has told it. The
-//! roster keeps the addresses and boot ids of all of them.
+//! Quorums depend only on the latest membership in the log, but the log may be far behind. A node
+//! therefore also listens to the latest committed membership, and to any newer one it has learned
+//! from a peer. See docs/internals/protocol/restart.md and
+//! docs/internals/protocol/membership.md#membership.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -18,111 +17,101 @@ use crate::message::Envelope;
 use crate::storage::PeerStorage;
 use crate::storage::starts::Starts;
 
-/// Maximum number of unlisted peers that this node remembers. A peer is unlisted if the node has
-/// heard from it, but knows neither a membership that contains it nor of its removal. The limit is
-/// generous, because all peers that a node has ever heard from become unlisted if it loses its
-/// snapshot.
+/// Maximum number of remembered peers that are neither in a known membership nor known to be
+/// removed. It is generous because losing a snapshot makes every past peer unlisted.
 pub(super) const UNLISTED_MAX: usize = 1024;
 
-/// The members with which a node communicates.
 #[derive(Debug)]
 pub(super) struct Roster {
     me: MemberId,
-    /// Other members by the latest membership in the log.
+    /// The other members in the log's latest membership.
     peers: Vec<MemberId>,
-    /// The other members in the latest membership that this node knows, whether from its log or
-    /// from another node.
+    /// The other members in the newest known membership, whether logged or learned.
     sources: Vec<MemberId>,
-    /// Addresses of the nodes whose messages this node accepts.
+    /// Addresses of all nodes that this node listens to.
     addresses: BTreeMap<NodeId, Address>,
-    /// Members that have moved, until the membership states their new addresses.
+    /// Members that have moved, until the membership catches up.
     relocated: BTreeMap<MemberId, Relocated>,
-    /// Addresses of the other nodes according to the configuration or a name server. They are tried
-    /// while a node is silent.
+    /// Configured or resolved addresses to try while a node is silent.
     hints: BTreeMap<NodeId, Vec<Address>>,
-    /// The members that this node has heard.
     heard: BTreeMap<MemberId, Heard>,
-    /// The last unsupported version of the message format that came from each address, so that each
-    /// is logged only once.
+    /// The last unsupported format version seen from each address, so each is logged once.
     foreign_versions: BTreeMap<Address, u8>,
-    /// A committed membership that this node was configured with, or has learnt from another node.
-    /// It is dropped when the log has a later committed one.
-    told: Option<Membership>,
-    /// Sequence number (epoch) of the latest committed membership in the log, as of the last time
-    /// that this list of members was updated.
+    /// A committed membership from the configuration or a peer, kept until the log commits a newer
+    /// one.
+    learned: Option<Membership>,
+    /// The log's committed epoch as of the last update.
     committed_epoch: u64,
-    /// Whether this list of members is out of date. It is set when the node learns of another
-    /// membership, or of a member's new address.
+    /// Whether a membership or address was learned since the last update.
     is_outdated: bool,
 }
 
-/// New addresses of a member.
+/// A member's verified move.
 #[derive(Debug)]
 struct Relocated {
-    /// The member's old address, which the membership still lists.
+    /// The old address, still listed in the membership.
     was: Address,
-    /// The address from which the member sends, and to which this node sends.
+    /// The source address of the member's messages, and the destination of ours.
     at: Address,
-    /// The addresses that the member itself reports.
+    /// The addresses the member reports for itself.
     addresses: Addresses,
-    /// Whether the member has answered at its new address since the last check.
+    /// Whether the member has answered at `at` since the last check.
     is_confirmed: bool,
 }
 
-/// What this node remembers about a member from which it has received a message.
-#[derive(Clone, Copy, Debug)]
-struct Heard {
-    /// The boot id in the member's first message: a random number that identifies one copy of the
-    /// member's state.
-    boot_id: u64,
-    /// Random id that the member's current process drew when it started. `None` if this node has
-    /// not heard from the member since its own start, and had stored no such id before.
-    process: Option<u32>,
-    /// Number of the last journal batch that the member's process is known to have written; 0 if
-    /// there is none.
-    stored: u64,
-    /// Whether this node's record of the member (the fields `process` and `stored`) has changed
-    /// since it was last handed to storage to be persisted.
-    is_news: bool,
+/// The result of [`Roster::check_move`].
+pub(super) struct MoveCheck {
+    pub(super) at: Address,
+    /// Whether the member has answered at `at` since the previous check.
+    pub(super) is_confirmed: bool,
 }
 
-/// How the process that has sent a message relates to the process that this node remembers for that
-/// member.
+/// A member that this node no longer listens to, with its last address.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) struct Departed {
+    pub(super) member: MemberId,
+    pub(super) at: Address,
+}
+
+/// What this node remembers about a member it has heard from.
+#[derive(Clone, Copy, Debug)]
+struct Heard {
+    /// The boot id in the member's first message.
+    boot_id: u64,
+    /// The current process id. `None` if it was neither stored nor heard since startup.
+    process: Option<u32>,
+    /// The last WAL batch that the process is known to have written, or 0.
+    stored: u64,
+    /// Whether `process` or `stored` has changed since it was last persisted.
+    is_dirty: bool,
+}
+
+/// How a message's sender compares with the process on record for that member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Process {
-    /// This is the first message that this node has received from the member. The node records the
-    /// sending process as that member's process.
+    /// The first message from this member. Its process is now on record.
     New,
-    /// The message comes from a process of the member that this node already knows and accepts.
+    /// The process on record.
     Known,
-    /// The message comes from a newly started process of the member, which this node accepts. It is
-    /// the first sign of that start that this node has seen.
+    /// The first message from a restarted process, which is accepted.
     Started,
-    /// The sender is a member with a disk, but an earlier or later process than the one that this
-    /// node remembers. That process has yet to introduce itself with a PeerHello message, which
-    /// lists the processes that have written the member's data.
+    /// A different process of a durable member, which has yet to send a PeerHello.
     NoPeerHello,
-    /// The sender has another boot id, the random number that a node draws when it starts without
-    /// data. So the sender lacks the data of the member's known process.
+    /// A process with a different boot id, and so without the member's data.
     Other,
-    /// The sender's data directory has been rolled back: it lacks writes that this node knows the
-    /// member had persisted.
+    /// A process whose data directory was rolled back.
     Outdated {
-        /// Sequence number of the last batch that the member is known to have written to its
-        /// write-ahead log.
+        /// The last WAL batch that the member is known to have written.
         stored: u64,
     },
 }
 
 impl Roster {
-    /// Creates a roster: this node's table of the members with which it communicates. It is empty
-    /// until the first [`update`](Self::update). `told` is the membership with which the node was
-    /// configured. The last two arguments are remembered from before a restart. `boot_ids` has the
-    /// random id of each member's data store, and `storage` says how much each member had
-    /// persisted.
+    /// Creates a roster that stays empty until the first [`update`](Self::update). `boot_ids` and
+    /// `storage` come from disk.
     pub(super) fn new(
         me: MemberId,
-        told: Membership,
+        configured: Membership,
         boot_ids: impl IntoIterator<Item = (MemberId, u64)>,
         storage: &[PeerStorage],
     ) -> Self {
@@ -130,16 +119,15 @@ impl Roster {
             let known = storage.iter().find(|known| known.member == member);
             let stored = known.map_or(0, |known| known.stored);
             let process = known.map(|known| known.process);
-            (
-                member,
-                Heard {
-                    boot_id,
-                    process,
-                    stored,
-                    is_news: false,
-                },
-            )
+            let heard = Heard {
+                boot_id,
+                process,
+                stored,
+                is_dirty: false,
+            };
+            (member, heard)
         });
+
         Self {
             me,
             peers: Vec::new(),
@@ -149,131 +137,108 @@ impl Roster {
             hints: BTreeMap::new(),
             heard: heard.collect(),
             foreign_versions: BTreeMap::new(),
-            committed_epoch: told.epoch,
-            told: Some(told),
+            committed_epoch: configured.epoch,
+            learned: Some(configured),
             is_outdated: false,
         }
     }
 
-    /// Returns the other members of the group, according to the latest membership in the log,
-    /// whether or not it is committed.
     pub(super) fn peers(&self) -> &[MemberId] {
         &self.peers
     }
 
-    /// Members that this node can ask for request bodies, snapshots and the membership. They are
-    /// taken from the latest membership that this node has learnt of. The membership in its own log
-    /// would not do, because all those members may have left the group.
+    /// The members to ask for bodies, snapshots and the membership. Those in the log won't do,
+    /// because they may all have left.
     pub(super) fn sources(&self) -> &[MemberId] {
         &self.sources
     }
 
-    /// The address to which messages for `node` are sent.
     pub(super) fn address(&self, node: NodeId) -> Option<Address> {
         self.addresses.get(&node).copied()
     }
 
-    /// Returns the address of each node whose messages this node accepts.
     pub(super) fn addresses(&self) -> &BTreeMap<NodeId, Address> {
         &self.addresses
     }
 
-    /// Returns the memberships from whose members this node accepts messages: the committed and the
-    /// latest one in its log, and any that another node has reported.
+    /// The memberships that this node listens to.
     pub(super) fn listened<'a>(
         &'a self,
         raft: &'a Consensus,
     ) -> impl Iterator<Item = &'a Membership> {
-        self.told
+        self.learned
             .iter()
             .chain([raft.committed_membership(), raft.membership()])
     }
 
-    /// Whether this node accepts messages from `member`. It does if `member` is in the latest
-    /// membership, the committed membership, or a membership that another node has reported.
     pub(super) fn listens_to(&self, member: MemberId, raft: &Consensus) -> bool {
         self.listened(raft)
             .any(|membership| membership.get(member).is_some())
     }
 
-    /// Whether `address` belongs to one of the nodes whose messages this node accepts.
     pub(super) fn has_address(&self, address: Address) -> bool {
         self.addresses.values().any(|known| *known == address)
     }
 
-    /// Returns the boot id that this node has recorded for `member`. A boot id is a random number
-    /// that a node draws when it starts without data.
     pub(super) fn boot_id(&self, member: MemberId) -> Option<u64> {
         self.heard.get(&member).map(|heard| heard.boot_id)
     }
 
-    /// Returns the random number that identifies a member's process, as stated in the last message
-    /// that this node has accepted from that member. Each process draws it at its start.
     pub(super) fn process(&self, member: MemberId) -> Option<u32> {
         self.heard.get(&member)?.process
     }
 
-    /// The members whose boot id this node remembers. A boot id is the random number that a process
-    /// draws when it starts without data.
     pub(super) fn heard(&self) -> impl Iterator<Item = MemberId> {
         self.heard.keys().copied()
     }
 
-    /// Returns the number of members whose boot id this node remembers. A boot id is the random
-    /// number that a node draws when it starts without data.
     pub(super) fn boot_id_count(&self) -> usize {
         self.heard.len()
     }
 
-    /// Notes that a member has moved. Returns whether that is new.
+    /// Records a member's move, and returns whether the address is new.
     pub(super) fn relocate(&mut self, member: MemberId, at: Address, addresses: Addresses) -> bool {
-        let Some(was) = self
-            .relocated
-            .get(&member)
-            .map(|known| known.was)
-            .or_else(|| self.address(member.node()))
-        else {
+        let current = self.address(member.node());
+        let listed = self.relocated.get(&member).map(|known| known.was);
+        let Some(was) = listed.or(current) else {
             return false;
         };
-        let is_new = self.address(member.node()) != Some(at);
-        let before = self.relocated.insert(
-            member,
-            Relocated {
-                was,
-                at,
-                addresses,
-                is_confirmed: true,
-            },
-        );
-        self.is_outdated |= is_new || before.is_none_or(|before| before.addresses != addresses);
+
+        let relocated = Relocated {
+            was,
+            at,
+            addresses,
+            is_confirmed: true,
+        };
+        let previous = self.relocated.insert(member, relocated);
+        let is_new = current != Some(at);
+        self.is_outdated |=
+            is_new || previous.is_none_or(|previous| previous.addresses != addresses);
         is_new
     }
 
-    /// Whether a member has moved to this address.
     pub(super) fn is_relocated(&self, member: MemberId, at: Address) -> bool {
         self.relocated
             .get(&member)
             .is_some_and(|relocated| relocated.at == at)
     }
 
-    /// Returns the members whose network addresses have changed, each with the new addresses that
-    /// it has reported.
     pub(super) fn relocated(&self) -> impl Iterator<Item = (MemberId, Addresses)> {
         self.relocated
             .iter()
             .map(|(id, relocated)| (*id, relocated.addresses))
     }
 
-    /// Returns the new address of `member`, and whether the member has answered from that address
-    /// since the last call. `None` if no change of its address is recorded.
-    pub(super) fn check_move(&mut self, member: MemberId) -> Option<(Address, bool)> {
-        self.relocated
-            .get_mut(&member)
-            .map(|moved| (moved.at, std::mem::take(&mut moved.is_confirmed)))
+    /// Returns the state of `member`'s move, if any, and resets its confirmation.
+    pub(super) fn check_move(&mut self, member: MemberId) -> Option<MoveCheck> {
+        let moved = self.relocated.get_mut(&member)?;
+        Some(MoveCheck {
+            at: moved.at,
+            is_confirmed: std::mem::take(&mut moved.is_confirmed),
+        })
     }
 
-    /// Returns `membership` with the new addresses of those members that have moved and proved
-    /// their new address.
+    /// Returns `membership` with all verified moves applied.
     pub(super) fn located(&self, membership: &Membership) -> Membership {
         let mut membership = membership.clone();
         for (id, moved) in &self.relocated {
@@ -287,34 +252,30 @@ impl Roster {
         membership
     }
 
-    /// Sets the addresses that the configuration or a name server gives for `node`. They are tried
-    /// while the node is silent.
     pub(super) fn set_hints(&mut self, node: NodeId, at: Vec<Address>) {
         self.hints.insert(node, at);
     }
 
-    /// Returns alternative addresses at which `member` may be reachable, such as its previous
-    /// address. The address that this node currently uses for the member is left out.
+    /// Returns the addresses to try for `member` besides the current one, including the one it
+    /// moved from.
     pub(super) fn hints(&self, member: MemberId) -> impl Iterator<Item = Address> {
-        let stated = self
+        let configured = self
             .hints
             .get(&member.node())
             .into_iter()
             .flatten()
             .copied();
-        let left = self.relocated.get(&member).map(|moved| moved.was);
-        stated
-            .chain(left)
+        let previous = self.relocated.get(&member).map(|moved| moved.was);
+        configured
+            .chain(previous)
             .filter(move |at| self.address(member.node()) != Some(*at))
     }
 
-    /// Checks whether a message comes from the process that this node knows for the sending member,
-    /// or from another one, as after a restart. This node remembers the first process that it hears
-    /// from, and the number of that process's last write to its write-ahead log.
+    /// Compares a message's sender with the process on record, and updates the record.
     ///
-    /// A new process replaces the remembered one only if its write-ahead log contains that write.
-    /// `starts` provides the evidence. It is present only in the message with which a process
-    /// introduces itself (PeerHello). Messages from one process may arrive out of order.
+    /// A new process is accepted only if its WAL contains the last batch known from the previous
+    /// one. `starts` proves that, and is present only in a PeerHello. Messages may arrive out of
+    /// order.
     pub(super) fn identify(&mut self, sender: &Envelope, starts: Option<&Starts>) -> Process {
         let Envelope {
             boot_id,
@@ -328,7 +289,7 @@ impl Roster {
                     boot_id,
                     process: Some(process),
                     stored,
-                    is_news: stored > 0,
+                    is_dirty: stored > 0,
                 });
                 return Process::New;
             }
@@ -338,30 +299,33 @@ impl Roster {
             guard!("peer-with-other-boot-id");
             return Process::Other;
         }
-        if let Some(before) = heard
-            .process
-            .filter(|before| *before != process && heard.stored > 0)
+
+        if let Some(previous) = heard.process
+            && previous != process
+            && heard.stored > 0
         {
-            // A process whose start is not stored yet has no batch that this node could remember.
-            match starts.filter(|_| stored > 0) {
-                None => {
+            // A process that hasn't persisted its start has no batch that we could record.
+            let starts = match starts {
+                Some(starts) if stored > 0 => starts,
+                _ => {
                     guard!("restart-without-peer-hello");
                     return Process::NoPeerHello;
                 }
-                Some(starts)
-                    if starts.has_batch(before, heard.stored) || mutated!(StaleStoreAccepted) => {}
-                Some(_) => {
-                    guard!("peer-with-stale-store");
-                    return Process::Outdated {
-                        stored: heard.stored,
-                    };
-                }
+            };
+            let has_last_batch =
+                starts.has_batch(previous, heard.stored) || mutated!(StaleStoreAccepted);
+            if !has_last_batch {
+                guard!("peer-with-stale-store");
+                return Process::Outdated {
+                    stored: heard.stored,
+                };
             }
             heard.stored = 0;
         }
+
         let has_started = heard.stored == 0 && (stored > 0 || heard.process != Some(process));
         heard.process = Some(process);
-        heard.is_news |= stored > heard.stored;
+        heard.is_dirty |= stored > heard.stored;
         heard.stored = heard.stored.max(stored);
         if has_started {
             Process::Started
@@ -370,139 +334,127 @@ impl Roster {
         }
     }
 
-    /// Returns the number of the last batch that each other member is known to have written to its
-    /// disk. Includes only the members for which this knowledge has changed since the last call.
-    pub(super) fn take_news(&mut self) -> Vec<PeerStorage> {
-        let news = self.heard.iter_mut().filter_map(|(member, heard)| {
-            let process = heard
-                .process
-                .filter(|_| std::mem::take(&mut heard.is_news))?;
-            Some(PeerStorage {
-                member: *member,
-                process,
-                stored: heard.stored,
-            })
-        });
-        news.collect()
+    /// Returns the members' WAL positions that changed since the last call.
+    pub(super) fn take_updates(&mut self) -> Vec<PeerStorage> {
+        let mut updates = Vec::new();
+        for (member, heard) in &mut self.heard {
+            if let Some(process) = heard.process
+                && std::mem::take(&mut heard.is_dirty)
+            {
+                updates.push(PeerStorage {
+                    member: *member,
+                    process,
+                    stored: heard.stored,
+                });
+            }
+        }
+        updates
     }
 
-    /// Records that `from` sends messages in the wire format `version`, which this node does not
-    /// use. Returns `true` unless the same version was already recorded for that address.
-    pub(super) fn note_foreign_version(&mut self, from: Address, version: u8) -> bool {
+    /// Records an unsupported format version, and returns whether it is new for `from`.
+    pub(super) fn record_foreign_version(&mut self, from: Address, version: u8) -> bool {
         self.foreign_versions.insert(from, version) != Some(version)
     }
 
-    /// Returns the latest committed membership that this node knows. That is `in_log`, the latest
-    /// committed one in its log, unless another member has reported a newer one.
+    /// Returns the newer of `in_log` and the learned membership.
     pub(super) fn latest_committed<'a>(&'a self, in_log: &'a Membership) -> &'a Membership {
-        self.told
-            .as_ref()
-            .filter(|told| told.epoch > in_log.epoch)
-            .unwrap_or(in_log)
+        match &self.learned {
+            Some(learned) if learned.epoch > in_log.epoch => learned,
+            _ => in_log,
+        }
     }
 
-    /// Records a committed membership that another node has sent. It takes effect when `update`
-    /// next rebuilds the list of members with which this node communicates.
-    pub(super) fn learn(&mut self, told: Membership) {
-        self.told = Some(told);
+    /// Records a committed membership from a peer. It takes effect at the next `update`.
+    pub(super) fn learn(&mut self, membership: Membership) {
+        self.learned = Some(membership);
         self.is_outdated = true;
     }
 
-    /// Whether this node's list of the members with which it communicates needs an update.
-    /// `committed_epoch` is the version number of the latest committed membership in the log.
     pub(super) fn is_outdated(&self, committed_epoch: u64) -> bool {
         self.is_outdated || committed_epoch != self.committed_epoch
     }
 
-    /// Updates the list of members with which this node communicates, given the `latest` membership
-    /// in the log and the latest `committed` one. Returns the members that this node has heard, but
-    /// from which it no longer accepts messages, each with its last address.
-    ///
-    /// This node remembers up to [`UNLISTED_MAX`] such members, and forgets each one once it knows
-    /// that the member was removed.
-    pub(super) fn update(
-        &mut self,
-        latest: &Membership,
-        committed: &Membership,
-    ) -> Vec<(MemberId, Address)> {
+    /// Rebuilds the roster from the log's `latest` and `committed` memberships, and returns the
+    /// members that dropped out.
+    pub(super) fn update(&mut self, latest: &Membership, committed: &Membership) -> Vec<Departed> {
         self.is_outdated = false;
         self.committed_epoch = committed.epoch;
-        self.told = self
-            .told
-            .take()
-            .filter(|told| told.epoch >= committed.epoch);
-        let newest = self
-            .told
-            .as_ref()
-            .filter(|told| told.epoch > latest.epoch)
-            .unwrap_or(latest);
-        self.peers = latest
-            .members
-            .keys()
-            .copied()
-            .filter(|member| *member != self.me)
-            .collect();
-        self.sources = newest
-            .members
-            .keys()
-            .copied()
-            .filter(|member| *member != self.me)
-            .collect();
-        let mut listened: Vec<&Membership> = self.told.iter().chain([committed, latest]).collect();
-        // The address in the latest membership wins.
+        self.learned
+            .take_if(|learned| learned.epoch < committed.epoch);
+
+        let newest = match &self.learned {
+            Some(learned) if learned.epoch > latest.epoch => learned,
+            _ => latest,
+        };
+        let others = |membership: &Membership| {
+            let members = membership.members.keys().copied();
+            members.filter(|member| *member != self.me).collect()
+        };
+        self.peers = others(latest);
+        self.sources = others(newest);
+
+        // Sort by epoch so that the newest address wins.
+        let mut listened: Vec<&Membership> =
+            self.learned.iter().chain([committed, latest]).collect();
         listened.sort_by_key(|membership| membership.epoch);
         let members = listened.iter().flat_map(|membership| &membership.members);
         let mut addresses: BTreeMap<_, _> = members
             .map(|(id, member)| (id.node(), member.addresses.peers))
             .collect();
-        // The membership decides again once it states another address than the one that a member
-        // has left.
+
+        // The membership takes precedence again once it no longer lists the old address.
         self.relocated.retain(|id, moved| {
             let holder = listened
                 .iter()
                 .rev()
                 .find_map(|membership| membership.of_node(id.node()));
-            let is_stated = |member: &Member| {
-                (member.addresses, member.addresses.peers) == (moved.addresses, moved.at)
+            let is_recorded = |member: &Member| {
+                member.addresses == moved.addresses && member.addresses.peers == moved.at
             };
             addresses.get(&id.node()) == Some(&moved.was)
-                && holder.is_some_and(|(holder, member)| holder == *id && !is_stated(member))
+                && holder.is_some_and(|(holder, member)| holder == *id && !is_recorded(member))
         });
-        addresses.extend(
-            self.relocated
+        for (id, moved) in &self.relocated {
+            addresses.insert(id.node(), moved.at);
+        }
+
+        let is_listed = |id: MemberId| {
+            listened
                 .iter()
-                .map(|(id, relocated)| (id.node(), relocated.at)),
-        );
-        let departed: Vec<MemberId> = self
-            .heard()
-            .filter(|id| {
-                listened
-                    .iter()
-                    .all(|membership| membership.get(*id).is_none())
-            })
-            .collect();
-        let before = std::mem::replace(&mut self.addresses, addresses);
+                .any(|membership| membership.get(id).is_some())
+        };
+        let departed: Vec<MemberId> = self.heard().filter(|id| !is_listed(*id)).collect();
+        let previous = std::mem::replace(&mut self.addresses, addresses);
         self.foreign_versions
             .retain(|at, _| self.addresses.values().any(|address| address == at));
-        // A member that is neither listed nor removed belongs to a membership that this node has
-        // yet to commit, for example after its restart. If the node forgot that member's process,
-        // it would accept a stale store.
+        self.forget_removed(&departed, committed);
+
+        departed
+            .into_iter()
+            .filter_map(|member| {
+                let at = *previous.get(&member.node())?;
+                Some(Departed { member, at })
+            })
+            .collect()
+    }
+
+    /// Forgets the `departed` members that are known to be removed, and any beyond
+    /// [`UNLISTED_MAX`].
+    ///
+    /// The rest belong to a membership that this node has yet to commit, e.g. after a restart.
+    /// Forgetting their processes would let it accept a stale store.
+    fn forget_removed(&mut self, departed: &[MemberId], committed: &Membership) {
         let is_removed = |id: &MemberId| {
-            self.told
-                .iter()
-                .chain([committed])
-                .any(|known| known.was_removed(*id))
+            let mut known = self.learned.iter().chain([committed]);
+            known.any(|membership| membership.was_removed(*id))
         };
         let (removed, unlisted): (Vec<MemberId>, Vec<MemberId>) =
             departed.iter().copied().partition(is_removed);
+
         guard!("unlisted-member-forgotten", !unlisted.is_empty());
         for id in removed.iter().chain(unlisted.iter().skip(UNLISTED_MAX)) {
             self.heard.remove(id);
         }
-        departed
-            .into_iter()
-            .filter_map(|id| Some((id, *before.get(&id.node())?)))
-            .collect()
     }
 }
 
@@ -520,18 +472,15 @@ mod tests {
     fn peers_follow_the_log_and_sources_the_latest_known_membership() {
         let mut roster = Roster::new(member(1), group(1, &[1, 2, 3]), [], &[]);
         roster.update(&group(1, &[1, 2, 3]), &group(1, &[1, 2, 3]));
-        assert_eq!(
-            (roster.peers(), roster.sources()),
-            (&[member(2), member(3)][..], &[member(2), member(3)][..])
-        );
+        assert_eq!(roster.peers(), [member(2), member(3)]);
+        assert_eq!(roster.sources(), [member(2), member(3)]);
+
         roster.learn(group(4, &[1, 5]));
         assert!(roster.is_outdated(1));
         roster.update(&group(1, &[1, 2, 3]), &group(1, &[1, 2, 3]));
         assert!(!roster.is_outdated(1) && roster.is_outdated(2));
-        assert_eq!(
-            (roster.peers(), roster.sources()),
-            (&[member(2), member(3)][..], &[member(5)][..])
-        );
+        assert_eq!(roster.peers(), [member(2), member(3)]);
+        assert_eq!(roster.sources(), [member(5)]);
         assert!(
             roster.has_address(address(2)) && roster.has_address(address(5)),
             "it listens to both memberships"
@@ -544,8 +493,9 @@ mod tests {
         roster.learn(group(4, &[1, 5]));
         roster.update(&group(3, &[1, 2]), &group(3, &[1, 2]));
         assert_eq!(roster.latest_committed(&group(3, &[1, 2])).epoch, 4);
+
         roster.update(&group(5, &[1, 6]), &group(5, &[1, 6]));
-        assert_eq!(roster.told, None);
+        assert_eq!(roster.learned, None);
         assert_eq!(roster.latest_committed(&group(5, &[1, 6])).epoch, 5);
         assert_eq!(
             (roster.address(NodeId(5)), roster.address(NodeId(6))),
@@ -574,16 +524,22 @@ mod tests {
             (roster.boot_id(member(2)), roster.boot_id_count()),
             (Some(20), 2)
         );
+
         assert_eq!(
             roster.update(&group(2, &[1, 2]), &group(1, &[1, 2, 3])),
             [],
-            "the change may be taken back"
+            "the change may still be reverted"
         );
+
         let without = Membership {
             removed: [(NodeId(3), member(3).incarnation())].into(),
             ..group(2, &[1, 2])
         };
-        assert_eq!(roster.update(&without, &without), [(member(3), address(3))]);
+        let departed = Departed {
+            member: member(3),
+            at: address(3),
+        };
+        assert_eq!(roster.update(&without, &without), [departed]);
         assert_eq!(roster.boot_id(member(3)), None);
     }
 
@@ -637,10 +593,11 @@ mod tests {
                 Process::Known
             ]
         );
+
         assert_eq!(
             hear(2, 30, None),
             Process::NoPeerHello,
-            "it may have stored other batches than those it lacks"
+            "it may have stored different batches in place of the missing ones"
         );
         assert_eq!(hear(2, 30, Some(after(8))), Process::Outdated { stored: 9 });
         assert_eq!(
@@ -657,15 +614,16 @@ mod tests {
             Process::NoPeerHello,
             "a late message of the earlier process"
         );
+
         assert_eq!(
-            roster.take_news(),
+            roster.take_updates(),
             [PeerStorage {
                 member: member(2),
                 process: 2,
                 stored: 11
             }]
         );
-        assert_eq!(roster.take_news(), []);
+        assert_eq!(roster.take_updates(), []);
     }
 
     #[test]
@@ -689,6 +647,7 @@ mod tests {
             Process::Known,
             "a late message of the same process"
         );
+
         let introduced =
             [9, 8].map(|loaded| restart().identify(&envelope(2, 20, 2, 10), Some(&after(loaded))));
         assert_eq!(
@@ -700,7 +659,7 @@ mod tests {
     #[test]
     fn a_foreign_version_is_new_once_per_address_and_version() {
         let mut roster = Roster::new(member(1), group(1, &[1, 2]), [], &[]);
-        let noted = [2, 2, 3].map(|version| roster.note_foreign_version(address(2), version));
+        let noted = [2, 2, 3].map(|version| roster.record_foreign_version(address(2), version));
         assert_eq!(noted, [true, false, true]);
     }
 

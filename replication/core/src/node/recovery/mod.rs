@@ -1,12 +1,8 @@
-//! Recovery from a restart, and from damage on the disk (docs/internals/protocol/restart.md).
+//! Recovery from restarts and disk damage. See docs/internals/protocol/restart.md.
 //!
-//! | Part | Does |
-//! |---|---|
-//! | [`restore`] | rebuilds the log from the storage when the node starts |
-//! | [`repair`] | fetches what the disk has lost, and answers other members that do so |
-//! | [`scrubber`] | searches the disk for damage while the node runs |
-//!
-//! A part uses only those above it.
+//! - [`restore`] rebuilds the log from storage at startup.
+//! - [`repair`] fetches lost data from other members, and serves their repairs.
+//! - [`scrubber`] scans the disk for damage in the background.
 
 pub(super) mod repair;
 pub(super) mod restore;

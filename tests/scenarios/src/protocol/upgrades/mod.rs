@@ -341,7 +341,7 @@ impl tracing::Subscriber for Warnings {
         impl tracing::field::Visit for Text<'_> {
             fn record_debug(&mut self, field: &tracing::field::Field, value: &dyn std::fmt::Debug) {
                 let is_it = field.name() == "message"
-                    && format!("{value:?}").contains("a peer is not understood");
+                    && format!("{value:?}").contains("unsupported message format");
                 self.0.fetch_add(u64::from(is_it), Ordering::Relaxed);
             }
         }

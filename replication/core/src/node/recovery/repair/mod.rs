@@ -1,27 +1,25 @@
-//! Repair of damage that a node finds at its start (docs/internals/protocol/restart.md), after
-//! "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018).
+//! Repairs damage found at startup, following "Protocol-Aware Recovery for Consensus-Based Storage"
+//! (FAST 2018). See docs/internals/protocol/restart.md.
 //!
-//! # Contract
-//! The storage knows the term of every entry, also of one that it cannot read. Index and term
-//! identify an entry in every log. So any member that has the entry can replace it, and no leader
-//! is needed.
+//! Storage knows the term of every entry, even an unreadable one. Since index and term identify an
+//! entry, any member that has it can supply it, and no leader is needed.
 //!
-//! [`Repair`] exists from the start of a damaged node until its log is complete. It restores the
-//! log in order, from the journal where that is readable and otherwise from the members. Meanwhile
-//! the node takes no step of Raft and executes nothing. It only introduces itself, and serves what
-//! it has ([`RepairSource`]).
+//! [`Repair`] restores the log in order, from the WAL where it is readable and otherwise from the
+//! members. Until it is done, the node neither steps Raft nor executes. It only introduces itself
+//! and serves the entries it has ([`RepairSource`]).
 //!
-//! | the members answer | the node |
+//! | Reply | Action |
 //! |---|---|
-//! | with the entry | stores it, and goes on |
-//! | that a snapshot has replaced it | receives a snapshot, and begins again behind that |
-//! | with a proof that it was never committed | drops it and all later entries |
-//! | anything else, or nothing | asks again, and reports what is missing |
+//! | The entry | Store it and continue |
+//! | A snapshot has replaced it | Fetch a snapshot and restart from there |
+//! | Proof that it was never committed | Drop it and all later entries |
+//! | Anything else, or none | Retry, and log what is missing |
 //!
 //! # Invariants
-//! - The node never votes or acknowledges as if it lacked an entry that it has acknowledged, unless
-//!   no leader can ever count that acknowledgement.
-//! - The repair ends only when the storage has the same log.
+//!
+//! - The node never votes or acknowledges without an entry it once acknowledged, unless no leader
+//!   can ever count that acknowledgement.
+//! - The repair ends only once the repaired log is persisted.
 
 mod search;
 mod source;
@@ -31,7 +29,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use r2p2::Instant;
 
-use self::search::{Outcome, Search};
+use self::search::{LastSource, Outcome, Search};
 use super::restore::{Needed, Restoration, Restored};
 use crate::config::NodeConfig;
 use crate::id::{LogIndex, MemberId};
@@ -47,35 +45,25 @@ use crate::storage::{StorageError, Stored, StoredRecord};
 
 pub(crate) use self::source::RepairSource;
 
-/// Maximum number of journal batches with fetched entries that may wait for the disk. At this limit
-/// the repair pauses before the next entry.
+/// Maximum number of repaired WAL batches in flight before the repair pauses.
 const BATCHES_MAX: u64 = 64;
 
-/// Repairs a node's damaged storage at its start, with entries or a snapshot from other members.
-/// See the [module](self).
+/// An ongoing repair. See the [module documentation](self).
 pub(crate) struct Repair {
     config: Arc<NodeConfig>,
     restoration: Restoration,
-    /// Index from which the journal is being read.
+    /// First index of the WAL read in flight.
     reading: Option<LogIndex>,
-    /// The search among the other members for a copy of the log entry that the repair needs next.
-    /// It begins once this node's own disk has failed to return that entry.
+    /// The search for the next entry, started once the local disk has failed to return it.
     search: Option<Search>,
-    /// The member that last sent log records to repair this node's damaged log, and the first bytes
-    /// of the next record, which came in the same reply.
-    last_source: Option<(MemberId, Vec<u8>)>,
-    /// Number of the last journal batch with which the repair has stored fetched entries or dropped
-    /// entries.
+    last_source: Option<LastSource>,
+    /// The last WAL batch in which the repair stored or dropped entries.
     last_batch: u64,
-    is_given_up: bool,
+    is_abandoned: bool,
 }
 
 impl Repair {
-    /// Begins a repair, because `restoration` cannot rebuild the log from this node's storage
-    /// alone.
-    ///
-    /// # Errors
-    /// [`StorageError::Damaged`] if this node has never had another member that it could ask.
+    /// Starts a repair. Fails if this node has never had another member to ask.
     pub(crate) fn new(
         config: &Arc<NodeConfig>,
         restoration: Restoration,
@@ -90,43 +78,41 @@ impl Repair {
                 "{what} cannot be read, and the group has no other member"
             )));
         }
+
         tracing::warn!(
             node = %config.me.node(),
-            "{what} cannot be read from the disk. The node asks the other members for it, and does \
-             not vote until then. Unless you have deleted or replaced a file, check its disk"
+            "{what} cannot be read from disk; fetching it from the other members, and not voting \
+             until then. Check the disk, unless you deleted or replaced a file"
         );
         match restoration.needed() {
-            // Those are counted when they are replaced.
+            // Damaged snapshots are counted when they are replaced.
             Some(Needed::Snapshot(..)) if !restoration.stored().damaged_snapshots.is_empty() => {}
             Some(Needed::Snapshot(..)) => out.counters_mut().snapshots_damaged += 1,
             _ => out.counters_mut().journal_damaged += 1,
         }
-        let config = Arc::clone(config);
+
         Ok(Self {
-            config,
+            config: Arc::clone(config),
             restoration,
             reading: None,
             search: None,
             last_source: None,
             last_batch: 0,
-            is_given_up: false,
+            is_abandoned: false,
         })
     }
 
-    /// Returns the durable state that this node found in its damaged storage. It includes the term
-    /// of every log entry, even of the lost entries.
+    /// The state found in storage, including the terms of lost entries.
     pub(crate) fn stored(&self) -> &Stored {
         self.restoration.stored()
     }
 
-    /// Describes the lost data that the repair of this node's damaged storage needs next; `None` if
-    /// it needs none.
+    /// Describes the lost data that the repair needs next.
     pub(crate) fn lost_data(&self) -> Option<String> {
         self.restoration.needed().map(Needed::describe)
     }
 
-    /// Index of the entry or snapshot that the repair needs next; the last index of the log if
-    /// nothing is missing.
+    /// Index of the entry or snapshot needed next, or the last index if nothing is missing.
     pub(crate) fn position(&self) -> LogIndex {
         match self.restoration.needed() {
             Some(Needed::Snapshot(index, _) | Needed::Entry(index, _)) => index,
@@ -134,7 +120,6 @@ impl Repair {
         }
     }
 
-    /// Returns what the repair needs next, for the status report.
     pub(crate) fn damage(&self) -> Damage {
         Damage {
             index: self.position(),
@@ -142,12 +127,12 @@ impl Repair {
         }
     }
 
-    /// Time at which [`Self::advance`] asks the members again.
+    /// When [`Self::advance`] will next query the members.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         self.search.as_ref().map(Search::next_due)
     }
 
-    /// Begins the next read or request, if one is due. Returns whether the repair is complete.
+    /// Starts the next read or fetch. Returns whether the repair is complete.
     pub(crate) fn advance(
         &mut self,
         now: Instant,
@@ -156,10 +141,12 @@ impl Repair {
         transfer: &mut Transfer,
         out: &mut Outbox,
     ) -> bool {
-        let unsafe_batches = self.last_batch.saturating_sub(replica.persisted_batch());
-        let Some(needed) = self.restoration.needed().filter(|_| !self.is_given_up) else {
-            return self.reading.is_none() && !guard!("repair-not-persisted", unsafe_batches > 0);
+        let in_flight = self.last_batch.saturating_sub(replica.persisted_batch());
+        let needed = match self.restoration.needed() {
+            Some(needed) if !self.is_abandoned => needed,
+            _ => return self.reading.is_none() && !guard!("repair-not-persisted", in_flight > 0),
         };
+
         match (&mut self.search, needed) {
             (Some(search), _) => {
                 if search.ask_if_due(now, peers.sources(), replica.raft().term(), out) {
@@ -171,7 +158,7 @@ impl Repair {
                 transfer.repair(now, self.position(), peers.sources());
             }
             (None, Needed::Entry(first, _))
-                if self.reading.is_none() && unsafe_batches < BATCHES_MAX =>
+                if self.reading.is_none() && in_flight < BATCHES_MAX =>
             {
                 self.reading = Some(first);
                 let bytes_max = read_cache::run_bytes(&self.config.limits.retention);
@@ -182,9 +169,7 @@ impl Repair {
         false
     }
 
-    /// Handles the result of reading the on-disk journal from the log index `first` on. Appends the
-    /// readable records to the log that is being repaired. If there are none, starts to ask other
-    /// members for the entry.
+    /// Appends the readable records of a WAL read, or starts a search if there are none.
     pub(crate) fn handle_read(
         &mut self,
         now: Instant,
@@ -193,25 +178,21 @@ impl Repair {
         out: &mut Outbox,
     ) {
         self.reading = None;
-        // A snapshot may have arrived meanwhile.
-        let needed = self
-            .restoration
-            .needed()
-            .filter(|needed| matches!(needed, Needed::Entry(at, _) if *at == first));
-        let Some(needed) = needed else { return };
+        // A snapshot may have arrived in the meantime.
+        let needed = match self.restoration.needed() {
+            Some(needed @ Needed::Entry(index, _)) if index == first => needed,
+            _ => return,
+        };
+
         let last_source = self.last_source.take();
-        match self
-            .restoration
-            .append(now, &self.restoration.readable(first, read))
-        {
+        let records = self.restoration.readable(first, read);
+        match self.restoration.append(now, &records) {
             Ok(0) => self.search = Some(Search::new(now, &self.config, needed, last_source)),
             Ok(_) => {}
             Err(error) => out.stop(error.into()),
         }
     }
 
-    /// Handles a member's reply to this node's request for log entries or a snapshot that its
-    /// damaged storage has lost.
     pub(crate) fn handle_reply(
         &mut self,
         now: Instant,
@@ -226,40 +207,49 @@ impl Repair {
             .search
             .as_mut()
             .and_then(|search| search.handle_reply(now, from, reply, membership));
+
+        let Some(outcome) = outcome else {
+            out.counters_mut().repair_replies_ignored += 1;
+            return;
+        };
+
         let first = self.position();
         match outcome {
-            None => return out.counters_mut().repair_replies_ignored += 1,
-            Some(Outcome::Found(mut records, rest)) => {
-                // The member's log may differ behind the requested entry.
+            Outcome::Found {
+                mut records,
+                mut rest,
+            } => {
+                // The member's log may differ after the requested entry, so keep only what fits.
                 _ = self.restoration.append(now, &records);
                 let count = (self.restoration.log().last() + 1 - first) as usize;
                 if count == 0 {
-                    return out.counters_mut().repair_replies_ignored += 1;
+                    out.counters_mut().repair_replies_ignored += 1;
+                    return;
                 }
-                self.last_source = Some((
-                    from,
-                    if count == records.len() {
-                        rest
-                    } else {
-                        Vec::new()
-                    },
-                ));
-                records.truncate(count);
+                if count != records.len() {
+                    records.truncate(count);
+                    rest = Vec::new();
+                }
+
+                self.last_source = Some(LastSource {
+                    member: from,
+                    partial: rest,
+                });
                 out.counters_mut().entries_repaired += count as u64;
                 if !mutated!(RepairNotStored) {
                     self.last_batch = replica.store_repaired(first, records);
                 }
             }
-            Some(outcome) if (is_outdated || outcome == Outcome::Nowhere) && self.may_drop() => {
+            _ if (is_outdated || outcome == Outcome::Nowhere) && self.may_drop() => {
                 self.truncate(out);
                 self.last_batch = replica.store_repaired(first, Vec::new());
             }
-            Some(Outcome::Open | Outcome::Nowhere) => return,
+            Outcome::Open | Outcome::Nowhere => return,
         }
         self.search = None;
     }
 
-    /// Drops the damaged entry that is next in line for repair, and all later entries, in memory.
+    /// Drops the damaged entry and all later ones, in memory only.
     fn truncate(&mut self, out: &mut Outbox) {
         let node = self.config.me.node();
         let first = self.position();
@@ -268,59 +258,54 @@ impl Repair {
             first > self.stored().snapshot_index(),
             "the entries of a snapshot are never dropped"
         );
-        tracing::warn!(%node, first, last, "dropping the entries from a damaged one on");
+
+        tracing::warn!(%node, first, last, "truncating the log at a damaged entry");
         out.counters_mut().entries_replaced += last + 1 - first;
         self.restoration.truncate();
     }
 
-    /// Stops asking other members for the damaged entry, because an operator lets this node
-    /// continue alone.
+    /// Abandons the search because an operator is recovering the cluster from this node.
     ///
-    /// Nothing is stored yet. The entry with which the node continues alone replaces the damaged
-    /// one and all later ones in a single batch, so a crash cannot leave a voter of the old cluster
-    /// that has forgotten acknowledged entries.
+    /// Nothing is written yet. The recovery entry replaces the damaged suffix in a single batch, so
+    /// a crash can't leave a voter of the old cluster that has forgotten acknowledged entries.
     ///
-    /// # Errors
-    /// `CommandError::Damaged` if the snapshot or the tables are lost, or if the intact entries do
-    /// not make this node a member. `CommandError::Reading` if the node is still reading its WAL,
-    /// which may have more intact entries.
-    pub(crate) fn give_up(&mut self) -> Result<(), CommandError> {
-        let is_member = self
-            .restoration
-            .log()
-            .membership()
-            .get(self.config.me)
-            .is_some();
-        match self.restoration.needed() {
-            _ if self.is_given_up => {}
-            Some(Needed::Snapshot(index, _)) => return Err(CommandError::Damaged(index)),
-            Some(Needed::Entry(index, _)) if self.search.is_some() && !is_member => {
-                return Err(CommandError::Damaged(index));
-            }
-            Some(Needed::Entry(..)) if self.search.is_some() => self.search = None,
-            Some(Needed::Entry(..)) | None => return Err(CommandError::Reading),
+    /// Fails if the snapshot or tables are lost, if the intact entries don't make this node a
+    /// member, or while more intact entries may still be read from the WAL.
+    pub(crate) fn abandon(&mut self) -> Result<(), CommandError> {
+        if self.is_abandoned {
+            return Ok(());
         }
-        self.is_given_up = true;
-        Ok(())
+
+        match self.restoration.needed() {
+            Some(Needed::Snapshot(index, _)) => Err(CommandError::Damaged(index)),
+            Some(Needed::Entry(index, _)) if self.search.is_some() => {
+                let membership = self.restoration.log().membership();
+                if membership.get(self.config.me).is_none() {
+                    return Err(CommandError::Damaged(index));
+                }
+                self.search = None;
+                self.is_abandoned = true;
+                Ok(())
+            }
+            Some(Needed::Entry(..)) | None => Err(CommandError::Reading),
+        }
     }
 
-    /// Whether an operator has ended this repair with [`Self::give_up`].
-    pub(crate) fn is_given_up(&self) -> bool {
-        self.is_given_up
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.is_abandoned
     }
 
-    /// Index of the last entry that the repair has restored so far.
+    /// Index of the last entry restored so far.
     pub(crate) fn last(&self) -> LogIndex {
         self.restoration.log().last()
     }
 
-    /// Whether this node may drop a log entry that its disk has lost, given another member's reply
-    /// `holding`. The reply must prove that no leader has counted this node's copy towards a
-    /// quorum, or ever will.
+    /// Whether `holding` proves that no leader has counted the lost entry toward a quorum, or ever
+    /// will.
     ///
-    /// That is the case if the member has an entry from a later leader whose log lacked the lost
-    /// entry. The lost entry was then not committed before that leader's term. In addition, this
-    /// node has acknowledged nothing to a later leader.
+    /// It does if the member has an entry from a later leader whose log didn't contain the lost
+    /// one, which was therefore uncommitted, and this node has acknowledged nothing to an even
+    /// later leader.
     fn is_outdated_by(&self, holding: &Holding) -> bool {
         let Holding::Absent { last_term, .. } = *holding else {
             return false;
@@ -342,52 +327,50 @@ impl Repair {
         )
     }
 
-    /// Restarts the repair of this node's damaged storage from a snapshot that it has received.
-    /// Does so only if the snapshot is newer than the stored one.
-    ///
-    /// # Errors
-    /// See [`Restoration::new`].
+    /// Restarts the repair from a received snapshot if it is newer than the stored one.
     pub(crate) fn handle_snapshot(
         &mut self,
         now: Instant,
         info: SnapshotInfo,
         meta: Bytes,
     ) -> Result<(), StorageError> {
-        if info.index > self.stored().snapshot_index() {
-            let stored = Stored {
-                snapshot: Some((info, meta)),
-                ..self.stored().clone()
-            };
-            self.restoration = Restoration::new(now, &self.config, stored)?;
-            self.search = None;
-            self.last_source = None;
-            // The snapshot may replace the damage, and the entries after it have not been read.
-            self.is_given_up = false;
+        if info.index <= self.stored().snapshot_index() {
+            return Ok(());
         }
+
+        let stored = Stored {
+            snapshot: Some((info, meta)),
+            ..self.stored().clone()
+        };
+        self.restoration = Restoration::new(now, &self.config, stored)?;
+        self.search = None;
+        self.last_source = None;
+        // The snapshot may cover the damage, and the entries after it haven't been read yet.
+        self.is_abandoned = false;
         Ok(())
     }
 
-    /// Ends the repair of this node's damaged storage. Returns the log, which must be complete
-    /// again unless the repair is given up, and the other data loaded from the storage.
+    /// Returns the restored state. The log must be complete unless the repair was abandoned.
     pub(crate) fn finish(mut self, out: &mut Outbox) -> (Restored, Stored) {
-        if self.is_given_up {
+        if self.is_abandoned {
             self.truncate(out);
         }
         assert!(
             self.restoration.needed().is_none(),
             "a repair ends only with a complete log"
         );
-        tracing::info!(node = %self.config.me.node(), last = self.restoration.log().last(), "the log is complete again");
+
+        let last = self.restoration.log().last();
+        tracing::info!(node = %self.config.me.node(), last, "log repair complete");
         self.restoration.finish()
     }
 
-    /// Checks that any ongoing search among the other members is for the log entry or snapshot that
-    /// the repair needs next.
+    /// Checks that any ongoing search is for the data needed next.
     pub(crate) fn check(&self) -> Result<(), String> {
         let searched = self.search.as_ref().map(Search::index);
         invariant!(
             searched.is_none_or(|index| index == self.position()),
-            "entry {searched:?} is searched in vain"
+            "searching for entry {searched:?}, which is not needed"
         );
         Ok(())
     }
@@ -453,7 +436,7 @@ mod tests {
         }
     }
 
-    /// The storage of a node in `term` that has two entries of term 1.
+    /// Storage of a node in `term` with two entries from term 1.
     fn stored(term: Term) -> Stored {
         let mut stored = Stored::default();
         stored.log.extend_to(2, 1);
@@ -461,7 +444,7 @@ mod tests {
         stored
     }
 
-    /// A node that cannot read entry 1, and searches for it among members 2 and 3.
+    /// A node that can't read entry 1 and is searching for it among members 2 and 3.
     struct Damaged {
         parts: Parts,
         repair: Repair,
@@ -481,8 +464,8 @@ mod tests {
             Self { parts, repair }
         }
 
-        /// Lets both members reply that they have no leader, and that their logs end in `last_term`
-        /// without the entry. Returns whether the node has dropped it.
+        /// Has both members reply that they are leaderless and their logs end in `last_term`
+        /// without the entry. Returns whether the node dropped it.
         fn drops_after_poll(&mut self, now: Instant, last_term: Term) -> bool {
             let Self { parts, repair } = self;
             repair.advance(

@@ -1,7 +1,7 @@
-//! The search for one missing entry or snapshot among the members.
+//! Searches the members for one lost entry or snapshot.
 //!
-//! All members are asked again and again. The first one that sends a part of the entry is asked for
-//! the rest at once.
+//! All members are polled repeatedly. The first to send part of the entry is asked for the rest
+//! immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,75 +16,82 @@ use crate::node::output::Outbox;
 use crate::node::recovery::restore::Needed;
 use crate::storage::StoredRecord;
 
-/// Interval at which the request for a missing log entry or snapshot is resent to all members.
-/// Replies that take longer than this are still accepted.
+/// Retransmission interval. Slower replies are still accepted.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
-/// Number of times (3 s in total) that the node asks the members for lost data without progress
-/// before it first logs the problem. It then logs it again after every `REPORT_EVERY` further
-/// attempts (a minute).
+/// Attempts without progress before the problem is first logged (3 s).
 const REPORT_AFTER: u64 = 30;
+/// Attempts between further log messages (one minute).
 const REPORT_EVERY: u64 = 600;
 
-/// Number of consecutive rounds of queries in which all other members must report that they lack an
-/// entry, before it counts as lost everywhere. One round is not enough. A leader could send the
-/// entry to a member that has already answered, and then lose its own copy before answering.
+/// Consecutive polls in which every member must deny having an entry before it counts as lost.
+///
+/// One isn't enough: a leader could send the entry to a member that has already answered, then lose
+/// its own copy before answering.
 const POLLS: u32 = 2;
 
-/// The state of the search for a lost entry, after a member's reply.
+/// The state of the search after a reply.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Outcome {
     /// The search continues.
     Open,
-    /// A member has supplied the lost log entry. The first field has the complete journal records,
-    /// starting with the requested one. The second has the first bytes of the next record.
-    Found(Vec<StoredRecord>, Vec<u8>),
-    /// No other member has the entry that this node's disk has lost, and none can still receive it.
+    /// A member has supplied the entry.
+    Found {
+        /// Complete records, starting with the requested one.
+        records: Vec<StoredRecord>,
+        /// The first bytes of the next record.
+        rest: Vec<u8>,
+    },
+    /// No member has the entry, and none can still receive it.
     Nowhere,
 }
 
-/// The search among the members for one entry or snapshot that this node's disk has lost. See the
-/// [module](self).
+/// The member that supplied the previous entry.
+pub(super) struct LastSource {
+    pub(super) member: MemberId,
+    /// The first bytes of the next record, from the same reply.
+    pub(super) partial: Vec<u8>,
+}
+
+/// An ongoing search. See the [module documentation](self).
 #[derive(Debug)]
 pub(super) struct Search {
     me: MemberId,
     needed: Needed,
-    /// The request that is sent to the members. Its `offset` is filled in for each transmission.
+    /// Request template. `offset` is filled in for each transmission.
     fetch: RepairFetch,
-    /// The bytes received so far of the log record that this node's disk has lost.
+    /// The bytes of the lost record received so far.
     partial: Vec<u8>,
-    /// The member that has just sent a part of the lost entry. If set, the next request goes only
-    /// to it instead of to all members.
+    /// The member that just sent part of the record. The next request goes only to it.
     source: Option<MemberId>,
     ask_at: Instant,
-    /// Number of times that this node has asked the other members for the lost data since the
-    /// search last made progress.
+    /// Attempts since the last progress.
     asked: u64,
-    /// Each member's last reply about whether it has the lost entry or snapshot. Replies that carry
-    /// log records are not kept here.
+    /// Each member's last reply, unless it carried records.
     answers: BTreeMap<NodeId, Holding>,
-    /// The members that have replied in the current round of requests that they lack the entry and
-    /// know no leader.
-    lacking: BTreeSet<MemberId>,
-    /// Number of successive rounds of asking in which all other members replied that they lack the
-    /// log entry that this node's disk has lost.
+    /// Members that reported neither the entry nor a leader in the current poll.
+    denied_by: BTreeSet<MemberId>,
+    /// Consecutive polls in which all members denied having the entry.
     polls: u32,
 }
 
 impl Search {
-    /// Begins to search the other members for a log entry or snapshot that this node needs to
-    /// repair its storage. `last_source` is the member that sent the previous entry, with any bytes
-    /// of the needed entry that it has already sent.
     pub(super) fn new(
         now: Instant,
         config: &NodeConfig,
         needed: Needed,
-        last_source: Option<(MemberId, Vec<u8>)>,
+        last_source: Option<LastSource>,
     ) -> Self {
         let (Needed::Snapshot(index, term) | Needed::Entry(index, term)) = needed;
         let poll = u64::from(config.process()) << 32;
         let ends_snapshot = matches!(needed, Needed::Snapshot(..));
-        let (source, partial) = last_source.unzip();
+        let source = last_source.as_ref().map(|last| last.member);
+        // The bytes may belong to an entry from another term.
+        let partial = last_source
+            .map(|last| last.partial)
+            .filter(|bytes| bytes.starts_with(&term.to_be_bytes()))
+            .unwrap_or_default();
+
         Self {
             me: config.me,
             needed,
@@ -95,34 +102,27 @@ impl Search {
                 offset: 0,
                 ends_snapshot,
             },
-            // The bytes may be those of another term's entry.
-            partial: partial
-                .filter(|bytes| bytes.starts_with(&term.to_be_bytes()))
-                .unwrap_or_default(),
+            partial,
             source,
             ask_at: now,
             asked: 0,
             answers: BTreeMap::new(),
-            lacking: BTreeSet::new(),
+            denied_by: BTreeSet::new(),
             polls: 0,
         }
     }
 
-    /// Log index of the entry that this node searches for among the members. If it searches for a
-    /// snapshot, the index of that snapshot's last entry.
+    /// Index of the lost entry, or of the lost snapshot's last entry.
     pub(super) fn index(&self) -> LogIndex {
         self.fetch.index
     }
 
-    /// Time at which this node next asks other members for the entry or snapshot that its disk has
-    /// lost.
     pub(super) fn next_due(&self) -> Instant {
         self.ask_at
     }
 
-    /// Asks the other members again for the log entry or snapshot that this node has lost, if a
-    /// request is due. Returns whether this node should fetch a snapshot: it has lost one, or a
-    /// member has the entry only in a snapshot.
+    /// Sends the request if it is due. Returns whether to fetch a snapshot, because one was lost or
+    /// a member has compacted the entry.
     pub(super) fn ask_if_due(
         &mut self,
         now: Instant,
@@ -134,19 +134,21 @@ impl Search {
             return false;
         }
         self.ask_at = now + ASK_EVERY;
+
         let source = self.source.take();
         let fetch = Message::RepairFetch(self.next_fetch());
-        for member in members
-            .iter()
-            .filter(|member| source.is_none_or(|source| source == **member))
-        {
-            out.counters_mut().repair_fetches += 1;
-            out.send(member.node(), term, &fetch);
+        for member in members {
+            if source.is_none_or(|source| source == *member) {
+                out.counters_mut().repair_fetches += 1;
+                out.send(member.node(), term, &fetch);
+            }
         }
+
         let is_compacted = self
             .answers
             .values()
             .any(|holding| *holding == Holding::Compacted);
+
         self.asked += 1;
         if self.asked % REPORT_EVERY == REPORT_AFTER {
             self.report(members);
@@ -161,76 +163,75 @@ impl Search {
         }
     }
 
-    /// Handles a member's reply about the entry or snapshot that this node has lost, and returns
-    /// the state of the search. `None` if the reply does not answer the current request.
-    /// `membership` is the membership in force before the lost entry; it determines whose replies
-    /// count.
+    /// Handles a reply, or returns `None` if it is for an earlier request.
+    ///
+    /// `membership` is the one preceding the lost entry, and determines whose replies count.
     pub(super) fn handle_reply(
         &mut self,
         now: Instant,
         from: MemberId,
-        RepairReply { fetch, holding }: RepairReply,
+        reply: RepairReply,
         membership: &Membership,
     ) -> Option<Outcome> {
+        let RepairReply { fetch, holding } = reply;
         if fetch != self.next_fetch() {
             guard!("repair-reply-to-earlier-fetch");
             return None;
         }
         if let Holding::Records(bytes) = holding {
-            return Some(self.take_bytes(now, from, &bytes));
+            return Some(self.handle_bytes(now, from, &bytes));
         }
-        if matches!(
-            holding,
-            Holding::Absent {
-                has_leader: false,
-                ..
-            }
-        ) {
-            self.lacking.insert(from);
+
+        if let Holding::Absent {
+            has_leader: false, ..
+        } = holding
+        {
+            self.denied_by.insert(from);
         } else {
             guard!(
                 "damaged-entry-absent-under-leader",
                 matches!(holding, Holding::Absent { .. })
             );
-            self.lacking.remove(&from);
+            self.denied_by.remove(&from);
             self.polls = 0;
         }
         self.answers.insert(from.node(), holding);
-        // Learners count, because a lost entry may have made one of them a voter. All others commit
-        // only together with a voter from before, unless this node was a quorum alone.
+
+        // Learners count too, because a lost entry may have promoted one. Members added since can
+        // commit only together with an earlier voter, unless this node alone was a quorum.
         let mut others = membership
             .members
             .keys()
             .filter(|member| **member != self.me);
-        if others.all(|member| self.lacking.contains(member))
+        if others.all(|member| self.denied_by.contains(member))
             && !guard!(
                 "damaged-entry-of-sole-voter",
                 membership.is_quorum(|member| member == self.me)
             )
         {
-            self.lacking.clear();
-            (self.fetch.poll, self.polls) = (
-                self.fetch.poll.wrapping_add(1),
-                self.polls.saturating_add(1),
-            );
+            self.denied_by.clear();
+            self.fetch.poll = self.fetch.poll.wrapping_add(1);
+            self.polls = self.polls.saturating_add(1);
             if self.polls < POLLS {
                 guard!("damaged-entry-polled-once");
                 self.ask_at = now;
             }
         }
-        Some(if self.polls >= POLLS {
-            Outcome::Nowhere
+
+        if self.polls >= POLLS {
+            Some(Outcome::Nowhere)
         } else {
-            Outcome::Open
-        })
+            Some(Outcome::Open)
+        }
     }
 
-    fn take_bytes(&mut self, now: Instant, from: MemberId, bytes: &[u8]) -> Outcome {
-        self.lacking.remove(&from);
+    fn handle_bytes(&mut self, now: Instant, from: MemberId, bytes: &[u8]) -> Outcome {
+        self.denied_by.remove(&from);
         self.polls = 0;
         if self.fetch.ends_snapshot || bytes.is_empty() {
             return Outcome::Open;
         }
+
         self.partial.extend_from_slice(bytes);
         let mut rest = &self.partial[..];
         let mut records = Vec::new();
@@ -240,9 +241,12 @@ impl Search {
         if !records.is_empty() || rest.len() >= StoredRecord::LEN_MAX {
             let rest = rest.to_vec();
             self.partial = Vec::new();
-            return Outcome::Found(records, rest);
+            return Outcome::Found { records, rest };
         }
-        (self.source, self.ask_at, self.asked) = (Some(from), now, 0);
+
+        self.source = Some(from);
+        self.ask_at = now;
+        self.asked = 0;
         Outcome::Open
     }
 
@@ -258,6 +262,7 @@ impl Search {
             };
             format!("{} {reply}", member.node())
         };
+
         let node = self.me.node();
         let what = self.needed.describe();
         let replies = members.iter().map(reply).collect::<Vec<_>>().join(", ");
@@ -266,29 +271,30 @@ impl Search {
                 .iter()
                 .map(|member| self.answers.get(&member.node()))
         };
+
         if holdings().any(|holding| holding == Some(&Holding::Compacted)) {
-            tracing::info!(%node, replies, "{what} is damaged on this node, which waits for a snapshot");
+            tracing::info!(%node, replies, "{what} is damaged on this node; awaiting a snapshot");
         } else if members.is_empty() || holdings().any(|holding| holding.is_none()) {
             tracing::warn!(
                 %node, replies,
-                "{what} is damaged on this node, which does not vote without it. Start the members \
+                "{what} is damaged on this node, which cannot vote without it; start the members \
                  that do not answer"
             );
         } else if self.fetch.ends_snapshot {
             tracing::error!(
                 %node, replies,
-                "{what} is damaged on this node, and no other member has all of it. The node does \
-                 not vote without it, keeps its files, and keeps asking. If the cluster gets no \
-                 leader, a backup is needed, or `hovercraft cluster recover` on a member with \
-                 intact data. Both lose the writes that they do not contain"
+                "{what} is damaged on this node, and no other member has all of it. The node keeps \
+                 its files and keeps asking, but cannot vote. If the cluster fails to elect a \
+                 leader, restore a backup or run `hovercraft cluster recover` on a member with \
+                 intact data. Either way, any writes missing from that copy are lost"
             );
         } else {
             tracing::error!(
                 %node, replies,
                 "{what} is damaged on this node, and no other member has it. It may have been \
-                 committed, so the node does not vote without it. If the cluster has no leader, \
-                 restore a backup, or let the node with the highest `last` in `hovercraft status` \
-                 continue alone (`hovercraft cluster recover`)"
+                 committed, so the node cannot vote without it. If the cluster has no leader, \
+                 restore a backup, or run `hovercraft cluster recover` for the node with the \
+                 highest `last` in `hovercraft status`"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! Answers the members that repair their storage. A node does that also while it repairs its own.
+//! Serves other members' repairs, even while this node is repairing its own storage.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,20 +13,32 @@ use crate::node::context::Context;
 use crate::snapshot::SnapshotStoreWork;
 use crate::storage::{StorageError, Stored, StoredRecord};
 
-/// Idle time after which the records that were read for another member's repair are dropped from
-/// memory.
+/// Idle time after which cached records are evicted.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
 
-/// Serves log entries to members that repair their storage; see the [module](self). It caches one
-/// run of consecutive records, and has at most one journal read in progress.
+/// Serves log entries, caching one run of records and keeping at most one WAL read in flight.
 #[derive(Debug)]
 pub(crate) struct RepairSource {
     config: Arc<NodeConfig>,
-    /// The request for which the journal is being read: its sender, the request, and the reply to
-    /// send if the read fails.
-    waiting: Option<(MemberId, RepairFetch, Holding)>,
-    /// The records that were read last, the index of the first one, and the time of their last use.
-    run: Option<(Vec<StoredRecord>, LogIndex, Instant)>,
+    waiting: Option<PendingFetch>,
+    run: Option<CachedRun>,
+}
+
+/// A request waiting for a WAL read.
+#[derive(Debug)]
+struct PendingFetch {
+    from: MemberId,
+    fetch: RepairFetch,
+    /// The reply to send if the read doesn't yield the entry.
+    fallback: Holding,
+}
+
+/// Consecutive records from the last WAL read.
+#[derive(Debug)]
+struct CachedRun {
+    first: LogIndex,
+    records: Vec<StoredRecord>,
+    used_at: Instant,
 }
 
 impl RepairSource {
@@ -38,9 +50,10 @@ impl RepairSource {
         }
     }
 
-    /// Answers a member that asks for log entries to repair its storage, or starts to read those
-    /// entries from disk. `damaged` is `Some` while this node repairs its own storage. The answer
-    /// then relies on those stored contents, because Raft's log is incomplete.
+    /// Answers a repair request, or starts the WAL read it needs.
+    ///
+    /// While this node is itself under repair, Raft's log is incomplete and `damaged` is used
+    /// instead.
     pub(crate) fn handle_fetch(
         &mut self,
         from: MemberId,
@@ -59,35 +72,37 @@ impl RepairSource {
             None => (log.oldest() - 1, log.term_at(index), log.last_term()),
         };
         let snapshot = damaged.map_or(base, Stored::snapshot_index);
-        // An entry that has left the memory is executed, so a snapshot can replace it.
-        let without_entry = if damaged.is_none() {
+
+        // An entry that was evicted from memory has been executed, so a snapshot can replace it.
+        let fallback = if damaged.is_none() {
             Holding::Compacted
         } else {
             Holding::Unreadable
         };
+
         let holding = if index <= snapshot {
             Holding::Compacted
         } else if index <= base {
             Holding::Unreadable
         } else if fetch.ends_snapshot && term == Some(fetch.term) {
-            without_entry
+            fallback
         } else if term != Some(fetch.term) {
             Holding::Absent {
                 last_term,
                 has_leader: cx.raft.leader().is_some(),
             }
         } else if log.get(index).is_some() {
-            piece(
-                &fetch,
-                (index..)
-                    .map_while(|index| log.get(index))
-                    .map(StoredRecord::from),
-            )
+            let records = (index..).map_while(|index| log.get(index));
+            piece(&fetch, records.map(StoredRecord::from))
         } else if let Some(holding) = self.piece_of_run(cx.now, &fetch) {
             holding
         } else {
             if self.waiting.is_none() {
-                self.waiting = Some((from, fetch, without_entry));
+                self.waiting = Some(PendingFetch {
+                    from,
+                    fetch,
+                    fallback,
+                });
                 let bytes_max = read_cache::run_bytes(&self.config.limits.retention);
                 cx.out.snapshot_store(SnapshotStoreWork::ReadJournal {
                     first: index,
@@ -96,67 +111,77 @@ impl RepairSource {
             }
             return;
         };
-        cx.send(
-            from.node(),
-            &Message::RepairReply(RepairReply { fetch, holding }),
-        );
+
+        let reply = RepairReply { fetch, holding };
+        cx.send(from.node(), &Message::RepairReply(reply));
     }
 
-    /// Whether a member's repair request waits for a read of the journal from the index `first` on.
+    /// Whether a request is waiting for the WAL read that starts at `first`.
     pub(crate) fn awaits(&self, first: LogIndex) -> bool {
         self.waiting
             .as_ref()
-            .is_some_and(|(_, fetch, _)| fetch.index == first)
+            .is_some_and(|pending| pending.fetch.index == first)
     }
 
-    /// Handles the result of a journal read, and answers the member that has requested a log entry
-    /// to repair its storage.
-    ///
-    /// # Errors
-    /// The error in `read`, if the read has failed.
+    /// Answers the pending request, and passes on any read error.
     pub(crate) fn handle_read(
         &mut self,
         read: Result<Vec<StoredRecord>, StorageError>,
         cx: &mut Context<'_>,
     ) -> Result<(), StorageError> {
-        let Some((to, fetch, without_entry)) = self.waiting.take() else {
+        let Some(PendingFetch {
+            from,
+            fetch,
+            fallback,
+        }) = self.waiting.take()
+        else {
             return Ok(());
         };
-        let result = read.map(|records| self.run = Some((records, fetch.index, cx.now)));
-        let holding = self.piece_of_run(cx.now, &fetch).unwrap_or(without_entry);
-        cx.send(
-            to.node(),
-            &Message::RepairReply(RepairReply { fetch, holding }),
-        );
+
+        let result = match read {
+            Ok(records) => {
+                self.run = Some(CachedRun {
+                    first: fetch.index,
+                    records,
+                    used_at: cx.now,
+                });
+                Ok(())
+            }
+            Err(error) => Err(error),
+        };
+
+        let holding = self.piece_of_run(cx.now, &fetch).unwrap_or(fallback);
+        let reply = RepairReply { fetch, holding };
+        cx.send(from.node(), &Message::RepairReply(reply));
         result
     }
 
-    /// Frees the log records that were cached for another member that repairs its storage, if they
-    /// have not been used for a while. Called at every tick.
+    /// Evicts the cached records once they are idle.
     pub(crate) fn tick(&mut self, now: Instant) {
-        self.run
-            .take_if(|(.., used)| now.since(*used) >= IDLE_AFTER);
+        self.run.take_if(|run| now.since(run.used_at) >= IDLE_AFTER);
     }
 
     fn piece_of_run(&mut self, now: Instant, fetch: &RepairFetch) -> Option<Holding> {
-        let (records, first, used) = self.run.as_mut()?;
-        let records = records.get(usize::try_from(fetch.index.checked_sub(*first)?).ok()?..)?;
-        records.first().filter(|record| record.term == fetch.term)?;
-        *used = now;
+        let run = self.run.as_mut()?;
+        let offset = usize::try_from(fetch.index.checked_sub(run.first)?).ok()?;
+        let records = run.records.get(offset..)?;
+        if records.first()?.term != fetch.term {
+            return None;
+        }
+
+        run.used_at = now;
         Some(piece(fetch, records.iter().cloned()))
     }
 }
 
-/// Returns the next piece of encoded log records for a member that repairs its damaged log.
-/// `records` begins with the entry that `fetch` asks for. The piece begins `fetch.offset` bytes
-/// into that record, and has at most `PIECE_LEN` bytes.
+/// Encodes up to `PIECE_LEN` bytes of `records`, starting `fetch.offset` bytes into the first.
 fn piece(fetch: &RepairFetch, records: impl Iterator<Item = StoredRecord>) -> Holding {
     let mut piece = Vec::new();
     let mut offset = fetch.offset as usize;
     for record in records {
         record.write_piece(offset, PIECE_LEN, &mut piece);
         offset = offset.saturating_sub(StoredRecord::HEAD_LEN + record.body.len());
-        // An offset beyond the first record is invalid, and must not cost a walk through the log.
+        // An offset beyond the first record is invalid, and must not trigger a scan of the log.
         if piece.len() == PIECE_LEN || offset > 0 {
             break;
         }
