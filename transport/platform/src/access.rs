@@ -1,10 +1,10 @@
-//! The kinds of file access, which the portable code and the code for macOS share.
+//! File access modes, shared by the portable and macOS code.
 
-/// A way to use a file or directory.
+/// A kind of access to a file or directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
     /// Reading the contents.
     Read,
-    /// Changing the contents, the name or the permissions.
+    /// Changing the contents, name or permissions.
     Write,
 }

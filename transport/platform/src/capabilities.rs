@@ -1,35 +1,34 @@
-//! Giving up the capabilities that kernel bypass needs only at startup.
+//! Dropping the capabilities that kernel bypass only needs at startup.
 
 use std::io;
 
-/// Permanently drops the capabilities with which a kernel-bypass datapath attaches to an interface.
+/// Permanently drops the capabilities needed to attach a kernel-bypass datapath.
 ///
-/// These are `CAP_NET_RAW`, `CAP_NET_ADMIN`, `CAP_BPF`, `CAP_IPC_LOCK` and `CAP_SYS_ADMIN`. The
-/// call also sets `no_new_privs`, so that no child process regains them; `sudo` no longer works in
-/// a child either. It does nothing if the thread has none of them, and on systems other than Linux.
+/// These are `CAP_NET_RAW`, `CAP_NET_ADMIN`, `CAP_BPF`, `CAP_IPC_LOCK` and `CAP_SYS_ADMIN`. This
+/// also sets `no_new_privs` so that child processes can't regain them, which stops `sudo` from
+/// working in a child. It's a no-op if the thread has none of them, or outside Linux.
 ///
-/// Capabilities belong to a thread. So this affects only the calling thread, and the threads and
-/// processes that it starts later. Call it in `main`, before you start an async runtime.
+/// Capabilities are per thread, so this only affects the calling thread and whatever it spawns
+/// later. Call it in `main`, before starting an async runtime.
 ///
 /// # Errors
-/// If a sandbox forbids `capget`, `capset` or `prctl`.
+/// Fails if a sandbox forbids `capget`, `capset` or `prctl`.
 pub fn drop_capabilities() -> io::Result<()> {
-    // A fallback must not leave a privilege in place.
+    // Not `prefer_linux!`: privileges must be dropped even when fallbacks are forced.
     #[cfg(target_os = "linux")]
     return crate::linux::capabilities::drop_for_bypass();
     #[cfg(not(target_os = "linux"))]
     Ok(())
 }
 
-/// Drops the same capabilities in a helper thread that may start before the process has attached
-/// its datapath, such as the thread that writes the log.
+/// Like [`drop_capabilities`], for helper threads that may start before the datapath is attached.
 pub fn drop_in_helper_thread() {
-    // If this fails, so does the call of the main thread, which reports it.
+    // The main thread will hit the same error and report it.
     _ = drop_capabilities();
 }
 
-/// Returns whether this thread has `CAP_BPF` without being root, which suggests that it was granted
-/// its capabilities for kernel bypass.
+/// Returns whether this thread has `CAP_BPF` without being root, which suggests that its
+/// capabilities were granted for kernel bypass.
 pub fn were_granted_for_bypass() -> bool {
     #[cfg(target_os = "linux")]
     return crate::linux::capabilities::has_bpf_without_root();

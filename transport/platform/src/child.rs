@@ -5,16 +5,15 @@ use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
-/// Shell script of the guardian process, which kills a child when its parent ends. It reads a
-/// process id from standard input, and kills that process at end of file.
+/// Shell script that reads a pid from stdin and kills that process on EOF.
 const GUARDIAN: &str = "read pid && { read nothing; kill -9 $pid; }";
 
-/// Guard that gets a child process killed when its parent ends. Drop it as soon as the child has
-/// been waited for, because another process may then get the child's id.
+/// Ensures that a child process is killed when its parent exits.
+///
+/// Drop it as soon as the child has been reaped, because the pid may then be reused.
 #[derive(Debug)]
 pub struct Tether {
-    /// A shell process that reads a pipe from this process, and kills the child when the pipe
-    /// closes. `None` if the kernel kills the child.
+    /// The shell running [`GUARDIAN`], or `None` if the kernel kills the child for us.
     guardian: Option<Child>,
 }
 
@@ -27,11 +26,13 @@ impl Drop for Tether {
     }
 }
 
-/// Starts a process that is killed when this one ends, even by `kill -9`. Linux kills it when the
-/// calling thread ends, so that thread must outlive the child. Do not start `command` again.
+/// Spawns a process that is killed when this one exits, even on `kill -9`.
+///
+/// Linux kills it when the calling *thread* exits, so that thread must outlive the child. Don't
+/// spawn `command` again.
 ///
 /// # Errors
-/// The program of `command` cannot be started.
+/// Fails if `command` can't be spawned.
 pub fn spawn(command: &mut Command) -> io::Result<(Child, Tether)> {
     prefer_linux!(process::spawn_tethered(command).map(|child| (child, Tether { guardian: None })));
     spawn_with_guardian(command)
@@ -39,7 +40,7 @@ pub fn spawn(command: &mut Command) -> io::Result<(Child, Tether)> {
 
 fn spawn_with_guardian(command: &mut Command) -> io::Result<(Child, Tether)> {
     let mut shell = Command::new("/bin/sh");
-    // In a process group of its own, the guardian survives the Ctrl-C that ends this process.
+    // A separate process group lets the guardian survive the Ctrl-C that kills us.
     shell.args(["-c", GUARDIAN]).env_clear().process_group(0);
     let guardian = shell
         .stdin(Stdio::piped())
@@ -54,18 +55,21 @@ fn spawn_with_guardian(command: &mut Command) -> io::Result<(Child, Tether)> {
     let tether = Tether {
         guardian: Some(guardian),
     };
-    // The child itself tells its id. So it is guarded even if this process ends during the start.
-    // SAFETY: between fork and exec the closure allocates nothing, and calls only getpid and write.
-    // `tether` keeps the pipe open until the child has started.
+
+    // The child reports its own pid, so it's guarded even if we die during the spawn.
+    // SAFETY: between fork and exec, the closure doesn't allocate and only calls `getpid` and
+    // `write`. `tether` keeps the pipe open until the child has started.
     unsafe {
         command.pre_exec(move || {
             let mut line = *b"          \n";
             let mut rest = libc::getpid().unsigned_abs();
             for digit in line[..10].iter_mut().rev() {
                 if rest > 0 {
-                    (*digit, rest) = (b'0' + (rest % 10) as u8, rest / 10);
+                    *digit = b'0' + (rest % 10) as u8;
+                    rest /= 10;
                 }
             }
+
             if libc::write(pipe, line.as_ptr().cast(), line.len()) < 0 {
                 Err(io::Error::last_os_error())
             } else {
@@ -73,12 +77,14 @@ fn spawn_with_guardian(command: &mut Command) -> io::Result<(Child, Tether)> {
             }
         });
     }
+
     Ok((command.spawn()?, tether))
 }
 
-/// Called in a child to ask Linux again to kill it when its parent ends. Linux clears the setting
-/// of [`spawn`] for a program with file capabilities (`setcap`). Returns `false` if the process
-/// `parent` has already ended.
+/// Called in a child to restore the parent-death signal set by [`spawn`], which Linux clears for
+/// binaries with file capabilities (`setcap`).
+///
+/// Returns `false` if `parent` has already exited.
 pub fn stay_tethered(parent: u32) -> bool {
     prefer_linux!(
         process::die_with(parent)
@@ -89,7 +95,8 @@ pub fn stay_tethered(parent: u32) -> bool {
     true
 }
 
-/// Returns a command that runs this program. On Linux it does so even if the file was replaced.
+/// Returns a command that runs the current executable. On Linux, this works even if the file has
+/// been replaced.
 pub fn this_program() -> Command {
     prefer_linux!(process::this_program());
     Command::new(
@@ -98,12 +105,11 @@ pub fn this_program() -> Command {
     )
 }
 
-/// Makes this process the parent of all its orphaned descendants. So
-/// [`descendants`](crate::process::descendants) finds every process that it has started, directly
-/// or indirectly.
+/// Makes this process a subreaper, so that [`descendants`](crate::process::descendants) also finds
+/// orphans.
 ///
 /// # Errors
-/// On every system but Linux.
+/// Fails outside Linux.
 pub fn adopt_orphans() -> io::Result<()> {
     prefer_linux!(process::adopt_orphans());
     Err(crate::needs_linux(

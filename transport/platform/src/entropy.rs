@@ -1,11 +1,10 @@
-//! Random numbers from the operating system. Only code that performs I/O may use them; cores get a
-//! seed.
+//! Randomness from the OS. Only for I/O code; cores are given a seed instead.
 
 use std::hash::{BuildHasher, RandomState};
 
-/// Returns a random number that no other process is likely to draw.
+/// Returns a random number that is unlikely to collide with another process's.
 pub fn draw() -> u64 {
-    // The system's randomness provides a different key for every `RandomState`.
+    // Every `RandomState` has a different key, seeded by the OS.
     RandomState::new().hash_one(std::process::id())
 }
 

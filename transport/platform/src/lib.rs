@@ -1,16 +1,12 @@
-//! Everything that only Linux has, except for its datapath. Other crates call these functions, and
-//! contain no such system call themselves.
+//! Wrappers for Linux-specific system calls, so that only the datapaths need to make their own.
 //!
-//! Each public function uses the module `linux` if it can, and otherwise a *fallback* that needs
-//! only POSIX. A fallback may be slower, or say that it cannot do something. It never claims what
-//! it has not checked, so its caller can keep every guarantee. docs/reference/platforms.md lists
-//! the effects.
+//! Each function uses the Linux API where available, and otherwise a POSIX *fallback*. A fallback
+//! may be slower or report that it is unsupported, but never claims what it hasn't checked. See
+//! docs/reference/platforms.md.
 //!
-//! With the variable [`FALLBACKS`], a process on Linux uses all fallbacks. So tests on Linux run
-//! the code that runs on other systems.
+//! Setting [`FALLBACKS`] forces the fallbacks, so that they can be tested on Linux.
 
-/// Calls a function in the module `linux` and returns its result from the enclosing function. Does
-/// nothing if this process uses the portable fallbacks.
+/// Returns the result of a call into the `linux` module, unless fallbacks are in use.
 macro_rules! prefer_linux {
     ($($call:tt)*) => {
         #[cfg(target_os = "linux")]
@@ -37,23 +33,20 @@ pub mod thread;
 use std::io;
 use std::sync::LazyLock;
 
-/// Name of the environment variable that makes this crate use portable POSIX fallbacks instead of
-/// all Linux features, if its value is `1`.
+/// Environment variable that forces the POSIX fallbacks when set to `1`.
 pub const FALLBACKS: &str = "HOVERCRAFT_FALLBACKS";
 
-/// Returns whether this process uses the features of Linux. The result never changes.
+/// Returns whether Linux features are in use. The result never changes.
 pub fn has_linux() -> bool {
     static IS_WANTED: LazyLock<bool> =
         LazyLock::new(|| std::env::var_os(FALLBACKS).is_none_or(|value| value != "1"));
     cfg!(target_os = "linux") && *IS_WANTED
 }
 
-/// Checks that Linux-only features are available: the process runs on Linux, and has not been told
-/// to use the portable fallbacks. `subject` names the operation that needs these features.
+/// Checks that Linux features are in use, on behalf of the operation `subject`.
 ///
 /// # Errors
-/// An error of the kind [`Unsupported`](io::ErrorKind::Unsupported), which says that `subject`
-/// needs Linux.
+/// [`Unsupported`](io::ErrorKind::Unsupported) on other systems, or if fallbacks are forced.
 pub fn require_linux(subject: &str) -> io::Result<()> {
     if has_linux() {
         Ok(())
@@ -62,7 +55,7 @@ pub fn require_linux(subject: &str) -> io::Result<()> {
     }
 }
 
-/// Returns an `Unsupported` error which says that the feature named `subject` needs Linux.
+/// Returns an `Unsupported` error saying that `subject` needs Linux.
 pub fn needs_linux(subject: &str) -> io::Error {
     let here = match std::env::consts::OS {
         "linux" => format!("{FALLBACKS}=1 turns its features off"),
@@ -74,7 +67,7 @@ pub fn needs_linux(subject: &str) -> io::Error {
     )
 }
 
-/// Converts the result of a system call that returns 0, or -1 with the error in `errno`.
+/// Converts a system call's 0 or -1 return value into a `Result`.
 fn check(result: libc::c_int) -> io::Result<()> {
     if result == 0 {
         Ok(())
@@ -83,13 +76,11 @@ fn check(result: libc::c_int) -> io::Result<()> {
     }
 }
 
-/// Reads `clock` with `clock_gettime`. The caller must pass a clock that exists on this operating
-/// system.
+/// `clock` must exist on this platform.
 fn read_clock(clock: libc::clockid_t) -> std::time::Duration {
     std::time::Duration::from_nanos(read_nanos(clock) as u64)
 }
 
-/// Reads `clock` with `clock_gettime`, and returns its value in nanoseconds.
 #[inline]
 #[allow(
     clippy::unnecessary_cast,
@@ -100,7 +91,7 @@ fn read_nanos(clock: libc::clockid_t) -> i64 {
         tv_sec: 0,
         tv_nsec: 0,
     };
-    // SAFETY: the call writes only to `time`. It cannot fail, because the clock exists.
+    // SAFETY: the call only writes to `time`. It can't fail, because the clock exists.
     unsafe { libc::clock_gettime(clock, &raw mut time) };
     (time.tv_sec as i64)
         .wrapping_mul(1_000_000_000)

@@ -1,19 +1,20 @@
-//! Clocks, randomness, size and name of this machine.
+//! The machine's clocks, randomness, resources and names.
 
 use std::ffi::CStr;
 use std::io;
 use std::time::Duration;
 
-/// Returns the time since this machine has booted. Unlike [`std::time::Instant`] it includes time
-/// spent suspended. So the time of day does not jump relative to it when a laptop wakes up.
+/// Returns the time since boot.
+///
+/// Unlike [`std::time::Instant`], this includes time spent suspended, so the wall clock doesn't
+/// jump relative to it when a laptop wakes up.
 pub fn uptime() -> Duration {
     prefer_linux!(machine::uptime());
-    // On macOS this clock continues during a suspension.
+    // On macOS this clock keeps running during suspend.
     crate::read_clock(libc::CLOCK_MONOTONIC)
 }
 
-/// Returns the nanoseconds on the clock of [`std::time::Instant`], in half the time that type
-/// needs.
+/// Reads the clock behind [`std::time::Instant`] in nanoseconds, at half the cost.
 #[inline]
 pub fn monotonic_nanos() -> u64 {
     #[cfg(target_os = "macos")]
@@ -28,7 +29,7 @@ pub fn unix_micros() -> u64 {
     u64::try_from(crate::read_nanos(libc::CLOCK_REALTIME)).unwrap_or(0) / 1000
 }
 
-/// Returns a number that changes at least every 10 ms, and mostly every 1 or 4 ms. On Linux it is
+/// Returns a value that changes at least every 10 ms, typically every 1 or 4 ms. On Linux, it's
 /// several times cheaper than a precise clock.
 #[inline]
 pub fn coarse_ticks() -> u32 {
@@ -38,53 +39,48 @@ pub fn coarse_ticks() -> u32 {
     return (monotonic_nanos() / 1_000_000) as u32;
 }
 
-/// Returns whether a service such as NTP keeps the time of day right, or `None` if the system does
-/// not tell.
+/// Returns whether the wall clock is synchronised, e.g. by NTP, or `None` if unknown.
 pub fn is_clock_synchronised() -> Option<bool> {
     prefer_linux!(machine::is_clock_synchronised());
     None
 }
 
-/// Returns `N` random bytes from the kernel, without opening a file. They do not come from the
-/// memory of this process, so they differ on two machines that are resumed from one snapshot.
+/// Returns `N` random bytes without opening a file.
+///
+/// They come straight from the kernel, so they differ between machines resumed from the same
+/// snapshot.
 ///
 /// # Panics
-/// If a sandbox forbids the system call.
+/// Panics if a sandbox forbids the system call.
 pub fn random_bytes<const N: usize>() -> [u8; N] {
     const { assert!(N <= 256, "one call of getentropy returns at most 256 bytes") };
+
     let mut bytes = [0; N];
-    // SAFETY: the pointer and the length describe `bytes`, which the call may overwrite.
+    // SAFETY: the pointer and length describe `bytes`.
     let result = unsafe { libc::getentropy(bytes.as_mut_ptr().cast(), N) };
     assert!(
         result == 0,
-        "keys need the system call getrandom or getentropy: {}",
+        "cannot generate a key: getrandom or getentropy failed: {}",
         io::Error::last_os_error()
     );
     bytes
 }
 
-/// Returns the bytes of memory that this process may use: those of the machine, or of its control
-/// group.
+/// Returns the installed memory in bytes, or the cgroup's limit if that is lower.
 pub fn memory() -> Option<u64> {
-    // SAFETY: the calls access no memory.
-    let (pages, page) = unsafe {
-        (
-            libc::sysconf(libc::_SC_PHYS_PAGES),
-            libc::sysconf(libc::_SC_PAGESIZE),
-        )
-    };
-    let installed = u64::try_from(pages).ok().map(|pages| pages * page as u64);
-    installed
-        .into_iter()
-        .chain(limit_of_cgroup(
-            "memory",
-            "memory.limit_in_bytes",
-            "memory.max",
-        ))
-        .min()
+    // SAFETY: the call accesses no memory.
+    let pages = unsafe { libc::sysconf(libc::_SC_PHYS_PAGES) };
+    // SAFETY: as above.
+    let page_size = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
+    let installed = u64::try_from(pages)
+        .ok()
+        .map(|pages| pages * page_size as u64);
+
+    let limit = limit_of_cgroup("memory", "memory.limit_in_bytes", "memory.max");
+    installed.into_iter().chain(limit).min()
 }
 
-/// Returns whether a quota pauses this process when it has used its share of processor time.
+/// Returns whether this process is subject to a cgroup CPU quota.
 pub fn has_processor_quota() -> bool {
     limit_of_cgroup("cpu", "cpu.cfs_quota_us", "cpu.max").is_some()
 }
@@ -95,14 +91,14 @@ fn limit_of_cgroup(controller: &str, v1_file: &str, v2_file: &str) -> Option<u64
     None
 }
 
-/// Returns the model name of the processor, or else its architecture.
+/// Returns the CPU's model name, falling back to its architecture.
 pub fn processor() -> String {
     let architecture = || std::env::consts::ARCH.to_owned();
     prefer_linux!(machine::processor().unwrap_or_else(architecture));
     architecture()
 }
 
-/// Returns the load average of the last minute, or 0 if the system does not tell.
+/// Returns the one-minute load average, or 0 if unknown.
 pub fn load() -> f64 {
     let mut load = 0.0;
     // SAFETY: the call writes at most one number.
@@ -115,31 +111,33 @@ pub fn load() -> f64 {
 pub struct Names {
     /// Host name.
     pub host: String,
-    /// Name of the kernel, such as `Linux` or `Darwin`.
+    /// Kernel name, such as `Linux` or `Darwin`.
     pub system: String,
-    /// Release of the kernel.
+    /// Kernel release.
     pub release: String,
 }
 
 /// Returns the names of this machine and its kernel.
 pub fn names() -> Names {
-    // SAFETY: the structure consists of characters, and the call writes only to it.
-    let found = unsafe {
-        let mut found: libc::utsname = std::mem::zeroed();
-        libc::uname(&raw mut found);
-        found
+    // SAFETY: the struct only contains `char` arrays, and the call writes nowhere else.
+    let uts = unsafe {
+        let mut uts: libc::utsname = std::mem::zeroed();
+        libc::uname(&raw mut uts);
+        uts
     };
+
     let text = |field: &[libc::c_char]| {
-        let bytes: Vec<u8> = field.iter().map(|letter| letter.to_ne_bytes()[0]).collect();
+        let bytes: Vec<u8> = field.iter().map(|byte| byte.to_ne_bytes()[0]).collect();
         CStr::from_bytes_until_nul(&bytes)
             .unwrap_or_default()
             .to_string_lossy()
             .into_owned()
     };
+
     Names {
-        host: text(&found.nodename),
-        system: text(&found.sysname),
-        release: text(&found.release),
+        host: text(&uts.nodename),
+        system: text(&uts.sysname),
+        release: text(&uts.release),
     }
 }
 

@@ -1,5 +1,4 @@
-//! The macOS calls beyond POSIX: timeouts for stalled TCP writes, and checks of file access. No
-//! test on Linux reaches this code.
+//! macOS-specific TCP write timeouts and file access checks. Tests on Linux don't cover this.
 
 use std::ffi::CString;
 use std::io;
@@ -13,7 +12,8 @@ use exacl::Perm;
 use crate::access::Access;
 use crate::check;
 
-// Options in netinet/tcp.h, in seconds: for a peer that does not read, and for a silent one.
+// From netinet/tcp.h. Timeouts in seconds for a peer that stops reading, and for one that goes
+// silent.
 const PERSIST_TIMEOUT: libc::c_int = 0x40;
 const TCP_RXT_CONNDROPTIME: libc::c_int = 0x80;
 
@@ -21,42 +21,45 @@ pub(crate) fn limit_write_stalls(socket: BorrowedFd<'_>, limit: Duration) -> io:
     let fd = socket.as_raw_fd();
     let seconds = limit.as_secs() as libc::c_int;
     let len = size_of_val(&seconds) as libc::socklen_t;
-    [PERSIST_TIMEOUT, TCP_RXT_CONNDROPTIME]
-        .into_iter()
-        .try_for_each(|option| {
-            // SAFETY: the kernel reads `len` bytes from `seconds`, which has this size.
-            check(unsafe {
-                libc::setsockopt(
-                    fd,
-                    libc::IPPROTO_TCP,
-                    option,
-                    (&raw const seconds).cast(),
-                    len,
-                )
-            })
-        })
+
+    for option in [PERSIST_TIMEOUT, TCP_RXT_CONNDROPTIME] {
+        // SAFETY: the kernel reads `len` bytes, the size of `seconds`.
+        check(unsafe {
+            libc::setsockopt(
+                fd,
+                libc::IPPROTO_TCP,
+                option,
+                (&raw const seconds).cast(),
+                len,
+            )
+        })?;
+    }
+    Ok(())
 }
 
 pub(crate) fn hidden_access(path: &Path, access: Access) -> Option<&'static str> {
     let name = CString::new(path.as_os_str().as_bytes()).ok()?;
-    // SAFETY: the name ends with a zero, the structure consists of integers, and the calls write
-    // only to it.
-    let (ignores_owners, has_lists) = unsafe {
+    // SAFETY: `name` is NUL-terminated, and `statfs` only writes to `volume`, which only contains
+    // integers.
+    let ignores_owners = unsafe {
         let mut volume: libc::statfs = std::mem::zeroed();
         libc::statfs(name.as_ptr(), &raw mut volume);
-        let has_lists = libc::pathconf(name.as_ptr(), libc::_PC_EXTENDED_SECURITY_NP) > 0;
-        (
-            volume.f_flags & libc::MNT_IGNORE_OWNERSHIP as u32 != 0,
-            has_lists,
-        )
+        volume.f_flags & libc::MNT_IGNORE_OWNERSHIP as u32 != 0
     };
+    // SAFETY: `name` is NUL-terminated.
+    let supports_acls =
+        unsafe { libc::pathconf(name.as_ptr(), libc::_PC_EXTENDED_SECURITY_NP) } > 0;
     if ignores_owners {
         return Some(
             "its volume treats every user as the owner; run `diskutil enableOwnership` for the \
              volume",
         );
     }
-    let rights = match access {
+    if !supports_acls {
+        return None;
+    }
+
+    let permissions = match access {
         Access::Read => Perm::READ,
         Access::Write => {
             Perm::WRITE
@@ -67,15 +70,15 @@ pub(crate) fn hidden_access(path: &Path, access: Access) -> Option<&'static str>
                 | Perm::CHOWN
         }
     };
-    match has_lists.then(|| exacl::getfacl(path, None))? {
-        Ok(entries) => entries
-            .iter()
-            .any(|entry| entry.allow && entry.perms.intersects(rights))
-            .then_some(
-                "its access control list permits that; see `ls -led`, and remove the list with \
-                 `chmod -N`",
-            ),
-        // A running node removes files.
+    let grants_access =
+        |entry: &exacl::AclEntry| entry.allow && entry.perms.intersects(permissions);
+    match exacl::getfacl(path, None) {
+        Ok(entries) if entries.iter().any(grants_access) => Some(
+            "its access control list permits that; see `ls -led`, and remove the list with \
+             `chmod -N`",
+        ),
+        Ok(_) => None,
+        // A running node may have just removed the file.
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(_) => Some("its access control list cannot be read; see `ls -led`"),
     }

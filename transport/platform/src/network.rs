@@ -1,4 +1,4 @@
-//! Options of sockets, the users behind connections, and network namespaces.
+//! Socket options, connection ownership and network namespaces.
 
 use std::fs::File;
 use std::io;
@@ -11,25 +11,25 @@ use socket2::{InterfaceIndexOrAddress, Socket};
 
 use crate::needs_linux;
 
-/// Names of the system's limits on the receive buffer and on the send buffer, for `sysctl`.
-pub const BUFFER_LIMITS: [&str; 2] = match cfg!(target_os = "linux") {
-    true => ["net.core.rmem_max", "net.core.wmem_max"],
-    false => ["kern.ipc.maxsockbuf"; 2],
+/// The sysctls that limit the receive and send buffer sizes.
+pub const BUFFER_LIMITS: [&str; 2] = if cfg!(target_os = "linux") {
+    ["net.core.rmem_max", "net.core.wmem_max"]
+} else {
+    ["kern.ipc.maxsockbuf"; 2]
 };
 
-/// Factor by which the buffer sizes that a socket reports exceed the sizes that were set. Linux
-/// doubles them for its own bookkeeping.
+/// Ratio of a socket's reported buffer size to the size that was set. Linux doubles it to allow for
+/// bookkeeping.
 pub const BUFFER_OVERSTATEMENT: usize = if cfg!(target_os = "linux") { 2 } else { 1 };
 
-/// Returns the values of [`BUFFER_LIMITS`] in bytes, or `None` if the system hides them.
+/// Returns the values of [`BUFFER_LIMITS`] in bytes, or `None` if unknown.
 pub fn buffer_limits() -> Option<[usize; 2]> {
     prefer_linux!(network::buffer_limits());
     None
 }
 
-/// Returns the value that identifies an interface when a socket joins or leaves an IPv4 group:
-/// `index` on Linux, otherwise `address`. macOS would ignore the index, and use the interface of
-/// the default route.
+/// Identifies an interface for joining or leaving an IPv4 group: by `index` on Linux, otherwise by
+/// `address`. macOS would ignore the index and use the default route's interface.
 pub fn multicast_interface(index: u32, address: Ipv4Addr) -> InterfaceIndexOrAddress {
     if crate::has_linux() {
         InterfaceIndexOrAddress::Index(index)
@@ -38,13 +38,13 @@ pub fn multicast_interface(index: u32, address: Ipv4Addr) -> InterfaceIndexOrAdd
     }
 }
 
-/// Stops `socket` from receiving multicast for groups that only other sockets of this machine have
-/// joined. Only Linux delivers such datagrams by default.
+/// Stops `socket` from receiving multicast for groups that only other sockets have joined, as it
+/// would by default on Linux.
 ///
 /// # Errors
-/// If the system refuses the option.
+/// Fails if the option can't be set.
 pub fn receive_only_joined_groups(socket: &Socket, is_ipv4: bool) -> io::Result<()> {
-    // Linux needs this with fallbacks too, to behave like the other systems.
+    // Also needed when fallbacks are forced, to match other systems.
     #[cfg(target_os = "linux")]
     return if is_ipv4 {
         socket.set_multicast_all_v4(false)
@@ -58,12 +58,12 @@ pub fn receive_only_joined_groups(socket: &Socket, is_ipv4: bool) -> io::Result<
     }
 }
 
-/// Makes the system close a TCP connection whose peer accepts no bytes for `limit`, because it does
-/// not read or has vanished. POSIX has no such option, so on Linux this uses the Linux option even
-/// if the POSIX fallbacks are forced.
+/// Makes the kernel close a TCP connection if the peer accepts no data for `limit`.
+///
+/// POSIX has no equivalent, so this uses the Linux option even when fallbacks are forced.
 ///
 /// # Errors
-/// If the system refuses, and on every system but Linux and macOS.
+/// Fails if the option can't be set, or outside Linux and macOS.
 pub fn limit_write_stalls(socket: BorrowedFd<'_>, limit: Duration) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     return socket2::SockRef::from(&socket).set_tcp_user_timeout(Some(limit));
@@ -76,11 +76,11 @@ pub fn limit_write_stalls(socket: BorrowedFd<'_>, limit: Duration) -> io::Result
     }
 }
 
-/// Makes the system accept no more bytes for a TCP connection while `limit` bytes wait unsent. On
-/// systems other than Linux this does nothing, and the size of the send buffer is the limit.
+/// Limits the unsent bytes queued on a TCP connection. Outside Linux this is a no-op, and only the
+/// send buffer size applies.
 ///
 /// # Errors
-/// If the system refuses.
+/// Fails if the option can't be set.
 pub fn limit_unsent_bytes(socket: BorrowedFd<'_>, limit: u32) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     return socket2::SockRef::from(&socket).set_tcp_notsent_lowat(limit);
@@ -91,23 +91,21 @@ pub fn limit_unsent_bytes(socket: BorrowedFd<'_>, limit: u32) -> io::Result<()> 
     }
 }
 
-/// The control message for `sendmsg` that sets the address from which a datagram is sent (RFC 3542
-/// §6.1, and its counterpart for IPv4). Linux and macOS both know it.
+/// A `sendmsg` control message that sets a datagram's source address (RFC 3542 §6.1, and its IPv4
+/// counterpart). Works on Linux and macOS.
 ///
-/// The message is at the start of the value, and is aligned as its header. So it can follow another
-/// control message in a `#[repr(C)]` struct.
+/// The message is at offset 0 and aligned like a `cmsghdr`, so this can follow another control
+/// message in a `#[repr(C)]` struct.
 #[derive(Debug)]
 #[repr(C)]
 pub struct SourceControl {
-    /// The encoded control message. The array fits the longest one: a `cmsghdr` of 16 bytes, an
-    /// `in6_pktinfo`, and padding.
+    /// Fits the largest message: a 16-byte `cmsghdr`, an `in6_pktinfo` and padding.
     bytes: [u8; 40],
     len: usize,
 }
 
 impl SourceControl {
-    /// Creates the socket control message that sets a datagram's source address to `source`. It
-    /// does not allocate, because each datagram may need one.
+    /// Encodes `source` without allocating, since every datagram may need its own message.
     pub fn new(source: IpAddr) -> Self {
         let (level, kind, value_len) = match source {
             IpAddr::V4(_) => (
@@ -121,13 +119,15 @@ impl SourceControl {
                 size_of::<libc::in6_pktinfo>(),
             ),
         };
+
         let mut bytes = [0; 40];
-        // SAFETY: the macros only compute lengths, and a header consists of integers. The array has
-        // room for the header.
+        // SAFETY: the macros only compute lengths, and the header only contains integers and fits
+        // in `bytes`.
         let (value_at, len) = unsafe {
             let mut header: libc::cmsghdr = std::mem::zeroed();
-            (header.cmsg_len, header.cmsg_level, header.cmsg_type) =
-                (libc::CMSG_LEN(value_len as _) as _, level, kind);
+            header.cmsg_len = libc::CMSG_LEN(value_len as _) as _;
+            header.cmsg_level = level;
+            header.cmsg_type = kind;
             bytes
                 .as_mut_ptr()
                 .cast::<libc::cmsghdr>()
@@ -137,6 +137,7 @@ impl SourceControl {
                 libc::CMSG_SPACE(value_len as _) as usize,
             )
         };
+
         let value = &mut bytes[value_at..len];
         match source {
             IpAddr::V4(ip) => value[offset_of!(libc::in_pktinfo, ipi_spec_dst)..][..4]
@@ -153,20 +154,19 @@ impl SourceControl {
     }
 }
 
-/// Returns the longest IP packet that a connected socket can send without fragments, in bytes, or
-/// `None` if the system does not tell.
+/// Returns a connected socket's path MTU in bytes, or `None` if unknown.
 pub fn path_mtu(socket: &UdpSocket) -> Option<usize> {
     prefer_linux!(network::path_mtu(socket));
     _ = socket;
     None
 }
 
-/// Tells when the interfaces, addresses or routes of this machine change.
+/// Watches for changes to interfaces, addresses and routes.
 #[derive(Debug)]
 pub struct InterfaceWatch(Option<Socket>);
 
 impl InterfaceWatch {
-    /// Begins to watch the network namespace of this thread.
+    /// Starts watching this thread's network namespace.
     pub fn start() -> Self {
         Self(Self::subscribe())
     }
@@ -176,9 +176,10 @@ impl InterfaceWatch {
         None
     }
 
-    /// Returns whether an interface, address or route may have changed since the last call. Always
-    /// `true` if the system does not report changes. Calls `removed` with the index of each removed
-    /// interface, even if it has reappeared.
+    /// Returns whether anything may have changed since the last call; always `true` if the OS
+    /// doesn't report changes.
+    ///
+    /// Calls `removed` with the index of each removed interface, even if it has since reappeared.
     pub fn has_changed(&mut self, removed: &mut dyn FnMut(u32)) -> bool {
         if let Some(socket) = &self.0 {
             prefer_linux!(network::read_changes(socket, removed));
@@ -191,7 +192,7 @@ impl InterfaceWatch {
 /// Creates a socket that sends whole IPv4 packets and receives nothing.
 ///
 /// # Errors
-/// Without root or the capability `CAP_NET_RAW`, and on every system but Linux.
+/// Fails without `CAP_NET_RAW`, or outside Linux.
 pub fn raw_socket() -> io::Result<UdpSocket> {
     prefer_linux!(network::raw_socket());
     Err(needs_linux("a raw socket"))
@@ -202,21 +203,20 @@ pub fn knows_users_of_connections() -> bool {
     crate::has_linux()
 }
 
-/// Returns whether a process of this user, or of root, has opened the TCP connection from `peer` to
-/// `local`. Every user of a machine can connect on loopback, so the address alone proves nothing.
+/// Returns whether the TCP connection from `peer` to `local` was opened by this user or root.
 ///
-/// The result is `false` if either address is not a loopback address, or if the system does not
-/// tell.
+/// Any local user can connect over loopback, so the address alone proves nothing. Returns `false`
+/// for non-loopback addresses, or if the owner is unknown.
 pub fn is_own_connection(local: SocketAddr, peer: SocketAddr) -> bool {
     prefer_linux!(local_user::is_own_connection(local, peer));
     _ = (local, peer);
     false
 }
 
-/// Moves the calling thread into the network namespace of this open file, or else into a new one.
+/// Moves the calling thread into the given network namespace, or a new one if `None`.
 ///
 /// # Errors
-/// Without the capability `CAP_SYS_ADMIN`, and on every system but Linux.
+/// Fails without `CAP_SYS_ADMIN`, or outside Linux.
 pub fn enter_namespace(namespace: Option<&File>) -> io::Result<()> {
     prefer_linux!(network::enter_namespace(namespace));
     _ = namespace;

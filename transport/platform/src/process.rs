@@ -1,87 +1,90 @@
-//! Processor time, memory, limits and relatives of processes.
+//! Process CPU time, memory, limits and children.
 
 use std::io;
 use std::process::Command;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-/// The limit on open files that macOS really grants if it reports the limit as unlimited
-/// (`OPEN_MAX`).
+/// `OPEN_MAX`, the actual limit on open files when macOS reports none.
 const OPEN_FILES_UNLIMITED: libc::rlim_t = 10_240;
 
-/// Returns whether a process with this id exists, whichever user runs it.
+/// Returns whether a process exists, regardless of its owner.
 pub fn exists(pid: u32) -> bool {
     let Ok(pid @ 1..) = libc::pid_t::try_from(pid) else {
         return false;
     };
-    // SAFETY: the call takes two numbers, and signal 0 is never delivered.
+    // SAFETY: the call only takes integers, and signal 0 is never delivered.
     let sent = crate::check(unsafe { libc::kill(pid, 0) });
     sent.err()
         .is_none_or(|error| error.raw_os_error() != Some(libc::ESRCH))
 }
 
-/// Returns the user id with which this process accesses files.
+/// Returns the effective user id.
 pub fn own_uid() -> u32 {
-    // SAFETY: geteuid has no preconditions and cannot fail.
+    // SAFETY: `geteuid` has no preconditions.
     unsafe { libc::geteuid() }
 }
 
-/// Returns the ids of the children of a process.
+/// Returns the pids of a process's children.
 pub fn children(pid: u32) -> Vec<u32> {
     prefer_linux!(process::children().remove(&pid).unwrap_or_default());
-    let found = Command::new("pgrep")
+
+    let stdout = Command::new("pgrep")
         .args(["-P", &pid.to_string()])
         .output()
         .map(|output| output.stdout);
-    String::from_utf8_lossy(&found.unwrap_or_default())
+    String::from_utf8_lossy(&stdout.unwrap_or_default())
         .lines()
         .filter_map(|line| line.parse().ok())
         .collect()
 }
 
-/// Returns the ids of all descendants of this process. On systems other than Linux the result is
-/// empty; [`adopt_orphans`](crate::child::adopt_orphans) fails there too.
+/// Returns the pids of this process's descendants. Always empty outside Linux, where
+/// [`adopt_orphans`](crate::child::adopt_orphans) fails too.
 pub fn descendants() -> Vec<u32> {
     prefer_linux!(process::descendants());
     Vec::new()
 }
 
-/// Returns the processor time of this process.
+/// Returns this process's CPU time.
 pub fn own_time() -> Duration {
     crate::read_clock(libc::CLOCK_PROCESS_CPUTIME_ID)
 }
 
-/// Returns the processor time of a process: the sum over all threads that are alive.
+/// Returns the total CPU time of a process's live threads.
 ///
 /// # Errors
-/// If the process does not exist, and on every system but Linux.
+/// Fails if the process doesn't exist, or outside Linux.
 pub fn processor_time(pid: u32) -> io::Result<Duration> {
     prefer_linux!(process::processor_time(pid));
     Err(crate::needs_linux(&format!(
-        "measuring the processor time of process {pid}"
+        "measuring the CPU time of process {pid}"
     )))
 }
 
-/// Returns the resident memory of this process in bytes, without blocking. On systems other than
-/// Linux it returns the peak value so far.
+/// Returns this process's resident memory in bytes, without blocking. Outside Linux, returns the
+/// peak so far.
 pub fn own_memory() -> u64 {
     prefer_linux!(process::own_memory());
-    // SAFETY: the structure consists of integers, and the call writes only to it.
+
+    // SAFETY: the struct only contains integers, and the call writes nowhere else.
     let usage = unsafe {
         let mut usage: libc::rusage = std::mem::zeroed();
         libc::getrusage(libc::RUSAGE_SELF, &raw mut usage);
         usage
     };
-    // Only macOS counts bytes.
-    (usage.ru_maxrss as u64) << if cfg!(target_os = "macos") { 0 } else { 10 }
+    // macOS reports bytes, other systems KiB.
+    let shift = if cfg!(target_os = "macos") { 0 } else { 10 };
+    (usage.ru_maxrss as u64) << shift
 }
 
-/// Returns the resident memory of a process in bytes.
+/// Returns a process's resident memory in bytes.
 ///
 /// # Errors
-/// If the process does not exist.
+/// Fails if the process doesn't exist.
 pub fn memory(pid: u32) -> io::Result<u64> {
     prefer_linux!(process::status_bytes(pid, "VmRSS:"));
+
     let output = Command::new("ps")
         .args(["-o", "rss=", "-p", &pid.to_string()])
         .output()?;
@@ -89,13 +92,13 @@ pub fn memory(pid: u32) -> io::Result<u64> {
         .trim()
         .parse::<u64>();
     kib.map(|kib| kib << 10)
-        .map_err(|_| io::Error::other(format!("`ps` states no memory of process {pid}")))
+        .map_err(|_| io::Error::other(format!("`ps` reported no memory usage for process {pid}")))
 }
 
-/// Returns the number of bytes that a process has written to disk so far.
+/// Returns how many bytes a process has written to disk.
 ///
 /// # Errors
-/// The process does not exist, or the system is not Linux.
+/// Fails if the process doesn't exist, or outside Linux.
 pub fn written_bytes(pid: u32) -> io::Result<u64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/io"))?;
     let bytes = text
@@ -104,28 +107,28 @@ pub fn written_bytes(pid: u32) -> io::Result<u64> {
     bytes.ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// Returns the resident memory of a process that no file backs, in bytes. Without Linux it is all
-/// resident memory.
+/// Returns a process's resident anonymous memory in bytes. Outside Linux, returns all resident
+/// memory.
 ///
 /// # Errors
-/// If the process does not exist.
+/// Fails if the process doesn't exist.
 pub fn anonymous_memory(pid: u32) -> io::Result<u64> {
     prefer_linux!(process::status_bytes(pid, "RssAnon:"));
     memory(pid)
 }
 
-/// A resource that the system limits for each process.
+/// A resource with a per-process limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Resource {
     /// Number of open files.
     OpenFiles,
-    /// Number of processes of the user. Linux counts threads too.
+    /// Number of processes per user. Linux counts threads too.
     Processes,
-    /// Length of a file in bytes.
+    /// File size in bytes.
     FileSize,
 }
 
-/// Returns the present limit on a resource, or `None` if there is none.
+/// Returns the soft limit on `resource`, or `None` if unlimited.
 pub fn limit(resource: Resource) -> Option<u64> {
     #[allow(clippy::useless_conversion, reason = "the type depends on the target")]
     limits(resource)
@@ -134,12 +137,13 @@ pub fn limit(resource: Resource) -> Option<u64> {
         .map(u64::from)
 }
 
-/// Raises the limit on open files as far as permitted, and returns the resulting limit. The usual
-/// low limit exists only for the sake of programs that call select(2).
+/// Raises the open file limit as far as permitted, and returns the result. The low default only
+/// exists for the sake of select(2).
 pub fn raise_open_files() -> usize {
     let Some(limits) = limits(Resource::OpenFiles) else {
         return 1024;
     };
+
     let highest = if limits.rlim_max == libc::RLIM_INFINITY {
         OPEN_FILES_UNLIMITED
     } else {
@@ -149,9 +153,11 @@ pub fn raise_open_files() -> usize {
         rlim_cur: highest.max(limits.rlim_cur),
         ..limits
     };
-    // SAFETY: the call only reads the structure.
+
+    // SAFETY: the call only reads `raised`.
     let is_raised = unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const raised) } == 0;
-    if is_raised { raised } else { limits }.rlim_cur as usize
+    let current = if is_raised { raised } else { limits };
+    current.rlim_cur as usize
 }
 
 fn limits(resource: Resource) -> Option<libc::rlimit> {
@@ -164,15 +170,16 @@ fn limits(resource: Resource) -> Option<libc::rlimit> {
         rlim_cur: 0,
         rlim_max: 0,
     };
-    // SAFETY: the call writes only to the structure.
-    (unsafe { libc::getrlimit(resource, &raw mut limits) } == 0).then_some(limits)
+
+    // SAFETY: the call only writes to `limits`.
+    crate::check(unsafe { libc::getrlimit(resource, &raw mut limits) }).ok()?;
+    Some(limits)
 }
 
-/// Returns a number that tells this executable from others, and is equal for all copies of it.
+/// Returns an id that is shared by all copies of this executable.
 ///
-/// On Linux it is the start of the GNU build id, which `file` prints. Otherwise it is a checksum,
-/// which takes some milliseconds once. An executable that cannot be read gets a random number, and
-/// so counts as a new one.
+/// On Linux it's the start of the GNU build id, as printed by `file`. Elsewhere it's a checksum,
+/// which takes a few milliseconds on first use, or a random number if the executable can't be read.
 pub fn build_id() -> u64 {
     static ID: LazyLock<u64> = LazyLock::new(|| {
         prefer_linux!(build::id());

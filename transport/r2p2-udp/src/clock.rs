@@ -1,20 +1,18 @@
-//! The clock of all threads that do I/O.
+//! The clock shared by all I/O threads.
 
 use hovercraft_platform::machine::monotonic_nanos;
 use r2p2::Instant;
 
-/// Monotonic clock (`CLOCK_MONOTONIC`) that starts at [`Instant::ZERO`] when it is created. Copies
-/// share the same zero.
+/// A monotonic clock that starts at [`Instant::ZERO`].
 ///
-/// A process creates one clock and copies it to all its threads, so that their instants are
-/// comparable.
+/// Create one per process and copy it to every thread, so that their instants are comparable.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     zero: u64,
 }
 
 impl Clock {
-    /// Creates a clock whose time is [`Instant::ZERO`] now.
+    /// Starts a new clock.
     pub fn new() -> Self {
         Self {
             zero: monotonic_nanos(),
@@ -27,8 +25,8 @@ impl Clock {
         self.at(monotonic_nanos())
     }
 
-    /// Converts a reading of `CLOCK_MONOTONIC` in nanoseconds, such as a timestamp of the kernel.
-    /// Readings from before this clock was created become [`Instant::ZERO`].
+    /// Converts a `CLOCK_MONOTONIC` reading, such as a kernel timestamp, saturating at
+    /// [`Instant::ZERO`].
     #[inline]
     pub fn at(&self, monotonic_nanos: u64) -> Instant {
         Instant::from_nanos(monotonic_nanos.saturating_sub(self.zero))

@@ -1,5 +1,4 @@
-//! Injection of loss and duplication into any datapath. Tests, the demo (`--drop 5%`) and real
-//! sockets use the same faults.
+//! Injects loss and duplication into any datapath, for tests and the demo.
 
 use std::io;
 
@@ -9,18 +8,18 @@ use rand::{Rng, SeedableRng};
 use crate::Queues;
 use crate::datapath::{Outgoing, ReceiveBatch, SocketId, TransmitBatch};
 
-/// Fault probabilities of one socket, from 0 to 1 per datagram.
+/// Per-datagram fault probabilities for a socket, from 0 to 1.
 ///
-/// Duplication applies to datagrams that were not lost. The copy directly follows the original.
+/// Only datagrams that weren't lost are duplicated, and the copy directly follows the original.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Faults {
-    /// Probability that an arrived datagram is not delivered.
+    /// Probability of dropping an incoming datagram.
     pub receive_loss: f64,
-    /// Probability that an arrived datagram is delivered twice.
+    /// Probability of delivering a datagram twice.
     pub receive_duplication: f64,
-    /// Probability that a datagram is not sent, for each receiver.
+    /// Probability of dropping an outgoing datagram.
     pub transmit_loss: f64,
-    /// Probability that a datagram is sent twice, for each receiver.
+    /// Probability of sending a datagram twice.
     pub transmit_duplication: f64,
 }
 
@@ -49,24 +48,23 @@ impl Faults {
 }
 
 r2p2::counters! {
-    /// Counters of the faults on one socket, in datagrams.
+    /// Faults injected on one socket.
     pub struct FaultCounters;
 
-    /// Arrived datagrams that were not delivered.
+    /// Incoming datagrams dropped by fault injection.
     received_datagrams_lost,
     /// Datagrams that were delivered twice.
     received_datagrams_duplicated,
-    /// Outgoing datagrams that fault injection has dropped instead of sending them.
+    /// Outgoing datagrams dropped by fault injection.
     transmitted_datagrams_lost,
     /// Datagrams that were sent twice.
     transmitted_datagrams_duplicated,
 }
 
-/// Loses and duplicates datagrams of a datapath. The faults are reproducible:
-/// they depend only on the seed, the settings, the sequence of calls and the datagrams.
+/// Wraps a datapath to drop and duplicate datagrams, deterministically for a given seed.
 ///
-/// Duplicates can exceed the budget of a [`Queues::receive`]. Datagrams that other threads send
-/// through a [`crate::Sender`] have no faults.
+/// Duplicates may exceed the budget of [`Queues::receive`]. Traffic through a [`crate::Sender`] is
+/// unaffected.
 #[derive(Debug)]
 pub struct Faulty<D> {
     inner: D,
@@ -84,10 +82,10 @@ struct PerSocket {
 }
 
 impl<D> Faulty<D> {
-    /// Wraps `inner`, with the same `faults` for every socket.
+    /// Wraps `inner`, applying `faults` to every socket.
     ///
     /// # Panics
-    /// If a value of `faults` is not a probability.
+    /// Panics if a probability is out of range.
     pub fn new(inner: D, seed: u64, faults: Faults) -> Self {
         faults.assert_valid();
         Self {
@@ -100,16 +98,16 @@ impl<D> Faulty<D> {
         }
     }
 
-    /// Replaces the faults of `socket`.
+    /// Overrides the faults for `socket`.
     ///
     /// # Panics
-    /// If a value of `faults` is not a probability.
+    /// Panics if a probability is out of range.
     pub fn set(&mut self, socket: SocketId, faults: Faults) {
         faults.assert_valid();
         self.socket(socket).faults = faults;
     }
 
-    /// Returns the number of faults on `socket` so far.
+    /// Returns the faults injected on `socket` so far.
     pub fn fault_counters(&self, socket: SocketId) -> FaultCounters {
         self.sockets
             .get(socket.0)
@@ -122,7 +120,7 @@ impl<D> Faulty<D> {
         &self.inner
     }
 
-    /// Returns the wrapped datapath for modification.
+    /// Returns the wrapped datapath mutably.
     pub fn inner_mut(&mut self) -> &mut D {
         &mut self.inner
     }
@@ -140,8 +138,6 @@ impl<D> Faulty<D> {
         &mut self.sockets[socket.0]
     }
 
-    /// Decides at random whether a datagram is lost, passed on once or duplicated. `loss` and
-    /// `duplication` are probabilities.
     fn copies(&mut self, loss: f64, duplication: f64) -> Copies {
         if chance(&mut self.rng, loss) {
             Copies::None
@@ -168,6 +164,7 @@ impl<D: Queues> Queues for Faulty<D> {
         if receive_loss == 0.0 && receive_duplication == 0.0 {
             return self.inner.receive(socket, budget, batch);
         }
+
         let mut arrived = std::mem::take(&mut self.arrived);
         let taken = self.inner.receive(socket, budget, &mut arrived);
         for received in arrived.iter() {
@@ -181,6 +178,7 @@ impl<D: Queues> Queues for Faulty<D> {
                 }
             }
         }
+
         arrived.clear();
         self.arrived = arrived;
         taken
@@ -206,6 +204,7 @@ impl<D: Queues> Queues for Faulty<D> {
             }
         }
         batch.clear();
+
         let result = self.inner.transmit(&mut sent);
         sent.clear();
         self.sent = sent;
@@ -219,7 +218,7 @@ enum Copies {
     Two,
 }
 
-/// Returns `true` with the given `probability`. Consumes no random number if it is 0.
+/// Doesn't advance `rng` if `probability` is 0.
 fn chance(rng: &mut SmallRng, probability: f64) -> bool {
     probability > 0.0 && rng.random_bool(probability)
 }
@@ -257,6 +256,7 @@ mod tests {
             ..Faults::NONE
         };
         let mut faulty = Faulty::new(Memory::with(&[(A, 200)]), 7, faults);
+
         let got = receive_all(&mut faulty, A);
         let counters = faulty.fault_counters(A);
         assert!(counters.received_datagrams_lost > 0);
@@ -312,6 +312,7 @@ mod tests {
                 ..Faults::NONE
             },
         );
+
         assert_eq!(receive_all(&mut faulty, A), Vec::<u8>::new());
         assert_eq!(receive_all(&mut faulty, B), [0, 0, 1, 1, 2, 2, 3, 3, 4, 4]);
         transmit(&mut faulty, A, 3);
@@ -330,6 +331,7 @@ mod tests {
             ..FaultCounters::default()
         };
         assert_eq!(faulty.fault_counters(B), b);
+
         faulty.set(B, Faults::NONE);
         transmit(&mut faulty, B, 1);
         assert_eq!(faulty.inner().sent.len(), 8);
@@ -361,7 +363,7 @@ mod tests {
         );
     }
 
-    /// Receives a few datagrams at a time, to test budgets and the ends of batches.
+    /// Uses a small budget, to exercise batch boundaries.
     fn receive_all(faulty: &mut Faulty<Memory>, socket: SocketId) -> Vec<u8> {
         let mut batch = ReceiveBatch::new();
         while faulty
@@ -382,14 +384,13 @@ mod tests {
         assert!(batch.is_empty());
     }
 
-    /// Datapath in memory, with the datagrams that wait to be received and those that were sent.
+    /// An in-memory datapath.
     struct Memory {
         waiting: Vec<VecDeque<u8>>,
         sent: Vec<(SocketId, Address, u8)>,
     }
 
     impl Memory {
-        /// Creates a datapath with the given number of waiting datagrams on each socket.
         fn with(waiting: &[(SocketId, u8)]) -> Self {
             Self {
                 waiting: waiting

@@ -1,6 +1,5 @@
-//! Sending and receiving of datagrams: the trait [`Datapath`], and two implementations with UDP
-//! sockets. Encryption and injected faults wrap any of them. This crate does not interpret the
-//! contents of datagrams.
+//! Datagram I/O: the [`Datapath`] trait, two implementations on UDP sockets, and wrappers for
+//! encryption and fault injection.
 
 mod clock;
 pub mod datapath;
@@ -25,4 +24,4 @@ pub use protected::{Protected, wall_time};
 pub use provider::{Provider, UnknownDatapath};
 pub use queues::Queues;
 pub use raw::write_datagram;
-pub use socket::BufferSizes;
+pub use socket::{BufferSizes, TRANSMIT_WAIT};

@@ -1,4 +1,4 @@
-//! Reports losses that persist. Otherwise only counters would show them.
+//! Logs persistent packet loss, which would otherwise only show up in counters.
 
 use std::time::Duration;
 
@@ -8,27 +8,23 @@ use r2p2::{Instant, Recurring};
 use crate::SocketCounters;
 use crate::socket::Socket;
 
-/// Interval between two checks of the sockets' counters of dropped datagrams.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Watches the counters of dropped datagrams on all sockets of a datapath, and logs losses that
-/// persist.
 #[derive(Debug, Default)]
 pub(super) struct Losses {
     next: Instant,
-    sockets: Vec<OfSocket>,
+    sockets: Vec<SocketLosses>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct OfSocket {
+struct SocketLosses {
     unread: Recurring,
     unsent: Recurring,
     too_long: Recurring,
 }
 
 impl Losses {
-    /// Logs each kind of loss that persists. Call it often; it looks at the counters once per
-    /// [`INTERVAL`].
+    /// Cheap to call often, because it only checks the counters once per [`INTERVAL`].
     pub(super) fn report<'a>(
         &mut self,
         now: Instant,
@@ -38,7 +34,8 @@ impl Losses {
             return;
         }
         self.next = now + INTERVAL;
-        self.sockets.resize(sockets.len(), OfSocket::default());
+        self.sockets.resize(sockets.len(), SocketLosses::default());
+
         for (losses, (socket, counters)) in self.sockets.iter_mut().zip(sockets) {
             let address = socket.local();
             if losses
@@ -48,12 +45,13 @@ impl Losses {
                 tracing::warn!(
                     %address,
                     dropped = counters.datagrams_dropped_kernel,
-                    "the system drops datagrams for this address, because this process does not \
-                     read them in time; it needs more processor time, less load, or a larger \
-                     buffer (`limits.receive_buffer` and the sysctl {})",
+                    "the kernel is dropping datagrams because this process does not read them in \
+                     time; it needs more CPU time, less load, or a larger buffer \
+                     (`limits.receive_buffer` and the sysctl {})",
                     BUFFER_LIMITS[0]
                 );
             }
+
             if losses
                 .unsent
                 .observe(now, counters.datagrams_dropped_send_buffer_full)
@@ -61,12 +59,12 @@ impl Losses {
                 tracing::warn!(
                     %address,
                     dropped = counters.datagrams_dropped_send_buffer_full,
-                    "datagrams from this address are dropped, because the send buffer stays full; \
-                     the network interface is overloaded, or the buffer is too small (the sysctl \
-                     {})",
+                    "dropping outgoing datagrams because the send buffer stays full; the network \
+                     interface is overloaded, or the buffer is too small (the sysctl {})",
                     BUFFER_LIMITS[1]
                 );
             }
+
             if losses
                 .too_long
                 .observe(now, counters.datagrams_dropped_too_long)
@@ -74,8 +72,8 @@ impl Losses {
                 tracing::warn!(
                     %address,
                     dropped = counters.datagrams_dropped_too_long,
-                    "datagrams of more than {} bytes arrive at this address and are ignored; all \
-                     processes need the same `limits.packet_max`",
+                    "ignoring datagrams of more than {} bytes; all processes need the same \
+                     `limits.packet_max`",
                     socket.datagram_max()
                 );
             }

@@ -1,8 +1,7 @@
-//! The datapath `portable`: UDP sockets with one system call for each datagram, and mio for
-//! waiting.
+//! The `portable` datapath: one system call per datagram, and mio for waiting.
 //!
-//! It does not spin, knows no times of arrival, and cannot count what the kernel drops. On Linux,
-//! mio rounds a deadline up to the next millisecond.
+//! It doesn't spin, has no arrival times and can't count kernel drops. On Linux, mio rounds
+//! deadlines up to a millisecond.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::net::{IpAddr, SocketAddr};
@@ -24,7 +23,7 @@ use crate::datapath::{
 use crate::losses::Losses;
 use crate::socket::{RECEIVE_ERRORS_MAX, Socket, TRANSMIT_WAIT, is_forbidden};
 
-/// The mio token of the waker. The token of a socket is the socket's index.
+/// Sockets use their index as their token.
 const WAKER: Token = Token(usize::MAX);
 
 #[derive(Debug)]
@@ -33,10 +32,9 @@ pub(crate) struct Portable {
     poll: Poll,
     events: Events,
     wake_up: Arc<WakeUp>,
-    /// For each socket, whether it may still hold unread datagrams. mio is edge-triggered, but a
-    /// wait must also end for datagrams that `receive` left unread because of its budget.
+    /// Sockets that may still hold datagrams, which edge-triggered mio won't report again.
     undrained: Vec<bool>,
-    /// The sockets that the last wait has found readable.
+    /// Readiness as of the last wait.
     readable: Vec<bool>,
     losses: Losses,
 }
@@ -56,7 +54,7 @@ struct WakeUp {
 impl Signal for WakeUp {
     fn wake(&self) {
         if self.state.notify() {
-            // It fails only if the datapath is gone.
+            // This only fails if the datapath is gone.
             _ = self.event.wake();
         }
     }
@@ -70,6 +68,7 @@ impl Portable {
             .into_iter()
             .map(|(socket, options)| Socket::new(socket, options));
         let all = all.collect::<Result<Vec<_>, _>>()?;
+
         let poll = Poll::new().map_err(SetupError::system("create a poller"))?;
         for (index, socket) in all.iter().enumerate() {
             poll.registry()
@@ -82,6 +81,7 @@ impl Portable {
         }
         let event = mio::Waker::new(poll.registry(), WAKER)
             .map_err(SetupError::system("create a waker"))?;
+
         Ok(Self {
             poll,
             events: Events::with_capacity(all.len() + 1),
@@ -96,19 +96,15 @@ impl Portable {
         })
     }
 
-    /// Waits for at most `timeout`. Returns `None` if nothing has happened.
+    /// Returns `None` if nothing happened.
     fn wait_once(&mut self, timeout: Option<Duration>) -> io::Result<Option<Wake>> {
-        for (undrained, socket) in self
-            .undrained
-            .iter_mut()
-            .zip(&self.sockets.all)
-            .filter(|(flag, _)| **flag)
-        {
-            *undrained = !socket
-                .udp()
-                .peek_from(&mut [0])
-                .is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+        for (undrained, socket) in self.undrained.iter_mut().zip(&self.sockets.all) {
+            if *undrained {
+                let peeked = socket.udp().peek_from(&mut [0]);
+                *undrained = !peeked.is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+            }
         }
+
         let mut is_woken = !self.wake_up.state.fall_asleep();
         let timeout = if is_woken || self.undrained.contains(&true) {
             Some(Duration::ZERO)
@@ -117,28 +113,31 @@ impl Portable {
         };
         let polled = self.poll.poll(&mut self.events, timeout);
         is_woken |= self.wake_up.state.take();
+
         match polled {
-            // The state tells of every wake-up, so the waker's event only ends the call.
             Ok(()) => {
-                let sockets = self
-                    .events
-                    .iter()
-                    .map(|event| event.token())
-                    .filter(|token| *token != WAKER);
-                sockets.for_each(|Token(index)| self.undrained[index] = true);
+                for event in &self.events {
+                    // Wake-ups are tracked in `wake_up.state`.
+                    if event.token() != WAKER {
+                        self.undrained[event.token().0] = true;
+                    }
+                }
                 self.readable.copy_from_slice(&self.undrained);
             }
-            // A signal handler has run and may have queued work.
+            // A signal handler may have queued work.
             Err(error) if error.kind() == ErrorKind::Interrupted => {
                 self.readable.fill(true);
                 is_woken = true;
             }
             Err(error) => return Err(error),
         }
+
         Ok(if is_woken {
             Some(Wake::Woken)
+        } else if self.undrained.contains(&true) {
+            Some(Wake::Readable)
         } else {
-            self.undrained.contains(&true).then_some(Wake::Readable)
+            None
         })
     }
 }
@@ -155,9 +154,10 @@ impl Datapath for Portable {
         let max = socket.datagram_max();
         let mut taken = 0;
         let mut errors = 0;
+
         while taken < budget && errors < RECEIVE_ERRORS_MAX {
             let start = batch.used();
-            // The system cuts a longer datagram off silently, so one more byte has to show it.
+            // The kernel truncates silently, so one extra byte detects oversized datagrams.
             match socket.udp().recv_from(&mut batch.spare(max + 1)[..=max]) {
                 Ok((len, _)) if len > max => {
                     taken += 1;
@@ -177,7 +177,7 @@ impl Datapath for Portable {
                 }
                 Err(error) if is_forbidden(&error) => return Err(error),
                 Err(error) => {
-                    tracing::trace!(socket = id.0, %error, "the kernel reported an error on receiving");
+                    tracing::trace!(socket = id.0, %error, "receive failed");
                     counters.receive_errors.add(1);
                     errors += 1;
                 }
@@ -192,13 +192,12 @@ impl Datapath for Portable {
 
     fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake> {
         let mut now = self.sockets.clock.now();
+        let sockets = self.sockets.all.iter();
         self.losses.report(
             now,
-            self.sockets
-                .all
-                .iter()
-                .map(|socket| (socket, socket.counters().read())),
+            sockets.map(|socket| (socket, socket.counters().read())),
         );
+
         loop {
             if let Some(wake) = self.wait_once(deadline.map(|deadline| deadline.since(now)))? {
                 return Ok(wake);
@@ -248,7 +247,7 @@ impl Datapath for Portable {
 
 impl Sender for Sockets {
     fn transmit(&self, batch: &mut TransmitBatch) -> io::Result<()> {
-        let mut give_up = None;
+        let mut deadline = None;
         for Outgoing { socket, to, packet } in batch.drain() {
             let socket = &self.all[socket.0];
             let counters = socket.counters();
@@ -261,17 +260,16 @@ impl Sender for Sockets {
                     }
                     Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                     Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                        // Another thread may own the poller, so this one cannot wait for room
-                        // there.
+                        // We can't wait on the poller, which another thread may own.
                         let now = self.clock.now();
-                        if now < *give_up.get_or_insert(now + TRANSMIT_WAIT) {
+                        if now < *deadline.get_or_insert(now + TRANSMIT_WAIT) {
                             std::thread::yield_now();
                             continue;
                         }
                         counters.datagrams_dropped_send_buffer_full.add(1);
                     }
                     Err(error) => {
-                        socket.refused(self.clock.now(), to, &error);
+                        socket.report_send_error(self.clock.now(), to, &error);
                         counters.transmit_errors.add(1);
                     }
                 }
@@ -291,7 +289,7 @@ impl Sender for Sockets {
 }
 
 fn send(socket: &Socket, to: Address, packet: &[u8]) -> io::Result<usize> {
-    // Only Linux accepts an IPv4 address as such on a socket for both families.
+    // Only Linux accepts an unmapped IPv4 address on a dual-stack socket.
     let target = if socket.is_ipv6() {
         SocketAddr::new(to.ipv6().into(), to.port())
     } else {
@@ -303,6 +301,7 @@ fn send(socket: &Socket, to: Address, packet: &[u8]) -> io::Result<usize> {
     else {
         return socket.udp().send_to(packet, target);
     };
+
     let target = target.into();
     let parts = [IoSlice::new(packet)];
     let control = SourceControl::new(source);

@@ -1,4 +1,4 @@
-//! Authentication and encryption around any datapath.
+//! Authentication and encryption for any datapath.
 
 use std::io;
 
@@ -9,12 +9,10 @@ use r2p2_seal::{Batch, Outbound, PacketProtector, WallTime};
 use crate::datapath::{Outgoing, ReceiveBatch, SocketId, TransmitBatch};
 use crate::{Queues, random};
 
-/// Wraps a UDP I/O backend: encrypts its outgoing datagrams, and authenticates and decrypts the
-/// incoming ones. If no encryption is configured, datagrams pass through unchanged.
+/// Wraps a datapath to seal outgoing datagrams and open incoming ones.
 ///
-/// [`Queues::receive`] returns only authenticated datagrams, with their authentication data
-/// removed, and plain requests if the protector permits them. It also sends the encryption layer's
-/// own messages, such as challenges and the responses to them.
+/// [`Queues::receive`] only yields authenticated plaintext, plus unsealed requests if the protector
+/// allows them. It also sends the protector's control messages, such as challenges.
 #[derive(Debug)]
 pub struct Protected<D> {
     inner: D,
@@ -23,8 +21,7 @@ pub struct Protected<D> {
 }
 
 impl<D> Protected<D> {
-    /// Wraps `inner`, so that `protector` encrypts and authenticates its packets. With `None`,
-    /// packets pass through unchanged.
+    /// Wraps `inner`. Without a `protector`, packets pass through unchanged.
     pub fn new(inner: D, protector: Option<PacketProtector>) -> Self {
         Self {
             inner,
@@ -38,19 +35,17 @@ impl<D> Protected<D> {
         &self.inner
     }
 
-    /// Returns the wrapped datapath for modification. Do not transmit through it.
+    /// Returns the wrapped datapath mutably. Don't transmit through it.
     pub const fn inner_mut(&mut self) -> &mut D {
         &mut self.inner
     }
 
-    /// Returns the protector that encrypts and authenticates this datapath's packets, if there is
-    /// one.
+    /// Returns the protector, if any.
     pub fn protector(&self) -> Option<&PacketProtector> {
         self.protector.as_deref()
     }
 
-    /// Returns mutable access to the protector, which encrypts and authenticates the packets.
-    /// `None` if packets are not protected.
+    /// Returns the protector mutably, if any.
     pub fn protector_mut(&mut self) -> Option<&mut PacketProtector> {
         self.protector.as_deref_mut()
     }
@@ -64,24 +59,29 @@ impl<D: Queues> Queues for Protected<D> {
         batch: &mut ReceiveBatch,
     ) -> io::Result<usize> {
         let first = batch.len();
-        // A datapath may fail after it has appended datagrams. They must not stay there unchecked.
+        // On error, discard anything already appended, since it's unauthenticated.
         let taken = self
             .inner
             .receive(socket, budget, batch)
             .inspect_err(|_| batch.filter(first, |_, _, _| None))?;
-        let Some(protector) = self.protector.as_mut().filter(|_| batch.len() > first) else {
+        let Some(protector) = &mut self.protector else {
             return Ok(taken);
         };
-        let now = batch.time_of_day().unwrap_or_else(wall_time);
+        if batch.len() <= first {
+            return Ok(taken);
+        }
+
+        let now = batch.read_at_unix_micros().unwrap_or_else(wall_time);
         batch.filter(first, |socket, from, bytes| {
             protector.open(now, socket.0, from, bytes)
         });
+
         if protector.has_control() {
-            let together = Batch {
+            let seal_batch = Batch {
                 now,
                 random: random::draw(),
             };
-            while let Some((socket, to, packet)) = protector.poll_control(together) {
+            while let Some((socket, to, packet)) = protector.poll_control(seal_batch) {
                 self.control.push(SocketId(socket), to, packet);
             }
             self.inner.transmit(&mut self.control)?;
@@ -90,14 +90,14 @@ impl<D: Queues> Queues for Protected<D> {
     }
 
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
-        if let Some(protector) = self.protector.as_mut().filter(|_| !batch.is_empty()) {
-            protector.seal_all(
-                Batch {
-                    now: wall_time(),
-                    random: random::draw(),
-                },
-                batch.datagrams_mut(),
-            );
+        if let Some(protector) = &mut self.protector
+            && !batch.is_empty()
+        {
+            let seal_batch = Batch {
+                now: wall_time(),
+                random: random::draw(),
+            };
+            protector.seal_all(seal_batch, batch.datagrams_mut());
         }
         self.inner.transmit(batch)
     }
@@ -119,7 +119,7 @@ impl Outbound for Outgoing {
     }
 }
 
-/// Returns the time since the Unix epoch, in microseconds.
+/// Returns the microseconds since the Unix epoch.
 #[inline]
 pub fn wall_time() -> WallTime {
     hovercraft_platform::machine::unix_micros()

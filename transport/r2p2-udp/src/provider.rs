@@ -1,4 +1,4 @@
-//! The datapaths of this program, by their names.
+//! Selecting a datapath by name.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,18 +9,16 @@ use crate::portable;
 type Open = dyn Fn(Setup) -> Result<Box<dyn Datapath>, SetupError> + Send + Sync;
 type Attach = dyn Fn(&str) -> Result<Provider, SetupError> + Send + Sync;
 
-/// The implementations of UDP I/O (datapaths) that the program has registered in addition to the
-/// built-in ones.
 static REGISTERED: Mutex<Vec<Provider>> = Mutex::new(Vec::new());
 
-/// A kind of [`Datapath`]: its name in a configuration, and a function that opens one.
+/// A named factory for [`Datapath`]s.
 ///
-/// | name | is |
+/// | Name | Datapath |
 /// |---|---|
 /// | `linux` | UDP sockets with batched system calls, segmentation offload and epoll |
-/// | `portable` | UDP sockets with one system call for each datagram |
-/// | `auto` | `linux` where it exists and is permitted, otherwise `portable` |
-/// | `xdp` | kernel bypass with AF_XDP, if the `xdp` feature has registered it |
+/// | `portable` | UDP sockets with one system call per datagram |
+/// | `auto` | `linux` if available and permitted, otherwise `portable` |
+/// | `xdp` | Kernel bypass with AF_XDP, if registered by the `xdp` feature |
 #[derive(Clone)]
 pub struct Provider {
     name: &'static str,
@@ -29,22 +27,22 @@ pub struct Provider {
 }
 
 impl Provider {
-    /// Name that selects the [default](Self::default) datapath (the backend for UDP I/O).
+    /// Selects the [default](Self::default) datapath.
     pub const AUTO: &str = "auto";
-    /// Name of the Linux-specific datapath (the backend for UDP I/O).
+    /// Selects the Linux-specific datapath.
     pub const LINUX: &str = "linux";
-    /// Name of the datapath that every system has.
+    /// Selects the datapath that works everywhere.
     pub const PORTABLE: &str = "portable";
-    /// Name of the AF_XDP datapath. Every binary knows it, so that clients without the `xdp`
-    /// feature can read the configuration of nodes that use it.
+    /// Selects AF_XDP. Always defined, so that clients without the `xdp` feature can read a node's
+    /// configuration.
     pub const XDP: &str = "xdp";
-    /// The names that no program can [register](Self::register).
+    /// Names that can't be [registered](Self::register).
     pub const BUILT_IN: [&str; 3] = [Self::AUTO, Self::LINUX, Self::PORTABLE];
 
-    /// Creates a provider: a named factory for datapaths (backends for UDP I/O). `open` creates one
-    /// datapath. It may be called from any thread, once for each node, gateway, router, aggregator
-    /// and client in the process. That includes the clients that a node uses internally, to join
-    /// its group and for its metrics.
+    /// Creates a provider that opens datapaths with `open`.
+    ///
+    /// `open` may be called from any thread, once for each node, network role and client in the
+    /// process, including the clients that a node uses internally.
     pub fn new<D: Datapath + 'static>(
         name: &'static str,
         open: impl Fn(Setup) -> Result<D, SetupError> + Send + Sync + 'static,
@@ -56,12 +54,11 @@ impl Provider {
         }
     }
 
-    /// Creates the provider of a datapath that bypasses the kernel on one network interface.
+    /// Creates a provider that bypasses the kernel on one network interface.
     ///
-    /// `attach` gets the name of the interface, and returns the provider that opens datapaths on
-    /// it. It is called before each of them, so later calls must reuse what the first has set up.
-    /// It must do all that needs privileges, and must not start a thread, because the binary drops
-    /// its capabilities after the first call.
+    /// `attach` maps an interface name to the provider for that interface. It's called before every
+    /// open, so later calls must reuse what the first one set up. It must do all privileged work
+    /// and must not spawn threads, because capabilities are dropped after the first call.
     pub fn bypassing(
         name: &'static str,
         attach: impl Fn(&str) -> Result<Self, SetupError> + Send + Sync + 'static,
@@ -73,14 +70,14 @@ impl Provider {
         }
     }
 
-    /// Returns whether this datapath [bypasses the kernel](Self::bypassing). Only one process can
-    /// use it on each interface, and the firewall does not see its datagrams.
+    /// Returns whether this datapath [bypasses the kernel](Self::bypassing), and hence the
+    /// firewall. If so, only one process can use it per interface.
     pub fn bypasses_kernel(&self) -> bool {
         self.attach.is_some()
     }
 
-    /// Returns whether the datapath of this name [bypasses the kernel](Self::bypassing). That is
-    /// true for [`XDP`](Self::XDP) even if it is not registered.
+    /// Like [`Self::bypasses_kernel`], by name. True for [`XDP`](Self::XDP) even if it isn't
+    /// registered.
     pub fn is_bypassing(name: &str) -> bool {
         name == Self::XDP
             || registered()
@@ -88,12 +85,11 @@ impl Provider {
                 .any(|provider| provider.name == name && provider.bypasses_kernel())
     }
 
-    /// Returns a provider that opens datapaths on the network interface with this name. A provider
-    /// that does not [bypass the kernel](Self::bypassing) works on all interfaces, and returns
-    /// itself.
+    /// Returns a provider bound to `interface`, or a clone if this one doesn't [bypass the
+    /// kernel](Self::bypassing).
     ///
     /// # Errors
-    /// If the process lacks a privilege, or the interface is unsuitable or in use.
+    /// Fails if a privilege is missing, or the interface is unsuitable or in use.
     pub fn attach(&self, interface: &str) -> Result<Self, SetupError> {
         match &self.attach {
             Some(attach) => Ok(Self {
@@ -104,48 +100,49 @@ impl Provider {
         }
     }
 
-    /// Registers this provider, so that all configurations that this process reads from now on can
-    /// name it. It replaces an earlier provider of the same name.
+    /// Makes this provider available to configurations loaded from now on, replacing any with the
+    /// same name.
     ///
     /// # Panics
-    /// If the name is [built in](Self::BUILT_IN).
+    /// Panics if the name is [built in](Self::BUILT_IN).
     pub fn register(self) {
         assert!(
             !Self::BUILT_IN.contains(&self.name),
             "the datapath `{}` is built in; choose another name",
             self.name
         );
+
         let mut all = registered();
         all.retain(|other| other.name != self.name);
         all.push(self);
     }
 
-    /// Returns the built-in or registered provider of this name.
+    /// Looks up a built-in or registered provider.
     ///
     /// # Errors
-    /// If this process has none.
+    /// Fails if there is none with this name.
     pub fn named(name: &str) -> Result<Self, UnknownDatapath> {
         if name == Self::AUTO {
             return Ok(Self::default());
         }
+
         let mut all: Vec<Self> = Self::linux()
             .into_iter()
             .chain([Self::portable()])
             .collect();
         all.extend(registered().iter().cloned());
-        all.iter()
-            .find(|provider| provider.name == name)
-            .cloned()
-            .ok_or_else(|| UnknownDatapath {
-                name: name.to_owned(),
-                known: [Self::AUTO]
-                    .into_iter()
-                    .chain(all.iter().map(Self::name))
-                    .collect(),
-            })
+        if let Some(provider) = all.iter().find(|provider| provider.name == name) {
+            return Ok(provider.clone());
+        }
+
+        let known = [Self::AUTO].into_iter().chain(all.iter().map(Self::name));
+        Err(UnknownDatapath {
+            name: name.to_owned(),
+            known: known.collect(),
+        })
     }
 
-    /// Returns the name of this datapath (implementation of UDP I/O). It is never `auto`.
+    /// Returns the datapath's name, which is never `auto`.
     pub fn name(&self) -> &'static str {
         self.name
     }
@@ -153,8 +150,8 @@ impl Provider {
     /// Opens a datapath.
     ///
     /// # Errors
-    /// If an option is invalid or a system call fails. A buffer smaller than requested is not an
-    /// error; see [`Datapath::advice`].
+    /// Fails if an option is invalid or a system call fails. Getting smaller buffers than requested
+    /// isn't an error; see [`Datapath::advice`].
     pub fn open(&self, setup: Setup) -> Result<Box<dyn Datapath>, SetupError> {
         setup.validate()?;
         (self.open)(setup)
@@ -174,7 +171,7 @@ impl Provider {
 }
 
 impl Default for Provider {
-    /// Returns the provider that `auto` stands for on this system.
+    /// Returns the provider that `auto` selects.
     fn default() -> Self {
         #[cfg(target_os = "linux")]
         if hovercraft_platform::has_linux()
@@ -184,7 +181,7 @@ impl Default for Provider {
             return Self::new(Self::PORTABLE, move |setup| {
                 WARNING.call_once(|| {
                     tracing::warn!(
-                        "using the datapath `portable`: {}",
+                        "using the `portable` datapath: {}",
                         SetupError::Forbidden(call)
                     )
                 });
@@ -205,8 +202,7 @@ fn registered() -> MutexGuard<'static, Vec<Provider>> {
     REGISTERED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Error: the requested datapath (a backend for sending and receiving UDP) does not exist. No
-/// [`Provider`] in this process has that name.
+/// No [`Provider`] has the requested name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UnknownDatapath {
     name: String,
@@ -217,13 +213,13 @@ impl fmt::Display for UnknownDatapath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "datapath = \"{}\" does not exist in this program on this system; ",
+            "datapath = \"{}\" does not exist in this build on this system; ",
             self.name
         )?;
         if self.name == Provider::XDP {
             f.write_str(
                 "it needs Linux and the `xdp` feature of `hovercraft` or `hovercraft-cli`, and an \
-                 application that starts no node first must call \
+                 application that does not start a node first must call \
                  `hovercraft::datapath::register_xdp`. Otherwise ",
             )?;
         }

@@ -1,19 +1,17 @@
-//! The receive and transmit operations of a datapath, which wrappers for encryption and fault
-//! injection intercept.
+//! The part of a datapath that wrappers intercept.
 
 use std::io;
 use std::sync::Arc;
 
 use crate::datapath::{Datapath, ReceiveBatch, Sender, SocketId, TransmitBatch};
 
-/// The receive and transmit operations of a [`Datapath`], without its blocking wait. The layers for
-/// encryption and fault injection wrap this trait, while callers wait on the underlying datapath
-/// directly.
+/// A [`Datapath`]'s receive and transmit operations, which the encryption and fault injection
+/// layers wrap. Callers wait on the underlying datapath directly.
 pub trait Queues {
-    /// See [`Datapath::receive`]. A wrapper may remove and duplicate datagrams of the batch.
+    /// See [`Datapath::receive`]. Wrappers may drop or duplicate datagrams.
     ///
     /// # Errors
-    /// If the socket is no longer usable.
+    /// Fails if the socket is no longer usable.
     fn receive(
         &mut self,
         socket: SocketId,
@@ -24,7 +22,7 @@ pub trait Queues {
     /// See [`Datapath::transmit`].
     ///
     /// # Errors
-    /// If a socket is no longer usable.
+    /// Fails if a socket is no longer usable.
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()>;
 }
 
@@ -46,8 +44,7 @@ impl Queues for Box<dyn Datapath> {
     }
 }
 
-/// Lets a send-only handle act as a datapath's queues. Receiving from it always yields no
-/// datagrams.
+/// A send-only implementation, which never receives anything.
 impl Queues for Arc<dyn Sender> {
     fn receive(&mut self, _: SocketId, _: usize, _: &mut ReceiveBatch) -> io::Result<usize> {
         Ok(0)

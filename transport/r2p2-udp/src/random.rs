@@ -1,15 +1,14 @@
-//! Random numbers that do not come from the memory of this process. So they differ on two machines
-//! that are resumed from one snapshot.
+//! Randomness that differs between machines resumed from the same snapshot.
 
-/// Returns a random number from the processor's generator, which saves a system call, or else from
-/// the kernel's. Linux reseeds its generator when the hypervisor reports a resumed snapshot.
+/// Prefers RDRAND to save a system call. The kernel's generator also works, because Linux reseeds
+/// it when the hypervisor reports a resume.
 pub(crate) fn draw() -> u64 {
     #[cfg(target_arch = "x86_64")]
     if is_x86_feature_detected!("rdrand") {
         let mut number = 0;
-        // SAFETY: the processor has the instruction.
+        // SAFETY: we just checked for the feature.
         let succeeded = unsafe { std::arch::x86_64::_rdrand64_step(&mut number) } == 1;
-        // After a suspend, some processors of AMD report success and return only ones.
+        // After a suspend, some AMD CPUs report success but return all ones.
         if succeeded && number != u64::MAX {
             return number;
         }

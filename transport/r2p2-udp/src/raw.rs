@@ -1,6 +1,7 @@
-//! Datagrams with a spoofed source address. A raw socket sends them, so this module writes the IP
-//! and UDP headers instead of the kernel. A server then answers a forwarded request directly to the
-//! client, even if it does not know the R2P2 header extension *forwarded*.
+//! Raw datagrams with a spoofed source address.
+//!
+//! These let a server reply directly to the client of a forwarded request, even if it doesn't
+//! support R2P2's *forwarded* extension.
 
 use std::net::SocketAddrV4;
 
@@ -9,15 +10,14 @@ use bytes::{BufMut, Bytes, BytesMut};
 const IPV4_LEN: usize = 20;
 const UDP_LEN: usize = 8;
 const UDP: u8 = 17;
-/// Time to live: the number of networks that a datagram may cross.
 const TTL: u8 = 64;
-/// Flag that forbids fragmentation.
 const DO_NOT_FRAGMENT: u16 = 0x4000;
 
-/// Returns the IPv4 packet with which `from` sends `payload` to `to`.
+/// Builds an IPv4 packet containing a UDP datagram.
 pub fn write_datagram(from: SocketAddrV4, to: SocketAddrV4, payload: &[u8]) -> Bytes {
     let udp_len = UDP_LEN + payload.len();
     let mut packet = BytesMut::with_capacity(IPV4_LEN + udp_len);
+
     packet.put_slice(&[0x45, 0]);
     packet.put_u16((IPV4_LEN + udp_len) as u16);
     // The kernel fills in the identification.
@@ -35,8 +35,8 @@ pub fn write_datagram(from: SocketAddrV4, to: SocketAddrV4, payload: &[u8]) -> B
     packet.put_u16(udp_len as u16);
     packet.put_u16(0);
     packet.put_slice(payload);
-    // The checksum also covers both addresses, the protocol and the length. In the header, 0 means
-    // that there is no checksum, so a checksum of 0 is written as its other representation.
+
+    // The checksum includes a pseudo-header. 0 means "no checksum", so it's sent as all ones.
     let pseudo = sum(&packet[12..IPV4_LEN]) + u32::from(UDP) + udp_len as u32;
     let checksum = match !fold(pseudo + sum(&packet[IPV4_LEN..])) {
         0 => u16::MAX,
@@ -46,8 +46,7 @@ pub fn write_datagram(from: SocketAddrV4, to: SocketAddrV4, payload: &[u8]) -> B
     packet.freeze()
 }
 
-/// Adds all 16-bit words. An odd last byte counts as if a zero byte followed. Up to 2^16 words
-/// cannot overflow.
+/// Sums 16-bit words, zero-padding an odd byte. Can't overflow for up to 2^16 words.
 fn sum(bytes: &[u8]) -> u32 {
     let (words, rest) = bytes.as_chunks::<2>();
     let words: u32 = words
@@ -57,7 +56,7 @@ fn sum(bytes: &[u8]) -> u32 {
     words + rest.first().map_or(0, |last| u32::from(*last) << 8)
 }
 
-/// Reduces a sum to 16 bits in ones' complement.
+/// Folds a ones' complement sum to 16 bits.
 fn fold(sum: u32) -> u16 {
     let once = (sum & 0xffff) + (sum >> 16);
     ((once & 0xffff) + (once >> 16)) as u16
@@ -95,6 +94,7 @@ mod tests {
             );
             assert_eq!(&packet[28..], payload);
         }
+
         // The expected bytes were checked with tcpdump, which reports both checksums as correct.
         let known = write_datagram(
             SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1),
@@ -120,11 +120,12 @@ mod tests {
             b"",
         )
         .to_vec();
-        // The kernel computes the checksum again.
+        // The kernel recomputes the checksum.
         stray[9] = libc::IPPROTO_RAW as u8;
         sender
             .send_to(&stray, (Ipv4Addr::LOCALHOST, 0))
             .expect("the packet is sent");
+
         raw.set_nonblocking(true).expect("the socket is open");
         // On loopback the packet arrives before `send_to` returns.
         let error = raw
@@ -137,7 +138,7 @@ mod tests {
     fn the_receiver_sees_the_stated_sender() {
         let raw = prerequisites::require!("raw-sockets", raw_socket());
         let receiver = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback can be bound");
-        // The timeout only prevents a hanging test.
+        // Keeps a failing test from hanging.
         receiver
             .set_read_timeout(Some(Duration::from_secs(60)))
             .expect("the timeout is valid");
@@ -145,6 +146,7 @@ mod tests {
             unreachable!("the socket is bound to an IPv4 address")
         };
         let named = SocketAddrV4::new(Ipv4Addr::new(127, 9, 8, 7), 6543);
+
         let mut setup = Setup::new(Clock::new());
         let id = setup.add_socket(
             raw,
@@ -156,6 +158,7 @@ mod tests {
         let mut datapath = Provider::default()
             .open(setup)
             .expect("the sockets are valid");
+
         let mut batch = TransmitBatch::new();
         for payload in [&b"one"[..], b"", b"two"] {
             batch.push(
@@ -165,6 +168,7 @@ mod tests {
             );
         }
         datapath.transmit(&mut batch).expect("the socket is usable");
+
         let mut buffer = [0; 100];
         for payload in [&b"one"[..], b"", b"two"] {
             let (len, from) = receiver

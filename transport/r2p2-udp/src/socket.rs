@@ -1,4 +1,4 @@
-//! A UDP socket of the kernel, with all that both built-in datapaths keep about it.
+//! Socket state common to both built-in datapaths.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, UdpSocket};
@@ -12,29 +12,27 @@ use socket2::SockRef;
 
 use crate::datapath::{SetupError, SocketCounters, SocketOptions};
 
-/// Time for which one transmit waits in total for room in full send buffers, before it drops
-/// datagrams.
-pub(crate) const TRANSMIT_WAIT: Duration = Duration::from_millis(1);
+/// How long one transmit may wait for buffer space in total before dropping datagrams.
+pub const TRANSMIT_WAIT: Duration = Duration::from_millis(1);
 
-/// Limit on the errors skipped in one receive, so that the caller regains control.
+/// Errors to skip in one receive before returning to the caller.
 pub(crate) const RECEIVE_ERRORS_MAX: usize = 16;
 
-/// Sizes of a socket's kernel buffers in bytes, as requested and as granted by the system.
+/// A socket's requested and granted buffer sizes, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BufferSizes {
-    /// Value of [`SocketOptions::receive_buffer`].
+    /// [`SocketOptions::receive_buffer`].
     pub receive_wanted: usize,
-    /// Granted size of the receive buffer.
+    /// The granted receive buffer size.
     pub receive: usize,
-    /// Value of [`SocketOptions::send_buffer`].
+    /// [`SocketOptions::send_buffer`].
     pub send_wanted: usize,
-    /// Granted size of the send buffer.
+    /// The granted send buffer size.
     pub send: usize,
 }
 
 impl BufferSizes {
-    /// Returns a warning, with the consequence and the remedy, if the operating system granted
-    /// smaller socket buffers than requested.
+    /// Returns a warning with a remedy if the buffers are smaller than requested.
     pub fn advice(&self) -> Option<String> {
         let mut limits = Vec::new();
         if self.receive < self.receive_wanted {
@@ -43,21 +41,23 @@ impl BufferSizes {
         if self.send < self.send_wanted {
             limits.push(format!("{}={}", BUFFER_LIMITS[1], self.send_wanted));
         }
-        (!limits.is_empty()).then(|| {
-            format!(
-                "socket buffers are smaller than requested (receive {} of {} bytes, send {} of {} \
-                 bytes), so bursts lose datagrams earlier; to allow more: sudo sysctl -w {}",
-                self.receive,
-                self.receive_wanted,
-                self.send,
-                self.send_wanted,
-                limits.join(" "),
-            )
-        })
+        if limits.is_empty() {
+            return None;
+        }
+
+        Some(format!(
+            "socket buffers are smaller than requested (receive {} of {} bytes, send {} of {} \
+             bytes), so bursts lose datagrams earlier; to allow more: sudo sysctl -w {}",
+            self.receive,
+            self.receive_wanted,
+            self.send,
+            self.send_wanted,
+            limits.join(" "),
+        ))
     }
 }
 
-/// A non-blocking socket that a datapath and its senders share.
+/// A non-blocking socket shared by a datapath and its senders.
 #[derive(Debug)]
 pub(crate) struct Socket {
     udp: UdpSocket,
@@ -65,38 +65,33 @@ pub(crate) struct Socket {
     is_ipv6: bool,
     options: SocketOptions,
     counters: Counters,
-    /// Tracks how often the system refuses to send a datagram, so that recurring failures are
-    /// logged.
-    refusals: Mutex<Recurring>,
-    /// Source address of sent datagrams. With `None`, the routing table chooses it.
+    /// Send failures, which are logged if they recur.
+    send_errors: Mutex<Recurring>,
     source: Mutex<Option<IpAddr>>,
 }
 
 impl Socket {
-    /// Makes a socket non-blocking, and gives it the largest buffers up to the wanted sizes.
     pub(crate) fn new(udp: UdpSocket, options: SocketOptions) -> Result<Self, SetupError> {
         let local = udp
             .local_addr()
             .map_err(SetupError::system("read a socket's address"))?;
         udp.set_nonblocking(true)
             .map_err(SetupError::system("make a socket non-blocking"))?;
-        // Linux reduces a size beyond its limit, and macOS refuses it.
-        let halves = |wanted: usize| {
-            std::iter::successors(Some(wanted), |size| (*size > 1).then_some(size / 2))
-        };
-        halves(options.receive_buffer)
-            .any(|size| SockRef::from(&udp).set_recv_buffer_size(size).is_ok());
-        halves(options.send_buffer)
-            .any(|size| SockRef::from(&udp).set_send_buffer_size(size).is_ok());
-        let counters = Counters::default();
-        let refusals = Mutex::default();
+
+        let socket = SockRef::from(&udp);
+        set_buffer_size(options.receive_buffer, |size| {
+            socket.set_recv_buffer_size(size)
+        });
+        set_buffer_size(options.send_buffer, |size| {
+            socket.set_send_buffer_size(size)
+        });
         Ok(Self {
             udp,
             local: local.into(),
             is_ipv6: local.is_ipv6(),
             options,
-            counters,
-            refusals,
+            counters: Counters::default(),
+            send_errors: Mutex::default(),
             source: Mutex::default(),
         })
     }
@@ -145,25 +140,31 @@ impl Socket {
         if self.is_ipv6 {
             socket.set_tclass_v6(class)?;
         }
-        // An IPv6 socket uses this option for its IPv4 destinations.
+        // Dual-stack sockets use this for IPv4 destinations.
         socket.set_tos_v4(class)
     }
 
-    /// Notes that a datagram could not be sent to its destination, and logs that if it recurs.
-    pub(crate) fn refused(&self, now: Instant, to: Address, error: &io::Error) {
-        if self
-            .refusals
+    pub(crate) fn report_send_error(&self, now: Instant, to: Address, error: &io::Error) {
+        let is_recurring = self
+            .send_errors
             .lock()
-            .is_ok_and(|mut refusals| refusals.occurs(now))
-        {
+            .is_ok_and(|mut send_errors| send_errors.occurs(now));
+        if is_recurring {
             let from = self.local;
-            tracing::warn!(%from, %to, %error, "datagrams to this address cannot be sent; {}", remedy(error));
+            tracing::warn!(%from, %to, %error, "cannot send datagrams; {}", remedy(error));
         }
     }
 }
 
-/// Returns whether an error of receiving will recur for ever, because the system refuses the call.
-/// Other errors concern a datagram that was sent earlier, or a momentary lack of memory.
+/// Halves `size` until `set` succeeds, because macOS rejects sizes that Linux would clamp.
+fn set_buffer_size(mut size: usize, set: impl Fn(usize) -> io::Result<()>) {
+    while set(size).is_err() && size > 1 {
+        size /= 2;
+    }
+}
+
+/// Returns whether a receive error is permanent, rather than caused by an earlier send or a brief
+/// memory shortage.
 pub(crate) fn is_forbidden(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -171,11 +172,10 @@ pub(crate) fn is_forbidden(error: &io::Error) -> bool {
     )
 }
 
-/// Returns what to do if datagrams are refused with this error.
 fn remedy(error: &io::Error) -> &'static str {
     match error.raw_os_error() {
         Some(libc::EPERM | libc::EACCES) => {
-            "a firewall of this machine forbids them (`nft list ruleset`)"
+            "a firewall on this machine blocks them (`nft list ruleset`)"
         }
         Some(
             libc::ENETUNREACH
@@ -185,14 +185,13 @@ fn remedy(error: &io::Error) -> &'static str {
             | libc::EADDRNOTAVAIL,
         ) => "check the interfaces and routes of this machine (`ip addr`, `ip route get ADDRESS`)",
         Some(libc::EMSGSIZE) => {
-            "they are longer than the interface permits; set a lower `limits.packet_max`"
+            "they are larger than the interface permits; set a lower `limits.packet_max`"
         }
-        Some(libc::ENOBUFS | libc::ENOMEM) => "the system is out of memory for the network",
+        Some(libc::ENOBUFS | libc::ENOMEM) => "the system is out of network buffers",
         _ => "check the address in the configuration",
     }
 }
 
-/// Counters of one socket. The datapath's thread and the senders on other threads update them.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub received_datagrams: Counter,
@@ -210,18 +209,19 @@ pub(crate) struct Counters {
 }
 
 impl Counters {
-    /// Updates the count of datagrams that the kernel has dropped on this socket. `drops` is the
-    /// kernel's own running count, which wraps at 2^32.
+    /// Extends the kernel's wrapping 32-bit drop count to 64 bits.
     #[cfg(any(target_os = "linux", test))]
-    pub(crate) fn kernel_drops_are(&self, drops: u32) {
+    pub(crate) fn update_kernel_drops(&self, drops: u32) {
         let _ = self.datagrams_dropped_kernel.0.fetch_update(
             Ordering::Relaxed,
             Ordering::Relaxed,
             |before| {
                 let more = drops.wrapping_sub(before as u32);
-                // Two threads may process their values in another order than they read them. Then
-                // this value is the older one.
-                (more < 1 << 31).then(|| before + u64::from(more))
+                // Ignore a stale reading that raced with a newer one.
+                if more >= 1 << 31 {
+                    return None;
+                }
+                Some(before + u64::from(more))
             },
         );
     }
@@ -245,7 +245,7 @@ impl Counters {
     }
 }
 
-/// Counter that only increases. It does not synchronise other data.
+/// A monotonic counter that doesn't synchronise other data.
 #[derive(Debug, Default)]
 pub(crate) struct Counter(AtomicU64);
 
@@ -279,7 +279,7 @@ mod tests {
             (u32::MAX, (1 << 32) - 1),
             (1, (1 << 32) + 1),
         ] {
-            counters.kernel_drops_are(drops);
+            counters.update_kernel_drops(drops);
             assert_eq!(
                 counters.read().datagrams_dropped_kernel,
                 total,

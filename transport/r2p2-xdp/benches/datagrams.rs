@@ -1,12 +1,12 @@
-//! The cost of bare datagrams with `xdp`, relative to `linux`. It needs root.
+//! Compares the per-datagram cost of `xdp` and `linux`. Needs root.
 //!
 //! ```sh
 //! cargo bench -p r2p2-xdp
 //! ```
 //!
-//! Each datapath has four hosts on its own bridge. Except for the round trip, one thread sends and
-//! receives, and the kernel switches the frames in that thread too, so a sample is CPU time. The
-//! datapaths take turns, and the median ignores samples that were preempted.
+//! Each datapath gets four hosts on its own bridge. Apart from the round trip, one thread sends,
+//! switches and receives, so samples are CPU time. The datapaths alternate, and the median discards
+//! preempted samples.
 
 #[cfg(target_os = "linux")]
 #[path = "../src/tests/testbed.rs"]
@@ -40,7 +40,7 @@ mod linux {
     const TURNS: usize = 40;
     const TURN: Duration = Duration::from_millis(10);
 
-    /// Measures one turn, and returns its samples.
+    /// Runs one turn and returns its samples.
     type Workload = Box<dyn FnMut() -> Vec<Duration>>;
 
     pub(super) fn main() {
@@ -173,7 +173,7 @@ mod linux {
         }
     }
 
-    /// Times `operation` repeatedly until `end`, or until it reports a loss. It gets its deadline.
+    /// Times `operation`, which is passed a deadline, until `end` or the first loss.
     fn sample(
         clock: Clock,
         end: Instant,
@@ -203,7 +203,7 @@ mod linux {
             self.datapath.transmit(&mut self.outgoing).unwrap();
         }
 
-        /// Returns whether `count` datagrams have arrived before `deadline`.
+        /// Returns whether `count` datagrams arrived by `deadline`.
         fn receive(&mut self, count: usize, deadline: Instant) -> bool {
             self.received.clear();
             while self.received.len() < count {

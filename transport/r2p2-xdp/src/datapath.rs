@@ -1,4 +1,4 @@
-//! The datapath of one thread: the `linux` datapath, with rings beside its sockets.
+//! The `linux` datapath, extended with AF_XDP rings.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use r2p2::{Address, Instant, Recurring};
-use r2p2_udp::linux::{Linux, Peek, Watched};
+use r2p2_udp::linux::{Linux, Peek, TIMESTAMP_SLACK, Watched};
 use r2p2_udp::{
     Clock, Datapath, ReceiveBatch, Received, Sender, Setup, SetupError, SocketCounters, SocketId,
     TransmitBatch, Wake, Waker,
@@ -18,20 +18,15 @@ use crate::frame::Datagram;
 use crate::sender::{Port, XdpSender, bound_address};
 use crate::sys::xsk::{RECEIVE_RING, Receiver};
 
-/// How long the sockets may go unchecked while the rings keep the thread busy.
+/// How often sockets are polled while the rings are busy.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_micros(100);
-/// The same while the thread spins on empty rings.
+/// How often sockets are polled while spinning on empty rings.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_micros(10);
-/// How often the rings are checked for overflows.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// How far a timestamp may precede the last read that emptied its ring. The program stamps a frame
-/// before the kernel queues it. An earlier timestamp means that this process has its own time
-/// namespace.
-const TIMESTAMP_SLACK: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
 pub(crate) struct Xdp {
-    /// By socket. `None` for a socket without rings.
+    /// Indexed by socket; `None` if it has no rings.
     inputs: Vec<Option<Input>>,
     linux: Linux,
     sender: Arc<XdpSender>,
@@ -64,12 +59,16 @@ impl Xdp {
         let mut advice = device.advice();
         let mut inputs = Vec::new();
         for (address, datagram_max) in receivers {
-            let input = match address.map(|address| (address, device.claim(address))) {
-                Some((address, Ok(rings))) => Some(
+            let Some(address) = address else {
+                inputs.push(None);
+                continue;
+            };
+            let input = match device.claim(address) {
+                Ok(rings) => Some(
                     Input::new(rings, address.port(), datagram_max, &mut linux)
                         .map_err(SetupError::system("add a ring to an epoll instance"))?,
                 ),
-                Some((address, Err(error))) => {
+                Err(error) => {
                     advice = Some(format!(
                         "the socket {address} receives through the kernel, because it got no \
                          AF_XDP ring: {error}; a process that has dropped its capabilities has \
@@ -77,7 +76,6 @@ impl Xdp {
                     ));
                     None
                 }
-                None => None,
             };
             inputs.push(input);
         }
@@ -102,8 +100,8 @@ impl Xdp {
                 tracing::warn!(
                     port = input.port,
                     dropped,
-                    "datagrams for this port are dropped, because its AF_XDP ring of \
-                     {RECEIVE_RING} frames is full. This process needs more CPU time or less load"
+                    "dropping datagrams because this port's AF_XDP ring of {RECEIVE_RING} frames \
+                     is full; this process needs more CPU time or less load"
                 );
             }
         }
@@ -131,7 +129,7 @@ impl Datapath for Xdp {
             return Ok(input.receive(self.clock, socket, budget, batch));
         }
 
-        // Both may be flooded, so each gets half of the budget, and what the other leaves.
+        // Either may be flooded, so each gets half the budget plus whatever the other leaves.
         let mut taken = input.receive(self.clock, socket, budget / 2, batch);
         taken += self.linux.receive(socket, budget - taken, batch)?;
         input.socket = SocketState::after_read(taken, budget);
@@ -216,11 +214,13 @@ impl Datapath for Xdp {
         }
     }
 
-    /// Defers only the rings. A deferred socket would cost a system call in every `receive`.
+    /// Only defers the rings. Deferring the socket would cost a system call per `receive`.
     fn defer(&mut self, socket: SocketId, deferred: bool) {
         let Some(input) = &mut self.inputs[socket.0] else {
-            return self.linux.defer(socket, deferred);
+            self.linux.defer(socket, deferred);
+            return;
         };
+
         input.is_deferred = deferred;
         for (ring, watched) in input.rings.all().iter().zip(&input.watched) {
             self.linux.defer_watched(*watched, ring.as_fd(), deferred);
@@ -243,7 +243,7 @@ impl Datapath for Xdp {
     }
 }
 
-/// The receiving side of a socket with rings.
+/// Receive state for a socket with rings.
 #[derive(Debug)]
 struct Input {
     rings: Rings,
@@ -252,24 +252,21 @@ struct Input {
     datagram_max: usize,
     socket: SocketState,
     is_deferred: bool,
-    /// The ring that is read first. It rotates, so that a flood on one queue cannot starve the
-    /// others.
+    /// Rotates so that a flood on one queue can't starve the others.
     first_ring: usize,
-    emptied_at: Instant,
+    drained_at: Instant,
     counters: SocketCounters,
     overflows: Recurring,
     descriptor: OnceLock<Option<OwnedFd>>,
 }
 
-/// What is known about the kernel's queue of a socket. It is usually empty, and asking costs a
-/// system call.
+/// Caches whether the kernel socket has data, to save a system call when it's empty.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum SocketState {
-    /// The last wait found no datagram, or was too soon after such a wait to look again.
+    /// Empty when last polled, which was recently.
     Empty,
-    /// The last wait or read suggests a datagram.
     Readable,
-    /// There was no wait since the last read.
+    /// Not polled since the last read.
     Unknown,
 }
 
@@ -285,19 +282,20 @@ impl SocketState {
 
 impl Input {
     fn new(rings: Rings, port: u16, datagram_max: usize, linux: &mut Linux) -> io::Result<Self> {
+        let watched = rings
+            .all()
+            .iter()
+            .map(|ring| linux.watch(ring.as_fd()))
+            .collect::<io::Result<_>>()?;
         Ok(Self {
-            watched: rings
-                .all()
-                .iter()
-                .map(|ring| linux.watch(ring.as_fd()))
-                .collect::<io::Result<_>>()?,
+            watched,
             rings,
             port,
             datagram_max,
             socket: SocketState::Unknown,
             is_deferred: false,
             first_ring: 0,
-            emptied_at: Instant::ZERO,
+            drained_at: Instant::ZERO,
             counters: SocketCounters::default(),
             overflows: Recurring::default(),
             descriptor: OnceLock::new(),
@@ -320,9 +318,10 @@ impl Input {
         }
 
         let now = clock.now();
-        let plausible = self.emptied_at - TIMESTAMP_SLACK..=now + TIMESTAMP_SLACK;
+        // Timestamps outside this range mean that we're in a different time namespace.
+        let plausible = self.drained_at - TIMESTAMP_SLACK..=now + TIMESTAMP_SLACK;
         let mut handle = |frame: &[u8]| {
-            // The port differs if the frame was on its way while the ring changed hands.
+            // The port can differ if the frame was in flight while the ring was reassigned.
             let Some(datagram) =
                 Datagram::parse(frame).filter(|datagram| datagram.destination_port == self.port)
             else {
@@ -334,9 +333,12 @@ impl Input {
                 return;
             }
 
-            let arrived = Some(clock.at(datagram.timestamp))
-                .filter(|at| plausible.contains(at))
-                .map(|at| at.min(now));
+            let timestamp = clock.at(datagram.timestamp);
+            let arrived = if plausible.contains(&timestamp) {
+                Some(timestamp.min(now))
+            } else {
+                None
+            };
             let from = Address::v4(*datagram.source.ip(), datagram.source.port());
             batch.push_received(Received {
                 socket,
@@ -359,12 +361,12 @@ impl Input {
         }
 
         if taken < budget {
-            self.emptied_at = now;
+            self.drained_at = now;
         }
         taken
     }
 
-    /// Returns an epoll instance that is readable if the socket or one of its rings is.
+    /// Returns an epoll instance covering the socket and its rings.
     fn combine_descriptors(&self, socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
         let combined = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         for fd in self.rings.all().iter().map(AsFd::as_fd).chain([socket]) {

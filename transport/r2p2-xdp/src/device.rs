@@ -1,5 +1,4 @@
-//! What a process has on one interface: the program, the rings, and a thread that follows the
-//! network.
+//! Per-interface state: the XDP program, the rings and the monitor thread.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddrV4;
@@ -21,28 +20,26 @@ use crate::steering::redirects;
 use crate::sys::xsk::{ISOLATED_RINGS, Queue, Receiver, Transmitter, UMEM_SIZE};
 use crate::sys::{self, bpf};
 
-/// Limit on the receive queues that get rings. The frames of further queues go to the sockets.
+/// Any further receive queues deliver to the sockets.
 const QUEUES_MAX: u32 = 16;
-/// Limit on the sockets that have rings at the same time.
+/// How many sockets can have rings at once.
 const SLOTS_MAX: u32 = 256;
-/// Limit on the routes that wait to be resolved. A route that does not fit is tried again in a
-/// second.
+/// Routes beyond this are dropped and requested again a second later.
 const PENDING_ROUTES_MAX: usize = 1024;
-/// The minimum time between two queries about routes.
+/// Minimum time between route queries.
 const QUERY_INTERVAL: Duration = Duration::from_micros(500);
-/// How often the thread looks for changes of the network.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
-/// How often the thread counts the receive queues. The kernel does not announce new ones.
+/// The kernel doesn't announce new receive queues, so we poll.
 const QUEUE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a busy queue or interface is retried. The kernel frees those of a killed process late.
+/// How long to retry while the kernel cleans up after a killed process.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(3);
 const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The devices by network namespace and interface name. They are never dropped, because a process
-/// may no longer have the capabilities to attach again.
+/// Keyed by network namespace and interface name. Devices are never dropped, because we may no
+/// longer have the capabilities to reattach.
 static DEVICES: Mutex<BTreeMap<(u64, String), Arc<Device>>> = Mutex::new(BTreeMap::new());
 
-/// An interface to which this process is attached. All its datapaths on that interface share it.
+/// An attached interface, shared by all datapaths on it.
 #[derive(Debug)]
 pub(crate) struct Device {
     name: String,
@@ -51,14 +48,13 @@ pub(crate) struct Device {
     program: Program,
     queues: Vec<Arc<Queue>>,
     unused_queues: u32,
-    /// The threads that serve datagrams lock only this, and it is never held during a netlink call.
+    /// The only lock on the hot path. Never held during a netlink call.
     output: Mutex<Output>,
     control: Mutex<Control>,
-    /// Reaches the thread, once it runs.
+    /// Channel to the monitor thread, once started.
     pending_routes: OnceLock<SyncSender<Route>>,
 }
 
-/// All that transmission needs.
 #[derive(Debug)]
 pub(crate) struct Output {
     transmitter: Transmitter,
@@ -74,16 +70,16 @@ impl Output {
 #[derive(Debug)]
 struct Control {
     monitor: Monitor,
-    /// The number of slots that have been created.
+    /// Slots created so far.
     slots: u32,
     free_slots: Vec<Slot>,
-    /// The addresses of the sockets that have a slot.
+    /// Socket addresses by slot.
     sockets: BTreeMap<u32, SocketAddrV4>,
-    /// The contents of the program's map.
+    /// Mirrors the program's map.
     redirects: BTreeMap<SocketAddrV4, u32>,
 }
 
-/// The rings for one socket: one for each receive queue.
+/// A socket's rings, one per receive queue.
 #[derive(Debug, Default)]
 struct Slot {
     number: u32,
@@ -102,10 +98,8 @@ impl Slot {
     }
 }
 
-/// Attaching.
 impl Device {
-    /// Returns the device for an interface in the namespace of this thread, and attaches at the
-    /// first call.
+    /// Returns the device for `name` in this thread's namespace, attaching on first use.
     pub(crate) fn shared(name: &str) -> Result<Arc<Self>, AttachError> {
         let namespace =
             fs::metadata("/proc/thread-self/ns/net").map_or(0, |namespace| namespace.ino());
@@ -125,7 +119,7 @@ impl Device {
         check_capabilities()?;
         let clock = Clock::new();
 
-        // A driver that does not report its queues has one.
+        // Assume one queue if the driver doesn't say.
         let all_queues = sys::receive_queues(name).unwrap_or(1).max(1);
         let queue_count = all_queues.min(QUEUES_MAX);
         let mut queues = Vec::new();
@@ -155,7 +149,7 @@ impl Device {
             program,
             queues,
             unused_queues: all_queues - queue_count,
-            // One queue transmits all frames, which keeps their order.
+            // Transmit on a single queue to preserve order.
             output: Mutex::new(Output {
                 transmitter: transmitters.swap_remove(0),
                 next_hops: NextHops::new(),
@@ -180,7 +174,7 @@ impl Device {
         Ok(device)
     }
 
-    /// Creates the rings for a node's sockets while the process still has its capabilities.
+    /// Creates rings for a node's sockets while we still have the capabilities.
     fn reserve_slots(&self) -> io::Result<()> {
         let mut control = lock(&self.control);
         for _ in 0..ISOLATED_RINGS {
@@ -194,7 +188,7 @@ impl Device {
         let number = control.slots;
         if number == SLOTS_MAX {
             return Err(io::Error::other(format!(
-                "{SLOTS_MAX} sockets have rings already"
+                "{SLOTS_MAX} sockets already have rings"
             )));
         }
 
@@ -234,8 +228,7 @@ fn open_queue(
     number: u32,
     count: u32,
 ) -> Result<(Arc<Queue>, Transmitter), AttachError> {
-    // The memory of a killed process counts against the limit until the kernel has freed its
-    // queues.
+    // A killed process's memory counts against the limit until the kernel frees its queues.
     let (queue, transmitter) = retry(clock, libc::ENOBUFS, || Queue::new(interface, number))
         .map_err(|error| match error.raw_os_error() {
             Some(libc::ENOBUFS) => AttachError::LockedMemory {
@@ -251,7 +244,7 @@ fn open_queue(
     Ok((queue, transmitter))
 }
 
-/// Repeats `attempt` while it fails with the error `code`, until `clock` reaches [`BUSY_TIMEOUT`].
+/// Retries on errno `code` until `clock` reaches [`BUSY_TIMEOUT`].
 #[expect(
     clippy::disallowed_methods,
     reason = "the kernel does not announce that it has freed a queue"
@@ -270,9 +263,8 @@ fn retry<T>(clock: Clock, code: i32, mut attempt: impl FnMut() -> io::Result<T>)
     }
 }
 
-/// Receiving.
 impl Device {
-    /// Gives rings to the socket that is bound to `address`, and redirects its datagrams to them.
+    /// Allocates rings and redirects datagrams for `address` to them.
     pub(crate) fn claim(self: &Arc<Self>, address: SocketAddrV4) -> io::Result<Rings> {
         let mut control = lock(&self.control);
         let mut slot = match control.free_slots.pop() {
@@ -307,7 +299,7 @@ impl Device {
         self.steer(control);
     }
 
-    /// Updates the program's map. What fails is tried again at the next refresh.
+    /// Updates the program's map. Failures are retried on the next refresh.
     fn steer(&self, control: &mut Control) {
         let wanted = redirects(&control.sockets, control.monitor.addresses());
         control.redirects.retain(|address, _| {
@@ -324,7 +316,6 @@ impl Device {
     }
 }
 
-/// Transmitting.
 impl Device {
     /// The clock for [`Self::next_hop`].
     pub(crate) fn clock(&self) -> Clock {
@@ -335,7 +326,7 @@ impl Device {
         lock(&self.output)
     }
 
-    /// Returns `None` if the next datagrams on `route` have to use the socket.
+    /// Returns `None` if the caller should use the socket.
     #[inline]
     pub(crate) fn next_hop(
         &self,
@@ -353,12 +344,10 @@ impl Device {
         }
     }
 
-    /// Starts the thread, unless it runs already.
-    ///
-    /// This is not part of attaching, because a thread keeps the capabilities with which it has
-    /// started.
+    /// Starts the monitor thread, if needed. Doing so while attaching would leave it with our
+    /// capabilities.
     pub(crate) fn start_thread(self: &Arc<Self>) -> io::Result<()> {
-        let _only_starter = lock(&self.control);
+        let _guard = lock(&self.control);
         if self.pending_routes.get().is_some() {
             return Ok(());
         }
@@ -401,14 +390,12 @@ impl Device {
 
             let mut output = self.output();
             output.next_hops.expire(now);
-            // A stalled driver may have left frames, and no other datagram may come to push them
-            // out.
+            // Frames left by a stalled driver could otherwise be stuck until the next send.
             _ = output.transmitter.flush();
         }
     }
 
-    /// Warns if the interface has gained receive queues that could have rings. Returns whether it
-    /// has.
+    /// Warns and returns `true` if there are new receive queues that could have rings.
     fn report_new_queues(&self) -> bool {
         let queues = sys::receive_queues(&self.name).unwrap_or(0).min(QUEUES_MAX);
         let has_new_queues = queues as usize > self.queues.len();
@@ -425,7 +412,7 @@ impl Device {
     }
 
     fn resolve(&self, route: Route) {
-        // The lock is held until the answer is stored, so that no refresh can come between.
+        // Hold the lock until the result is stored, so that a refresh can't intervene.
         let mut control = lock(&self.control);
         let resolution = control.monitor.resolve(route);
         self.output()
@@ -434,7 +421,7 @@ impl Device {
     }
 }
 
-/// The receive rings of one socket. They return to the device when this is dropped.
+/// A socket's receive rings, returned to the device on drop.
 #[derive(Debug)]
 pub(crate) struct Rings {
     device: Arc<Device>,
@@ -443,7 +430,6 @@ pub(crate) struct Rings {
 }
 
 impl Rings {
-    /// One ring for each receive queue.
     #[inline]
     pub(crate) fn all(&self) -> &[Receiver] {
         &self.slot.rings
@@ -454,7 +440,7 @@ impl Rings {
         &mut self.slot.rings
     }
 
-    /// The number of frames for this socket that found no space.
+    /// Frames dropped since this socket claimed the rings.
     pub(crate) fn dropped(&self) -> u64 {
         self.slot.dropped().saturating_sub(self.dropped_before)
     }

@@ -1,10 +1,9 @@
-//! The reasons why a process cannot attach to an interface.
+//! Errors attaching to an interface.
 
 use std::io;
 
 use rustix::thread::{CapabilitySet, capabilities};
 
-/// What prevents the use of an interface, and what to do about it.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AttachError {
     #[error(
@@ -54,14 +53,12 @@ pub(crate) enum AttachError {
 }
 
 impl AttachError {
-    /// Returns a function for `map_err`. `what` is the action that has failed, as a verb phrase.
     pub(crate) fn system(what: &'static str) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::System { what, source }
     }
 }
 
-/// Names all missing capabilities at once. The system calls would report only the first, as
-/// `EPERM`.
+/// Reports all missing capabilities at once, where a system call would just return `EPERM`.
 pub(crate) fn check_capabilities() -> Result<(), AttachError> {
     let sets = capabilities(None)
         .map_err(io::Error::from)
@@ -72,10 +69,11 @@ pub(crate) fn check_capabilities() -> Result<(), AttachError> {
         ("CAP_BPF", CapabilitySet::BPF | CapabilitySet::SYS_ADMIN),
     ];
 
-    let missing = needed
+    let missing: Vec<_> = needed
         .into_iter()
-        .filter(|(_, any_of)| !sets.effective.intersects(*any_of));
-    let missing: Vec<_> = missing.map(|(name, _)| name).collect();
+        .filter(|(_, any_of)| !sets.effective.intersects(*any_of))
+        .map(|(name, _)| name)
+        .collect();
     if missing.is_empty() {
         Ok(())
     } else {

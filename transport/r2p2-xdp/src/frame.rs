@@ -1,4 +1,4 @@
-//! The Ethernet, IPv4 and UDP headers of a frame.
+//! Ethernet, IPv4 and UDP framing.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -8,16 +8,13 @@ use etherparse::{
 
 pub(crate) type Mac = [u8; 6];
 
-/// The length of the IPv4 header without options, plus that of the UDP header.
 pub(crate) const IP_HEADERS_LEN: usize = Ipv4Header::MIN_LEN + UdpHeader::LEN;
-/// The length of all three headers.
 pub(crate) const HEADERS_LEN: usize = Ethernet2Header::LEN + IP_HEADERS_LEN;
-/// The largest IP packet that the rings carry. Larger ones use the sockets.
+/// Larger IP packets use the sockets.
 pub(crate) const MTU: usize = 1500;
-/// The largest frame that the rings carry.
 pub(crate) const FRAME_MAX: usize = Ethernet2Header::LEN + MTU;
 
-/// The headers for all datagrams from one socket to one receiver.
+/// Headers for one flow.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Headers {
     pub(crate) source_mac: Mac,
@@ -29,10 +26,7 @@ pub(crate) struct Headers {
 }
 
 impl Headers {
-    /// Writes a frame with `payload` to the start of `buffer`, and returns its length.
-    ///
-    /// # Panics
-    /// If the frame does not fit into `buffer`.
+    /// Writes a frame to `buffer`, which must be large enough, and returns its length.
     pub(crate) fn write(&self, payload: &[u8], buffer: &mut [u8]) -> usize {
         let frame = &mut buffer[..HEADERS_LEN + payload.len()];
 
@@ -44,7 +38,7 @@ impl Headers {
         let mut ip = Ipv4Header {
             dscp: self.dscp,
             total_len: (IP_HEADERS_LEN + payload.len()) as u16,
-            // Without fragments, all packets may have the same identification (RFC 6864).
+            // Unfragmented packets don't need unique ids (RFC 6864).
             dont_fragment: true,
             time_to_live: self.ttl,
             protocol: IpNumber::UDP,
@@ -72,10 +66,10 @@ impl Headers {
     }
 }
 
-/// The contents of a frame that the [program](crate::program) has redirected.
+/// A frame redirected by the [program](crate::program).
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) struct Datagram<'a> {
-    /// When the program saw the frame, in nanoseconds of `CLOCK_MONOTONIC`.
+    /// Arrival time in `CLOCK_MONOTONIC` nanoseconds.
     pub(crate) timestamp: u64,
     pub(crate) source: SocketAddrV4,
     pub(crate) destination_port: u16,
@@ -83,7 +77,7 @@ pub(crate) struct Datagram<'a> {
 }
 
 impl<'a> Datagram<'a> {
-    /// Returns `None` for a frame that the kernel would drop too. The UDP checksum is not verified.
+    /// Rejects frames that the kernel would, except that the UDP checksum isn't verified.
     pub(crate) fn parse(frame: &'a [u8]) -> Option<Self> {
         let timestamp = u64::from_ne_bytes(*frame.first_chunk()?);
         let packet = Ipv4Slice::from_slice(frame.get(Ethernet2Header::LEN..)?).ok()?;
@@ -107,7 +101,7 @@ impl<'a> Datagram<'a> {
     }
 }
 
-/// Whether no host on a network can have this address. Callers may trust loopback addresses.
+/// Whether `source` can't be a remote host. This matters because callers may trust loopback.
 fn is_martian(source: Ipv4Addr) -> bool {
     source.is_loopback()
         || source.is_multicast()
@@ -115,7 +109,7 @@ fn is_martian(source: Ipv4Addr) -> bool {
         || source.is_unspecified()
 }
 
-/// Returns the MAC address of a multicast group (RFC 1112, section 6.4).
+/// See RFC 1112 §6.4.
 pub(crate) fn multicast_mac(group: Ipv4Addr) -> Mac {
     let [_, b, c, d] = group.octets();
     [0x01, 0x00, 0x5e, b & 0x7f, c, d]
@@ -210,8 +204,7 @@ pub(crate) mod tests {
             prop_assert_eq!(datagram.payload, payload);
         }
 
-        /// The fuzzer repairs the header checksum, because it would otherwise stop nearly every
-        /// mutation.
+        /// Repairs the header checksum, which would otherwise reject nearly every mutation.
         #[test]
         fn mutated_frames_never_panic_or_yield_bytes_of_their_headers(
             payload in vec(any::<u8>(), 0..64),

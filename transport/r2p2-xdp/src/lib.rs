@@ -1,9 +1,8 @@
-//! The `xdp` datapath: kernel bypass with AF_XDP, beside the UDP sockets.
+//! The `xdp` datapath: kernel bypass with AF_XDP, alongside UDP sockets.
 //!
-//! An XDP program redirects the datagrams for the sockets' addresses into rings, and the datapath
-//! writes the frames of outgoing datagrams itself. The sockets stay open. They carry whatever the
-//! rings cannot: IPv6, fragments, local peers, unknown neighbours, and runs for segmentation
-//! offload.
+//! An XDP program redirects incoming datagrams into rings, and we build outgoing frames ourselves.
+//! The sockets stay open for what the rings can't carry: IPv6, fragments, local peers, unknown
+//! neighbours and segmentation offload.
 //!
 //! ```no_run
 //! use r2p2_udp::{Clock, Setup, SocketOptions};
@@ -17,23 +16,23 @@
 //! ```
 //!
 //! # Requirements
-//! Linux 5.19, a driver with native XDP, the capabilities `CAP_NET_RAW`, `CAP_NET_ADMIN` and
-//! `CAP_BPF`, and 17 MiB of locked memory for each receive queue. On other systems this crate is
-//! empty. It has run only on veth interfaces in copy mode, and never on a real network card.
+//! Linux 5.19, a driver with native XDP, `CAP_NET_RAW`, `CAP_NET_ADMIN`, `CAP_BPF`, and 17 MiB of
+//! locked memory per receive queue. On other systems the crate is empty. It has only been run on
+//! veth in copy mode, never on a real NIC.
 //!
 //! # Security
-//! The firewall and IPsec do not see the datagrams in the rings. UDP checksums are not verified,
-//! because virtual interfaces leave them unfinished, so the payload must be authenticated.
+//! Ring traffic bypasses the firewall and IPsec. UDP checksums aren't verified, because virtual
+//! interfaces leave them incomplete, so payloads must be authenticated.
 //!
 //! # Structure
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `datapath`, `sender` | Serve the sockets of one thread, and choose between ring and socket |
-//! | `device` | Owns what the process has on one interface: program, maps and rings |
-//! | `monitor`, `netlink` | Ask the kernel about routes and addresses, on a thread of their own |
-//! | `steering`, `next_hops` | Decide which addresses are redirected, and cache the routes; no I/O |
-//! | `program`, `frame` | The XDP program, and the headers of a frame |
+//! | `datapath`, `sender` | Choose between ring and socket |
+//! | `device` | Per-interface program, maps and rings |
+//! | `monitor`, `netlink` | Track routes and addresses on a background thread |
+//! | `steering`, `next_hops` | Redirect rules and route cache, without I/O |
+//! | `program`, `frame` | The XDP program and frame headers |
 //! | `sys` | All unsafe code |
 
 #![cfg(target_os = "linux")]
@@ -59,12 +58,12 @@ use r2p2_udp::{Provider, SetupError};
 use self::datapath::Xdp;
 use self::device::Device;
 
-/// Returns the provider of the `xdp` datapath.
+/// Returns the `xdp` provider. [Register](Provider::register) it so that configurations can select
+/// it.
 ///
-/// [Register](Provider::register) it so that configurations can select it. The first
-/// [`attach`](Provider::attach) to an interface needs the capabilities. The process then keeps the
-/// program and the rings until it exits, so it may drop its capabilities, and still open and close
-/// datapaths for four sockets at a time. Further sockets receive through the kernel in that case.
+/// Only the first [`attach`](Provider::attach) to an interface needs capabilities. After dropping
+/// them, a process still has rings for four sockets at a time; any others receive through the
+/// kernel.
 pub fn provider() -> Provider {
     Provider::bypassing(Provider::XDP, |interface| {
         let device = Device::shared(interface).map_err(|error| SetupError::Attach {

@@ -1,4 +1,4 @@
-//! Follows the network configuration of an interface.
+//! Tracking an interface's network configuration.
 
 use std::fs::File;
 use std::io::{self, Seek};
@@ -11,9 +11,7 @@ use crate::netlink::{Link, Netlink};
 use crate::next_hops::{NextHop, Resolution, Route};
 use crate::steering::{LocalAddresses, parse_groups};
 
-/// What the kernel has last reported about an interface.
-///
-/// It opens all its descriptors at the start, so it works from any thread and in any later sandbox.
+/// Opens all its descriptors up front, so that it works from any thread and in a later sandbox.
 #[derive(Debug)]
 pub(crate) struct Monitor {
     name: String,
@@ -24,7 +22,7 @@ pub(crate) struct Monitor {
     /// `None` once the interface has been removed.
     link: Option<Link>,
     addresses: LocalAddresses,
-    /// Whether `link` and the unicast addresses have to be read again.
+    /// Whether `link` and the unicast addresses need reloading.
     is_stale: bool,
 }
 
@@ -62,8 +60,8 @@ impl Monitor {
         &self.addresses
     }
 
-    /// Catches up with the kernel. Returns whether earlier [resolutions](Self::resolve) may be
-    /// wrong now.
+    /// Reloads the configuration, and returns whether earlier [resolutions](Self::resolve) may be
+    /// stale.
     pub(crate) fn refresh(&mut self) -> bool {
         if self.link.is_none() {
             return false;
@@ -75,9 +73,10 @@ impl Monitor {
             .has_changed(&mut |index| is_removed |= index == self.index);
         let was_stale = self.is_stale;
         if was_stale && let Err(error) = self.read_link() {
-            tracing::debug!(interface = self.name, %error, "cannot read the configuration of the interface");
+            tracing::debug!(interface = self.name, %error, "cannot reload the interface");
             is_removed |= error.raw_os_error() == Some(libc::ENODEV);
         }
+
         if is_removed {
             tracing::warn!(
                 interface = self.name,
@@ -89,15 +88,14 @@ impl Monitor {
             return true;
         }
 
-        // The kernel announces no change in the number of members. If it is unknown, no group is
-        // redirected.
+        // Member counts change without notification. If we can't read them, redirect no groups.
         let groups = self
             .read_igmp()
             .map(|igmp| parse_groups(&igmp, self.index))
             .unwrap_or_default();
-        let has_other_groups = !groups.keys().eq(self.addresses.groups.keys());
+        let groups_changed = !groups.keys().eq(self.addresses.groups.keys());
         self.addresses.groups = groups;
-        was_stale || has_other_groups
+        was_stale || groups_changed
     }
 
     fn read_link(&mut self) -> io::Result<()> {
@@ -119,7 +117,7 @@ impl Monitor {
         };
         let egress = match self.netlink.route(route) {
             Ok(Some(egress)) if egress.interface == link.index => egress,
-            // The socket reports and counts any error.
+            // Leave it to the socket to report and count errors.
             _ => return Resolution::Socket,
         };
         let Some(source) = route.source.or(egress.source) else {

@@ -1,7 +1,6 @@
-//! Queries about links, addresses, routes and neighbours (rtnetlink).
+//! rtnetlink queries for links, addresses, routes and neighbours.
 //!
-//! Some of them wait for the kernel's global lock on network configuration, so no thread that
-//! serves datagrams makes them.
+//! Some take the kernel's global RTNL lock, so they must stay off the hot path.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -32,7 +31,7 @@ pub(crate) struct Link {
     pub(crate) mtu: usize,
 }
 
-/// The kernel's decision for a [`Route`] that leaves this host.
+/// How a non-local [`Route`] leaves this host.
 #[derive(Debug, Default)]
 pub(crate) struct Egress {
     pub(crate) interface: u32,
@@ -41,7 +40,7 @@ pub(crate) struct Egress {
     pub(crate) mtu: Option<usize>,
 }
 
-/// A connection to the network namespace in which it was opened.
+/// Bound to the network namespace it was opened in.
 #[derive(Debug)]
 pub(crate) struct Netlink {
     socket: Socket,
@@ -56,7 +55,7 @@ impl Netlink {
         })
     }
 
-    /// Returns `None` if the interface is not Ethernet, and `ENODEV` if it does not exist.
+    /// Returns `None` for non-Ethernet interfaces, and fails with `ENODEV` for missing ones.
     pub(crate) fn link_by_name(&mut self, name: &str) -> io::Result<Option<Link>> {
         let mut request = LinkMessage::default();
         request
@@ -65,7 +64,6 @@ impl Netlink {
         self.link(request)
     }
 
-    /// See [`Self::link_by_name`].
     pub(crate) fn link_by_index(&mut self, index: u32) -> io::Result<Option<Link>> {
         let mut request = LinkMessage::default();
         request.header.index = index;
@@ -98,7 +96,6 @@ impl Netlink {
         }
     }
 
-    /// Returns the IPv4 addresses of an interface, each once.
     pub(crate) fn addresses(&mut self, interface: u32) -> io::Result<Vec<Ipv4Addr>> {
         let mut request = AddressMessage::default();
         request.header.family = AddressFamily::Inet;
@@ -120,17 +117,15 @@ impl Netlink {
         Ok(addresses)
     }
 
-    /// Does what `ip route get` does. Returns `None` for a route that needs more than an Ethernet
-    /// header.
+    /// Like `ip route get`. Returns `None` if the route needs more than an Ethernet header.
     pub(crate) fn route(&mut self, route: Route) -> io::Result<Option<Egress>> {
         let mut request = RouteMessage::default();
         request.header.address_family = AddressFamily::Inet;
         request.header.destination_prefix_length = 32;
+        let destination = RouteAddress::Inet(route.destination);
         request
             .attributes
-            .push(RouteAttribute::Destination(RouteAddress::Inet(
-                route.destination,
-            )));
+            .push(RouteAttribute::Destination(destination));
         if let Some(source) = route.source {
             request.header.source_prefix_length = 32;
             request
@@ -166,7 +161,7 @@ impl Netlink {
         Ok(Some(egress))
     }
 
-    /// Returns the MAC address to which the kernel would send, if it knows one.
+    /// Looks up `ip` in the kernel's neighbour table.
     pub(crate) fn neighbour(&mut self, interface: u32, ip: Ipv4Addr) -> Option<Mac> {
         use NeighbourState::{Delay, Noarp, Permanent, Probe, Reachable, Stale};
 
@@ -190,6 +185,7 @@ impl Netlink {
         ) {
             return None;
         }
+
         reply
             .attributes
             .into_iter()
@@ -199,7 +195,6 @@ impl Netlink {
             })
     }
 
-    /// Sends a request, and returns its replies.
     fn call(
         &mut self,
         request: RouteNetlinkMessage,
@@ -210,6 +205,7 @@ impl Netlink {
         request.header.flags = NLM_F_REQUEST | flags;
         request.header.sequence_number = self.sequence;
         request.finalize();
+
         let mut bytes = vec![0; request.buffer_len()];
         request.serialize(&mut bytes);
         self.socket.send(&bytes, 0)?;
@@ -224,7 +220,7 @@ impl Netlink {
                 rest = rest
                     .get((reply.header.length as usize).next_multiple_of(4)..)
                     .unwrap_or_default();
-                // An earlier call may have failed before it had read all its replies.
+                // Skip replies left over from an earlier call that failed.
                 if reply.header.sequence_number != self.sequence {
                     continue;
                 }

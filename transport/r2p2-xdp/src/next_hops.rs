@@ -1,8 +1,7 @@
 //! A cache of the kernel's routing decisions.
 //!
-//! A frame needs the MAC address of its next hop. The datapath keeps no copy of the kernel's
-//! tables. Instead, the [monitor](crate::monitor) asks the kernel about each route that is in use,
-//! and datagrams use the socket until it has the answer.
+//! Instead of mirroring the kernel's tables, the [monitor](crate::monitor) queries each route in
+//! use. Datagrams go through the socket until it's resolved.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -12,17 +11,14 @@ use r2p2::Instant;
 
 use crate::frame::Mac;
 
-/// Limit on the cached routes. Datagrams on any further route use the socket.
+/// Any further routes use the socket.
 const ROUTES_MAX: usize = 4096;
-/// How often a route is looked up while it is in use.
 const REFRESH_AFTER: Duration = Duration::from_secs(1);
-/// How soon a route is looked up again if its neighbour was unknown.
+/// Replaces [`REFRESH_AFTER`] while the neighbour is unknown.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
-/// How long an answer is valid. It outlasts [`REFRESH_AFTER`], so that the rings work during a
-/// refresh.
+/// Longer than [`REFRESH_AFTER`], so that the rings stay in use during a refresh.
 const LIFETIME: Duration = Duration::from_secs(2);
 
-/// The input of a routing decision.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Route {
     /// `None` lets the kernel choose.
@@ -30,35 +26,31 @@ pub(crate) struct Route {
     pub(crate) destination: Ipv4Addr,
 }
 
-/// What the frames on a [`Route`] need.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct NextHop {
     pub(crate) source: Ipv4Addr,
     pub(crate) source_mac: Mac,
     pub(crate) mac: Mac,
-    /// The largest IP packet, in bytes.
     pub(crate) mtu: usize,
     /// Whether the destination is a group that this host has joined.
     pub(crate) has_local_members: bool,
 }
 
-/// The kernel's answer about a [`Route`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Resolution {
     Ring(NextHop),
-    /// The route uses our interface, but ARP has no answer yet.
+    /// Routed via our interface, but ARP hasn't resolved yet.
     UnknownNeighbour,
     /// The destination is local, unreachable, or behind another interface.
     Socket,
 }
 
-/// What to do with the next datagrams on a route.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) enum Lookup {
     Ring(NextHop),
     Socket,
-    /// Use the socket, and have the route resolved. The kernel probes only neighbours to which it
-    /// sends, so without these datagrams it would never notice a new MAC address.
+    /// Use the socket and request a resolution. The kernel only probes neighbours it sends to, so
+    /// without these datagrams it would never notice a new MAC address.
     Resolve,
 }
 
@@ -101,6 +93,7 @@ impl NextHops {
         if self.routes.len() >= ROUTES_MAX {
             return Lookup::Socket;
         }
+
         self.routes.insert(
             route,
             Cached {
@@ -116,6 +109,7 @@ impl NextHops {
         let Some(cached) = self.routes.get_mut(&route) else {
             return;
         };
+
         let (next_hop, refresh_after) = match resolution {
             Resolution::Ring(next_hop) => (Some(next_hop), REFRESH_AFTER),
             Resolution::UnknownNeighbour => (None, RETRY_AFTER),
@@ -128,7 +122,6 @@ impl NextHops {
         };
     }
 
-    /// Removes the routes that are no longer in use.
     #[expect(clippy::disallowed_methods, reason = "the order does not matter")]
     pub(crate) fn expire(&mut self, now: Instant) {
         self.routes.retain(|_, cached| now < cached.expires_at);

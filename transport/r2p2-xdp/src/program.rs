@@ -1,8 +1,8 @@
-//! The XDP program, and the maps that control it.
+//! The XDP program and its maps.
 //!
-//! The program is so short that it is assembled here, so the build needs no BPF compiler. It
-//! redirects a frame only if it holds a whole UDP datagram over IPv4 without options, for an
-//! address in its map. Everything else passes to the kernel.
+//! We assemble the program here so that the build needs no BPF compiler. It redirects unfragmented
+//! UDP over option-less IPv4 for the addresses in its map, and passes everything else to the
+//! kernel.
 
 use std::io;
 use std::net::SocketAddrV4;
@@ -11,28 +11,24 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use crate::frame::{FRAME_MAX, HEADERS_LEN};
 use crate::sys::bpf::{self, Instruction, Map, MapKind};
 
-/// Limit on the redirected addresses. A wildcard socket needs one for each address of the
-/// interface.
+/// A wildcard socket needs one entry per interface address.
 const ADDRESSES_MAX: u32 = 4096;
 
 pub(crate) const XDP_PASS: i32 = 2;
 pub(crate) const XDP_REDIRECT: i32 = 4;
 
-/// A loaded program with its maps.
-///
-/// The rings are in numbered *slots*. Each slot has one ring for each receive queue.
+/// A loaded program. Its rings are grouped into *slots* of one ring per receive queue.
 #[derive(Debug)]
 pub(crate) struct Program {
     fd: OwnedFd,
-    /// Maps an address to the position of its slot's first ring in `rings`.
+    /// Maps an address to the index of its slot's first ring.
     addresses: Map<8>,
     rings: Map<4>,
     queues: u32,
 }
 
 impl Program {
-    /// Loads a program for the first `queues` receive queues. It passes the frames of any other
-    /// queue.
+    /// Frames on queues beyond the first `queues` are passed to the kernel.
     pub(crate) fn load(queues: u32, slots: u32) -> io::Result<Self> {
         let addresses = Map::create(MapKind::Hash, ADDRESSES_MAX)?;
         let rings = Map::create(MapKind::XdpSockets, queues * slots)?;
@@ -52,12 +48,11 @@ impl Program {
         )
     }
 
-    /// Redirects the datagrams for `address` to the rings in `slot`.
     pub(crate) fn redirect(&self, address: SocketAddrV4, slot: u32) -> io::Result<()> {
         self.addresses.insert(key(address), slot * self.queues)
     }
 
-    /// Leaves the datagrams for `address` to the kernel again.
+    /// Undoes [`Self::redirect`].
     pub(crate) fn pass(&self, address: SocketAddrV4) -> io::Result<()> {
         self.addresses.remove(key(address))
     }
@@ -89,13 +84,13 @@ fn assemble(addresses: BorrowedFd<'_>, rings: BorrowedFd<'_>, queues: u32) -> Ve
     const PROTOCOL: i16 = 23;
     const DESTINATION_IP: i16 = 30;
     const DESTINATION_PORT: i16 = 36;
-    // The offset of the map key in the stack.
+    // Offset of the map key on the stack.
     const KEY: i16 = -8;
 
     let big_endian = |value: u16| i32::from(value.to_be());
     let mut code = Assembler::default();
 
-    // Calls preserve R6 to R8, so they hold the end of the frame, its start, and the queue.
+    // R6 to R8 survive calls.
     code.load(Size::U32, R6, R1, DATA_END);
     code.load(Size::U32, R7, R1, DATA);
     code.load(Size::U32, R8, R1, RX_QUEUE);
@@ -114,7 +109,7 @@ fn assemble(addresses: BorrowedFd<'_>, rings: BorrowedFd<'_>, queues: u32) -> Ve
     code.pass_if(R4, Test::NotEqual, 0x45);
     code.load(Size::U8, R4, R7, PROTOCOL);
     code.pass_if(R4, Test::NotEqual, libc::IPPROTO_UDP);
-    // A fragment has the "more fragments" flag or an offset.
+    // Check the "more fragments" flag and the offset.
     code.load(Size::U16, R4, R7, FRAGMENT);
     code.pass_if(R4, Test::AnyBit, big_endian(0x3fff));
 
@@ -139,7 +134,7 @@ fn assemble(addresses: BorrowedFd<'_>, rings: BorrowedFd<'_>, queues: u32) -> Ve
     code.call(Helper::RedirectMap);
     code.pass_if(R0, Test::NotEqual, XDP_REDIRECT);
 
-    // Congestion control needs the time of arrival, and nobody needs the MAC addresses any more.
+    // Overwrite the MAC addresses with the arrival time, which congestion control needs.
     code.call(Helper::MonotonicTime);
     code.store(Size::U64, R7, 0, R0);
     code.exit(XDP_REDIRECT);
@@ -147,7 +142,7 @@ fn assemble(addresses: BorrowedFd<'_>, rings: BorrowedFd<'_>, queues: u32) -> Ve
     code.finish()
 }
 
-/// R0 holds results, R1 to R5 arguments, and R10 the end of the stack.
+/// R0 holds results, R1 to R5 arguments, and R10 the frame pointer.
 #[derive(Clone, Copy)]
 enum Register {
     R0 = 0,
@@ -185,7 +180,7 @@ enum Size {
     U64 = 0x18,
 }
 
-/// The opcodes of conditional jumps. Comparisons are unsigned.
+/// Conditional jump opcodes. Comparisons are unsigned.
 enum Test {
     Equal = 0x15,
     Above = 0x25,
@@ -201,8 +196,7 @@ enum Helper {
     RedirectMap = 51,
 }
 
-/// Encodes BPF instructions (RFC 9669). All jumps go to one exit, which passes the frame to the
-/// kernel.
+/// Encodes BPF instructions (RFC 9669). All jumps target a shared `XDP_PASS` exit.
 #[derive(Default)]
 struct Assembler {
     code: Vec<Instruction>,

@@ -1,9 +1,8 @@
-//! Transmission: the choice between the ring and the socket.
+//! Choosing between the ring and the socket for outgoing datagrams.
 //!
-//! In each batch, all datagrams from one socket to one receiver, a *flow*, take the same path. Both
-//! paths hand their datagrams to the kernel before `transmit` returns, so flows keep their order up
-//! to there. The ring skips the qdisc, though. While that has a backlog, a frame can overtake an
-//! earlier batch that used the socket, which to the receiver is like reordering in the network.
+//! A *flow* is a batch's datagrams from one socket to one receiver, and takes a single path to stay
+//! in order. However, the ring skips the qdisc, so a frame can overtake an earlier batch that's
+//! backlogged there. To the receiver, that looks like network reordering.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
@@ -13,26 +12,23 @@ use std::time::Duration;
 use ahash::AHashMap;
 use etherparse::IpDscp;
 use r2p2::{Address, Instant};
-use r2p2_udp::{Outgoing, Sender, SocketCounters, SocketId, SocketOptions, TransmitBatch};
+use r2p2_udp::{
+    Outgoing, Sender, SocketCounters, SocketId, SocketOptions, TRANSMIT_WAIT, TransmitBatch,
+};
 use socket2::{SockRef, Type};
 
 use crate::device::{Device, Output, lock};
 use crate::frame::{Headers, IP_HEADERS_LEN};
 use crate::next_hops::Route;
 
-/// The length from which a run is cheaper as one GSO buffer through the socket than as single
-/// frames.
+/// Runs this long are cheaper as one GSO buffer through the socket.
 const RUN_MIN: usize = 3;
-/// How long a batch waits for a busy driver.
-const TRANSMIT_WAIT: Duration = Duration::from_millis(1);
-/// How long the options of a socket are cached. Its owner may change them through another
-/// descriptor.
+/// We have to reload socket options, because the owner may change them through another descriptor.
 const OPTIONS_LIFETIME: Duration = Duration::from_millis(100);
 
-/// Returns the IPv4 address on which a socket receives from any sender, or `None` if it cannot use
-/// rings.
+/// Returns the socket's IPv4 address, or `None` if it can't use rings.
 pub(crate) fn bound_address(socket: &UdpSocket) -> Option<SocketAddrV4> {
-    // The router also has a raw socket.
+    // The router uses a raw socket too.
     if SockRef::from(socket).r#type().ok()? != Type::DGRAM {
         return None;
     }
@@ -65,7 +61,7 @@ pub(crate) struct XdpSender {
 #[derive(Debug)]
 struct State {
     ports: Vec<Port>,
-    /// The flows of the current batch. The map is kept for its memory.
+    /// Only stored here to reuse its allocation between batches.
     flows: AHashMap<(SocketId, Address), Flow>,
 }
 
@@ -81,12 +77,12 @@ impl XdpSender {
         }
     }
 
-    /// Returns the counters of what a socket has sent through the ring.
+    /// Only counts ring traffic.
     pub(crate) fn counters(&self, socket: SocketId) -> SocketCounters {
         lock(&self.state).ports[socket.0].counters
     }
 
-    /// Sends the datagrams that the ring can carry, and leaves the others in `batch`.
+    /// Sends what the ring can carry, and leaves the rest in `batch`.
     fn transmit_frames(&self, batch: &mut TransmitBatch) {
         let State { ports, flows } = &mut *lock(&self.state);
         flows.clear();
@@ -96,7 +92,7 @@ impl XdpSender {
 
         let mut output = self.device.output();
         let now = self.device.clock().now();
-        let give_up_at = now + TRANSMIT_WAIT;
+        let deadline = now + TRANSMIT_WAIT;
         let mut last_socket = None;
         batch.retain(|Outgoing { socket, to, packet }| {
             let port = &mut ports[socket.0];
@@ -119,10 +115,10 @@ impl XdpSender {
             };
             let mut is_queued = push(&mut output);
             while !is_queued {
-                self.flush(&mut output, give_up_at, &mut port.counters);
-                // A network card returns frames only after it has sent them.
+                self.flush(&mut output, deadline, &mut port.counters);
+                // A NIC only returns frames once it has sent them.
                 is_queued = push(&mut output);
-                if self.device.clock().now() >= give_up_at {
+                if self.device.clock().now() >= deadline {
                     break;
                 }
             }
@@ -132,20 +128,19 @@ impl XdpSender {
         });
 
         if let Some(socket) = last_socket {
-            self.flush(&mut output, give_up_at, &mut ports[socket.0].counters);
+            self.flush(&mut output, deadline, &mut ports[socket.0].counters);
         }
     }
 
-    /// Passes the queued frames to the driver. The kernel does not say which frame an error
-    /// concerns, so errors count for the socket that has queued the last one.
-    fn flush(&self, output: &mut Output, give_up_at: Instant, counters: &mut SocketCounters) {
+    /// The kernel doesn't say which frame failed, so errors are charged to the socket that queued
+    /// the last one.
+    fn flush(&self, output: &mut Output, deadline: Instant, counters: &mut SocketCounters) {
         let transmitter = output.transmitter();
         loop {
             let queued = transmitter.queued();
             match transmitter.flush() {
                 Ok(dropped) => counters.datagrams_dropped_send_buffer_full += dropped,
-                // The interface is down or gone. The monitor notices that, and leaves the routes to
-                // the sockets.
+                // The interface is down or gone. The monitor will fall back to the sockets.
                 Err(_) => {
                     counters.transmit_errors += 1;
                     return;
@@ -153,7 +148,8 @@ impl XdpSender {
             }
 
             let left = transmitter.queued();
-            if left == 0 || left == queued && self.device.clock().now() >= give_up_at {
+            let is_stalled = left == queued;
+            if left == 0 || (is_stalled && self.device.clock().now() >= deadline) {
                 return;
             }
         }
@@ -185,13 +181,13 @@ impl Sender for XdpSender {
     }
 }
 
-/// The sending side of one socket.
+/// Transmit state for a socket.
 #[derive(Debug)]
 pub(crate) struct Port {
     socket: UdpSocket,
     /// `None` if all datagrams use the socket.
     address: Option<SocketAddrV4>,
-    sends_runs: bool,
+    uses_gso: bool,
     source: Option<Ipv4Addr>,
     dscp: IpDscp,
     options: Option<IpOptions>,
@@ -204,7 +200,7 @@ impl Port {
         Ok(Self {
             socket: socket.try_clone()?,
             address: bound_address(socket),
-            sends_runs: options.runs,
+            uses_gso: options.runs,
             source: None,
             dscp: IpDscp::ZERO,
             options: None,
@@ -213,8 +209,7 @@ impl Port {
         })
     }
 
-    /// Returns the headers that the kernel would write for `flow`, or `None` if it has to use the
-    /// socket.
+    /// Returns the headers the kernel would write, or `None` if `flow` must use the socket.
     fn headers(
         &mut self,
         device: &Device,
@@ -227,42 +222,41 @@ impl Port {
             .address
             .filter(|address| !address.ip().is_multicast())?;
         let destination = SocketAddrV4::new(to.ipv4()?, to.port());
-        if to.port() == 0 || self.sends_runs && flow.longest_run >= RUN_MIN {
+        if to.port() == 0 || (self.uses_gso && flow.longest_run >= RUN_MIN) {
             return None;
         }
 
         let options = self.options(now)?;
         let is_multicast = destination.ip().is_multicast();
         let source = self.source.or(specified(*bound.ip()));
-        // The kernel routes a group through the interface that has the source address.
+        // The kernel picks a group's interface by source address.
         let route_source = if is_multicast {
             options.multicast_source.or(source)
         } else {
             source
         };
-        let next_hop = device.next_hop(
-            output,
-            now,
-            Route {
-                source: route_source,
-                destination: *destination.ip(),
-            },
-        )?;
+        let route = Route {
+            source: route_source,
+            destination: *destination.ip(),
+        };
+        let next_hop = device.next_hop(output, now, route)?;
 
         let needs_local_copy = next_hop.has_local_members && options.multicast_loop;
         if needs_local_copy || IP_HEADERS_LEN + flow.largest > next_hop.mtu {
             return None;
         }
+
+        let ttl = if is_multicast {
+            options.multicast_ttl?
+        } else {
+            options.ttl?
+        };
         Some(Headers {
             source_mac: next_hop.source_mac,
             destination_mac: next_hop.mac,
             source: SocketAddrV4::new(source.unwrap_or(next_hop.source), bound.port()),
             destination,
-            ttl: if is_multicast {
-                options.multicast_ttl
-            } else {
-                options.ttl
-            }?,
+            ttl,
             dscp: self.dscp,
         })
     }
@@ -287,10 +281,9 @@ impl Port {
     }
 }
 
-/// The options of a socket that affect its IPv4 headers and routes.
 #[derive(Clone, Copy, Debug)]
 struct IpOptions {
-    /// `None` if it is 0, which keeps datagrams on this host.
+    /// `None` for a TTL of 0, which keeps datagrams on this host.
     ttl: Option<u8>,
     multicast_ttl: Option<u8>,
     multicast_loop: bool,
@@ -315,9 +308,8 @@ fn specified(ip: Ipv4Addr) -> Option<Ipv4Addr> {
 
 #[derive(Debug, Default)]
 struct Flow {
-    /// The length of the largest datagram.
     largest: usize,
-    /// The length of the datagrams in the current run. `None` once a shorter one has ended it.
+    /// The current run's datagram size, or `None` once a smaller one has ended it.
     segment: Option<usize>,
     run: usize,
     longest_run: usize,
@@ -325,8 +317,7 @@ struct Flow {
 }
 
 impl Flow {
-    /// Follows the kernel's rule for GSO: all datagrams of a run have one length, but the last may
-    /// be shorter.
+    /// Tracks runs by the kernel's GSO rule: equal sizes, except that the last may be smaller.
     fn add(&mut self, len: usize) {
         match self.segment {
             Some(segment) if (1..=segment).contains(&len) => {
@@ -361,7 +352,9 @@ mod tests {
     fn a_run_ends_with_its_first_shorter_datagram() {
         let longest_run = |lengths: &[usize]| {
             let mut flow = Flow::default();
-            lengths.iter().for_each(|len| flow.add(*len));
+            for &len in lengths {
+                flow.add(len);
+            }
             flow.longest_run
         };
         assert_eq!(longest_run(&[1400, 1400, 200, 200]), 3);

@@ -1,21 +1,19 @@
 //! Decides which addresses the program redirects.
 //!
-//! A redirect takes a frame away from the whole host, and gives it to one ring. So an address is
-//! redirected only if exactly one socket would have received its datagrams.
+//! A redirect hides a frame from the rest of the host, so we only redirect addresses with exactly
+//! one receiving socket.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-/// The addresses and multicast groups of an interface.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct LocalAddresses {
     pub(crate) unicast: Vec<Ipv4Addr>,
-    /// For each group, the number of sockets of all processes that have joined it.
+    /// Member sockets per group, across all processes.
     pub(crate) groups: BTreeMap<Ipv4Addr, usize>,
 }
 
-/// Returns the slot for each address to redirect. `sockets` has the bound address of each slot's
-/// socket.
+/// Maps each address to redirect to its slot, given each slot's bound address.
 pub(crate) fn redirects(
     sockets: &BTreeMap<u32, SocketAddrV4>,
     local: &LocalAddresses,
@@ -27,7 +25,7 @@ pub(crate) fn redirects(
             .iter()
             .filter(|ip| bound.ip().is_unspecified() || *ip == bound.ip())
             .collect();
-        // The kernel counts the members of a group across all ports.
+        // The kernel counts group members across all ports.
         let own_members = sockets
             .values()
             .filter(|other| other.ip() == bound.ip())
@@ -51,8 +49,7 @@ pub(crate) fn redirects(
         .collect()
 }
 
-/// Returns the groups of one interface in the text of `/proc/net/igmp`, with their numbers of
-/// members.
+/// Parses an interface's groups and member counts from `/proc/net/igmp`.
 pub(crate) fn parse_groups(igmp: &str, interface: u32) -> BTreeMap<Ipv4Addr, usize> {
     let is_heading = |line: &str| {
         line.split('\t')
@@ -62,10 +59,8 @@ pub(crate) fn parse_groups(igmp: &str, interface: u32) -> BTreeMap<Ipv4Addr, usi
     let parse = |line: &str| {
         let mut words = line.split_whitespace();
         let group = u32::from_str_radix(words.next()?, 16).ok()?;
-        Some((
-            Ipv4Addr::from(group.to_ne_bytes()),
-            words.next()?.parse().ok()?,
-        ))
+        let members = words.next()?.parse().ok()?;
+        Some((Ipv4Addr::from(group.to_ne_bytes()), members))
     };
 
     let after_heading = igmp.lines().skip_while(|line| !is_heading(line)).skip(1);

@@ -19,10 +19,30 @@
 /// Compound counters go in braces after the struct's name. Their types need an `iter` method too,
 /// and their items are listed last.
 ///
+/// Declaring `struct Name: AddAssign;` also implements field-wise `+=`. It can't be combined with
+/// compound counters.
+///
 /// The names become metric names. In `<things>_<verb>_<reason>`, the reason becomes a label if the
 /// verb is `refused`, `dropped`, `ignored`, `suspected` or `transferred`.
 #[macro_export]
 macro_rules! counters {
+    (
+        $(#[$about:meta])*
+        $vis:vis struct $Counters:ident: AddAssign;
+        $($(#[doc = $doc:literal])* $name:ident,)*
+    ) => {
+        $crate::counters! {
+            $(#[$about])*
+            $vis struct $Counters;
+            $($(#[doc = $doc])* $name,)*
+        }
+
+        impl ::std::ops::AddAssign for $Counters {
+            fn add_assign(&mut self, other: Self) {
+                $(self.$name += other.$name;)*
+            }
+        }
+    };
     (
         $(#[$about:meta])*
         $vis:vis struct $Counters:ident $({

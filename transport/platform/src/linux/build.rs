@@ -1,48 +1,47 @@
-//! A number that tells one executable from another.
+//! Identifying the running executable.
 
 use std::ffi::{c_int, c_void};
 use std::slice;
 
 use crate::process::checksum;
 
-/// Type of the ELF note with the GNU build id.
 const NT_GNU_BUILD_ID: u32 = 3;
 
-/// Returns the start of the GNU build id of the executable or library that contains this code. If
-/// the linker has written none, returns a checksum of the code and the constants.
+/// Returns the start of the GNU build id or, if the linker didn't write one, a checksum of the
+/// read-only segments.
 pub(crate) fn id() -> u64 {
     let segments = own_segments();
     let of_kind = |kind| {
         segments
             .iter()
-            .filter(move |segment| segment.0 == kind)
-            .map(|segment| segment.1)
+            .filter(move |segment| segment.kind == kind)
+            .map(|segment| segment.bytes)
     };
     of_kind(libc::PT_NOTE)
         .find_map(in_notes)
         .unwrap_or_else(|| checksum(of_kind(libc::PT_LOAD)))
 }
 
-/// The type of an ELF segment, and its bytes in memory.
-type Segment = (u32, &'static [u8]);
+/// An ELF segment in memory.
+struct Segment {
+    kind: u32,
+    bytes: &'static [u8],
+}
 
-/// The read-only segments of the executable or library that contains this code.
+/// Returns the read-only segments of the executable or library containing this code.
 fn own_segments() -> Vec<Segment> {
     unsafe extern "C" fn visit(
         info: *mut libc::dl_phdr_info,
         _: usize,
         found: *mut c_void,
     ) -> c_int {
-        // SAFETY: the loader passes a valid description with `dlpi_phnum` headers, and `found` is
-        // the vector below.
-        let (base, headers, found) = unsafe {
-            let headers = slice::from_raw_parts((*info).dlpi_phdr, (*info).dlpi_phnum.into());
-            (
-                (*info).dlpi_addr as usize,
-                headers,
-                &mut *found.cast::<Vec<Segment>>(),
-            )
-        };
+        // SAFETY: the loader passes a valid `info` with `dlpi_phnum` headers.
+        let headers =
+            unsafe { slice::from_raw_parts((*info).dlpi_phdr, (*info).dlpi_phnum.into()) };
+        // SAFETY: as above.
+        let base = unsafe { (*info).dlpi_addr } as usize;
+        // SAFETY: `found` points to the vector below.
+        let found = unsafe { &mut *found.cast::<Vec<Segment>>() };
         let ranges = headers.iter().map(|header| {
             let start = base.wrapping_add(header.p_vaddr as usize);
             (header, start..start.wrapping_add(header.p_filesz as usize))
@@ -50,41 +49,46 @@ fn own_segments() -> Vec<Segment> {
         let loaded = ranges
             .clone()
             .filter(|(header, _)| header.p_type == libc::PT_LOAD);
+        let own_address = (own_segments as *const ()).addr();
         if !loaded
             .clone()
-            .any(|(_, range)| range.contains(&(own_segments as *const ()).addr()))
+            .any(|(_, range)| range.contains(&own_address))
         {
             return 0;
         }
-        let constant =
+
+        let read_only =
             loaded.filter(|(header, _)| header.p_flags & (libc::PF_R | libc::PF_W) == libc::PF_R);
         for (header, range) in ranges {
-            if constant
+            let is_read_only = read_only
                 .clone()
-                .any(|(_, outer)| outer.start <= range.start && range.end <= outer.end)
-            {
-                // SAFETY: the range is mapped readable, never changes, and stays while this code
-                // runs.
-                found.push((header.p_type, unsafe {
-                    slice::from_raw_parts(range.start as *const u8, range.len())
-                }));
+                .any(|(_, outer)| outer.start <= range.start && range.end <= outer.end);
+            if is_read_only {
+                // SAFETY: the range is mapped read-only for as long as this code is loaded.
+                let bytes = unsafe { slice::from_raw_parts(range.start as *const u8, range.len()) };
+                found.push(Segment {
+                    kind: header.p_type,
+                    bytes,
+                });
             }
         }
         1
     }
+
     let mut found = Vec::<Segment>::new();
-    // SAFETY: `visit` uses the pointer only during the call, as a pointer to this vector.
+    // SAFETY: `visit` casts the pointer back to this vector's type and doesn't retain it.
     unsafe { libc::dl_iterate_phdr(Some(visit), (&raw mut found).cast()) };
     found
 }
 
-/// The first eight bytes of the GNU build id in a segment of ELF notes.
+/// Finds the first eight bytes of the GNU build id in a note segment.
 fn in_notes(mut notes: &[u8]) -> Option<u64> {
     loop {
         let word = |at: usize| Some(u32::from_ne_bytes(*notes.get(4 * at..)?.first_chunk()?));
         let name_len = word(0)? as usize;
         let len = word(1)? as usize;
         let kind = word(2)?;
+
         let (name, rest) = notes[12..].split_at_checked(name_len.next_multiple_of(4))?;
         let (contents, rest) = rest.split_at_checked(len.next_multiple_of(4))?;
         if kind == NT_GNU_BUILD_ID && name == b"GNU\0" {
@@ -124,10 +128,8 @@ mod tests {
     fn the_segments_contain_the_code_and_the_constants_of_this_program() {
         let segments = own_segments();
         for address in [(id as *const ()).cast::<u8>(), "a constant".as_ptr()] {
-            assert!(
-                segments.iter().any(|(kind, bytes)| *kind == libc::PT_LOAD
-                    && bytes.as_ptr_range().contains(&address))
-            );
+            assert!(segments.iter().any(|segment| segment.kind == libc::PT_LOAD
+                && segment.bytes.as_ptr_range().contains(&address)));
         }
     }
 }

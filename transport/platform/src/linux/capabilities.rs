@@ -1,4 +1,4 @@
-//! Capabilities of threads on Linux.
+//! Thread capabilities on Linux.
 
 use std::io;
 
@@ -13,8 +13,7 @@ const CAP_IPC_LOCK: u32 = 14;
 const CAP_SYS_ADMIN: u32 = 21;
 const CAP_BPF: u32 = 39;
 
-/// `CAP_SYS_ADMIN` implies `CAP_BPF`, and `CAP_IPC_LOCK` lifts the limit on the memory of the
-/// rings.
+/// `CAP_SYS_ADMIN` implies `CAP_BPF`, and `CAP_IPC_LOCK` lifts the limit on ring memory.
 const FOR_BYPASS: [u32; 5] = [
     CAP_NET_ADMIN,
     CAP_NET_RAW,
@@ -33,7 +32,7 @@ struct Header {
     thread: c_int,
 }
 
-/// One word of each capability set of a thread.
+/// 32 bits of each capability set.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 struct Word {
@@ -56,19 +55,19 @@ pub(crate) fn drop_for_bypass() -> io::Result<()> {
         return Ok(());
     }
 
-    // Otherwise `exec` would grant them again: to root, and for a file with capabilities.
+    // Otherwise `exec` would grant them again, to root or through file capabilities.
     prctl(libc::PR_SET_NO_NEW_PRIVS, 1)?;
     if before[0].effective & (1 << CAP_SETPCAP) != 0 {
         for capability in FOR_BYPASS {
             match prctl(libc::PR_CAPBSET_DROP, capability.into()) {
-                // Kernels before 5.8 do not know `CAP_BPF`.
+                // Kernels before 5.8 don't have `CAP_BPF`.
                 Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {}
                 result => result?,
             }
         }
     }
 
-    // The kernel removes from the ambient set whatever is no longer permitted.
+    // The kernel also clears them from the ambient set.
     write(&after)
 }
 
@@ -84,10 +83,9 @@ fn read() -> io::Result<[Word; 2]> {
         thread: 0,
     };
     let mut words = [Word::default(); 2];
-    // SAFETY: the kernel writes only to the header, and to the two words that this version has.
-    check(
-        unsafe { libc::syscall(libc::SYS_capget, &raw mut header, words.as_mut_ptr()) } as c_int,
-    )?;
+    // SAFETY: the kernel only writes to the header and this version's two words.
+    let result = unsafe { libc::syscall(libc::SYS_capget, &raw mut header, words.as_mut_ptr()) };
+    check(result as c_int)?;
     Ok(words)
 }
 
@@ -96,13 +94,13 @@ fn write(words: &[Word; 2]) -> io::Result<()> {
         version: VERSION,
         thread: 0,
     };
-    // SAFETY: the kernel writes only to the header, and reads the two words that this version has.
+    // SAFETY: the kernel only writes to the header, and reads this version's two words.
     check(unsafe { libc::syscall(libc::SYS_capset, &raw mut header, words.as_ptr()) } as c_int)
 }
 
 fn prctl(option: c_int, value: c_ulong) -> io::Result<()> {
     const UNUSED: c_ulong = 0;
-    // SAFETY: the options of this module take only numbers.
+    // SAFETY: the options we use only take integers.
     check(unsafe { libc::prctl(option, value, UNUSED, UNUSED, UNUSED) })
 }
 
@@ -159,7 +157,7 @@ mod tests {
             words[0].inheritable |= 1 << CAP_NET_RAW;
             write(&words).unwrap();
             let arguments = [libc::PR_CAP_AMBIENT_RAISE as c_ulong, CAP_NET_RAW.into(), 0];
-            // SAFETY: the call takes only numbers.
+            // SAFETY: the call only takes integers.
             check(unsafe {
                 libc::prctl(
                     libc::PR_CAP_AMBIENT,

@@ -17,12 +17,15 @@ pub(crate) fn create_unnamed(directory: &Path) -> io::Result<File> {
 }
 
 pub(crate) fn drop_cache(file: &File, offsets: Range<u64>) {
-    let len = libc::off_t::try_from(offsets.end.saturating_sub(offsets.start));
-    // A length of 0 would mean the whole rest of the file.
-    let (Ok(from), Ok(len @ 1..)) = (offsets.start.try_into(), len) else {
+    let Ok(from) = offsets.start.try_into() else {
         return;
     };
-    // Pages that the system reads ahead would be dropped and read again by the next call.
+    // A length of 0 would mean the rest of the file.
+    let Ok(len @ 1..) = libc::off_t::try_from(offsets.end.saturating_sub(offsets.start)) else {
+        return;
+    };
+
+    // Disable readahead, or the next call would evict those pages only to read them again.
     for advice in [libc::POSIX_FADV_RANDOM, libc::POSIX_FADV_DONTNEED] {
         // SAFETY: the descriptor is open, and the call accesses no memory.
         unsafe { libc::posix_fadvise(file.as_raw_fd(), from, len, advice) };
@@ -33,7 +36,7 @@ pub(crate) fn has_posix_acl(path: &Path) -> bool {
     let Ok(path) = CString::new(path.as_os_str().as_bytes()) else {
         return true;
     };
-    // SAFETY: both names end with a zero byte. With length 0 the call only returns a length.
+    // SAFETY: both strings are NUL-terminated. With size 0, the call only returns a length.
     unsafe {
         libc::getxattr(
             path.as_ptr(),

@@ -1,4 +1,4 @@
-//! Finds the user at the other end of a TCP connection on loopback.
+//! Finding the user at the other end of a loopback TCP connection.
 
 use std::io::Read;
 use std::net::{IpAddr, SocketAddr};
@@ -7,12 +7,11 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::process::own_uid;
 
-/// Netlink message type of both the request and the reply in sock_diag(7).
+/// Netlink message type for both request and reply; see sock_diag(7).
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
-/// Length of a sock_diag request in bytes: an `nlmsghdr` and an `inet_diag_req_v2`.
+/// Size of an `nlmsghdr` plus an `inet_diag_req_v2`.
 const REQUEST_LEN: u32 = 72;
-/// Byte offset of the user id in a sock_diag reply, which is an `nlmsghdr` and an `inet_diag_msg`.
-/// `INODE_AT` is the offset of the inode.
+// Offsets in the reply, an `nlmsghdr` followed by an `inet_diag_msg`.
 const UID_AT: usize = 80;
 const INODE_AT: usize = 84;
 
@@ -23,9 +22,10 @@ pub(crate) fn is_own_connection(local: SocketAddr, peer: SocketAddr) -> bool {
     is_local && owner(peer, local).is_some_and(|uid| uid == 0 || uid == own_uid())
 }
 
-/// Returns the id of the user who owns the socket at `source` that is connected to `destination`.
-/// It uses sock_diag, because a search of /proc/net/tcp would get slower with every connection that
-/// an unauthenticated peer opens.
+/// Returns the uid that owns the socket connected from `source` to `destination`.
+///
+/// Uses sock_diag because scanning /proc/net/tcp would get slower with every connection that an
+/// unauthenticated peer opens.
 fn owner(source: SocketAddr, destination: SocketAddr) -> Option<u32> {
     let family = if source.ip().to_canonical().is_ipv4() {
         libc::AF_INET
@@ -36,6 +36,7 @@ fn owner(source: SocketAddr, destination: SocketAddr) -> Option<u32> {
         IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
         IpAddr::V6(ip) => ip.octets(),
     };
+
     let ports = [source.port(), destination.port()].map(u16::to_be_bytes);
     let sequence_and_sender = [0; 8];
     let all_states = [0xff; 4];
@@ -54,10 +55,11 @@ fn owner(source: SocketAddr, destination: SocketAddr) -> Option<u32> {
         &any_interface,
         &no_cookie,
     ];
+
     let domain = Domain::from(libc::AF_NETLINK);
     let protocol = Protocol::from(libc::NETLINK_SOCK_DIAG);
     let mut socket = Socket::new(domain, Type::DGRAM.nonblocking(), Some(protocol)).ok()?;
-    // The kernel has answered when this call returns.
+    // The reply is already queued when this returns.
     socket.send(&request.concat()).ok()?;
     let mut reply = [0; 512];
     let len = socket.read(&mut reply).ok()?;
@@ -68,11 +70,15 @@ fn owner(source: SocketAddr, destination: SocketAddr) -> Option<u32> {
             .copied()
             .map(u32::from_ne_bytes)
     };
-    // Without the connection, the kernel may describe a listener. A closed socket has no inode, and
-    // user 0.
+
+    // If there's no such connection, the kernel may report a listener instead. A closed socket has
+    // inode 0 and uid 0.
     let is_connection =
         reply[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes() && reply[20..24] == *ports.as_flattened();
-    (is_connection && field(INODE_AT)? != 0).then_some(field(UID_AT)?)
+    if !is_connection || field(INODE_AT)? == 0 {
+        return None;
+    }
+    field(UID_AT)
 }
 
 #[cfg(test)]
@@ -94,7 +100,8 @@ mod tests {
             None,
             "a listener"
         );
-        // A drop would not close a socket that the child of another test has until its exec.
+
+        // Dropping wouldn't close the socket while another test's child holds it before `exec`.
         client.shutdown(Shutdown::Write).unwrap();
         let (mut server, _) = listener.accept().unwrap();
         assert_eq!(server.read(&mut [0]).unwrap(), 0);

@@ -1,4 +1,4 @@
-//! A machine with Linux.
+//! Machine information on Linux.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,13 +9,14 @@ pub(crate) fn uptime() -> Duration {
 }
 
 pub(crate) fn is_clock_synchronised() -> Option<bool> {
-    // SAFETY: the structure consists of integers. With `modes` = 0 the call changes no clock.
-    let state = unsafe { libc::adjtimex(&mut std::mem::zeroed()) };
-    (state != -1).then_some(state != libc::TIME_ERROR)
+    // SAFETY: the struct only contains integers. With `modes` = 0 the call changes no clock.
+    match unsafe { libc::adjtimex(&mut std::mem::zeroed()) } {
+        -1 => None,
+        state => Some(state != libc::TIME_ERROR),
+    }
 }
 
-/// Returns the lowest limit of `controller` among this process's control group and its parents. Its
-/// file has another name in each version of cgroups.
+/// Returns the lowest limit on `controller` among our cgroup and its ancestors.
 pub(crate) fn limit_of_cgroup(controller: &str, v1_file: &str, v2_file: &str) -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     limit_files(&groups, controller, v1_file, v2_file)
@@ -24,8 +25,8 @@ pub(crate) fn limit_of_cgroup(controller: &str, v1_file: &str, v2_file: &str) ->
         .min()
 }
 
-/// Returns the files that may hold a limit, given the text of `/proc/self/cgroup`. A container sees
-/// its own group as the root of the hierarchy, which is the last parent.
+/// Lists the files that may hold a limit, given the contents of `/proc/self/cgroup`. This includes
+/// the root, which is where a container sees its own cgroup.
 fn limit_files(groups: &str, controller: &str, v1_file: &str, v2_file: &str) -> Vec<PathBuf> {
     let root = Path::new("/sys/fs/cgroup");
     let mut files = Vec::new();
@@ -36,6 +37,7 @@ fn limit_files(groups: &str, controller: &str, v1_file: &str, v2_file: &str) -> 
         else {
             continue;
         };
+
         let groups = Path::new(own).ancestors();
         if controllers.is_empty() {
             files.extend(groups.map(|group| root.join(group).join(v2_file)));
@@ -49,13 +51,8 @@ fn limit_files(groups: &str, controller: &str, v1_file: &str, v2_file: &str) -> 
 pub(crate) fn processor() -> Option<String> {
     let text = fs::read_to_string("/proc/cpuinfo").ok()?;
     text.lines().find_map(|line| {
-        Some(
-            line.strip_prefix("model name")?
-                .split_once(": ")?
-                .1
-                .trim()
-                .to_owned(),
-        )
+        let (_, model) = line.strip_prefix("model name")?.split_once(": ")?;
+        Some(model.trim().to_owned())
     })
 }
 

@@ -1,5 +1,4 @@
-//! The system calls and files that only Linux has. The public modules of the same names document
-//! each function.
+//! Linux implementations, documented in the public modules of the same names.
 
 pub(crate) mod build;
 pub(crate) mod capabilities;
@@ -10,8 +9,8 @@ pub(crate) mod network;
 pub(crate) mod process;
 pub(crate) mod thread;
 
-/// Returns the number after `prefix` in a line of a kernel file, such as one in /proc. `None` if
-/// the file or line is missing, or the value is not a number, such as "max".
+/// Parses the number after `prefix` in a kernel file. Returns `None` if it's missing or not
+/// numeric, like "max".
 fn number(file: impl AsRef<std::path::Path>, prefix: &str) -> Option<u64> {
     let text = std::fs::read_to_string(file).ok()?;
     text.lines()

@@ -15,13 +15,14 @@ pub(crate) fn buffer_limits() -> Option<[usize; 2]> {
 }
 
 pub(crate) fn path_mtu(socket: &UdpSocket) -> Option<usize> {
-    let (level, option) = match socket.local_addr().ok()?.is_ipv4() {
-        true => (libc::IPPROTO_IP, libc::IP_MTU),
-        false => (libc::IPPROTO_IPV6, libc::IPV6_MTU),
+    let (level, option) = if socket.local_addr().ok()?.is_ipv4() {
+        (libc::IPPROTO_IP, libc::IP_MTU)
+    } else {
+        (libc::IPPROTO_IPV6, libc::IPV6_MTU)
     };
     let mut mtu = 0_u32;
     let mut len = size_of::<u32>() as libc::socklen_t;
-    // SAFETY: the kernel writes at most `len` bytes to `mtu`, which has this size.
+    // SAFETY: the kernel writes at most `len` bytes, the size of `mtu`.
     let result = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),
@@ -31,20 +32,22 @@ pub(crate) fn path_mtu(socket: &UdpSocket) -> Option<usize> {
             &raw mut len,
         )
     };
-    // Some sandboxes lack the option.
-    (result == 0).then_some(mtu as usize)
+    // Some sandboxes don't support the option.
+    check(result).ok()?;
+    Some(mtu as usize)
 }
 
-/// Returns a socket that gets a message for every change of a link, an address or a route.
+/// Opens a netlink socket that reports link, address and route changes.
 pub(crate) fn subscribe_to_changes() -> io::Result<Socket> {
     let socket = Socket::new(
         libc::AF_NETLINK.into(),
         Type::RAW.nonblocking(),
         Some(libc::NETLINK_ROUTE.into()),
     )?;
+
     let addresses = libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR;
     let routes = libc::RTMGRP_IPV4_ROUTE | libc::RTMGRP_IPV6_ROUTE;
-    // SAFETY: the address consists of integers, and the kernel reads as many bytes as it has.
+    // SAFETY: the address only contains integers, and we pass its exact size.
     check(unsafe {
         let mut address: libc::sockaddr_nl = std::mem::zeroed();
         address.nl_family = libc::AF_NETLINK as libc::sa_family_t;
@@ -59,10 +62,11 @@ pub(crate) fn subscribe_to_changes() -> io::Result<Socket> {
 }
 
 pub(crate) fn read_changes(mut socket: &Socket, removed: &mut dyn FnMut(u32)) -> bool {
-    // A router may change its routes faster than this reads.
+    // On a router, routes may change faster than we can read them.
     const READS_MAX: usize = 1024;
+
     for count in 0..READS_MAX {
-        // An `nlmsghdr`, and the start of an `ifinfomsg`. The kernel discards the rest.
+        // An `nlmsghdr` and the start of an `ifinfomsg`. The kernel discards the rest.
         let mut start = [0; 24];
         if socket
             .read(&mut start)
@@ -70,6 +74,7 @@ pub(crate) fn read_changes(mut socket: &Socket, removed: &mut dyn FnMut(u32)) ->
         {
             return count > 0;
         }
+
         let [_, _, _, _, low, high, .., a, b, c, d] = start;
         if u16::from_ne_bytes([low, high]) == libc::RTM_DELLINK {
             removed(u32::from_ne_bytes([a, b, c, d]));
@@ -79,21 +84,22 @@ pub(crate) fn read_changes(mut socket: &Socket, removed: &mut dyn FnMut(u32)) ->
 }
 
 pub(crate) fn raw_socket() -> io::Result<UdpSocket> {
-    // With this protocol number the caller writes the IP header.
+    // `IPPROTO_RAW` lets the caller write the IP header.
     let socket = Socket::new(
         Domain::IPV4,
         Type::RAW,
         Some(Protocol::from(libc::IPPROTO_RAW)),
     )?;
-    // Real packets may have this protocol number. This program never reads them, so without the
-    // filter the socket would stay readable and every wait would return immediately.
+
+    // Real packets can carry this protocol number. We never read them, so without a filter the
+    // socket would stay readable and every poll would return immediately.
     let drop_all = SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, 0);
     socket.attach_filter(&[drop_all])?;
     Ok(socket.into())
 }
 
 pub(crate) fn enter_namespace(namespace: Option<&File>) -> io::Result<()> {
-    // SAFETY: the calls access no memory, and change the namespace of this thread only.
+    // SAFETY: the calls access no memory, and only affect this thread.
     check(unsafe {
         match namespace {
             Some(file) => libc::setns(file.as_raw_fd(), libc::CLONE_NEWNET),

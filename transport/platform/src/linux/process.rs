@@ -11,18 +11,19 @@ use crate::check;
 
 pub(crate) fn spawn_tethered(command: &mut Command) -> io::Result<Child> {
     let parent = std::process::id();
-    // SAFETY: between fork and exec only async-signal-safe functions are called: prctl and getppid.
+    // SAFETY: `die_with` only calls `prctl` and `getppid`, which are async-signal-safe.
     unsafe { command.pre_exec(move || die_with(parent)) }.spawn()
 }
 
-/// Makes the kernel kill this process when the thread that has started it ends.
+/// Asks the kernel to kill this process when the thread that spawned it exits.
 pub(crate) fn die_with(parent: u32) -> io::Result<()> {
-    // SAFETY: neither call accesses memory of this program.
-    let present = unsafe {
-        check(libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL)).map(|()| libc::getppid())?
-    };
-    // The parent may have died before the call of prctl.
-    if present as u32 == parent {
+    // SAFETY: the call accesses no memory.
+    check(unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) })?;
+
+    // The parent may have died before the `prctl`.
+    // SAFETY: `getppid` has no preconditions.
+    let current_parent = unsafe { libc::getppid() };
+    if current_parent as u32 == parent {
         Ok(())
     } else {
         Err(io::Error::from_raw_os_error(libc::ESRCH))
@@ -38,7 +39,7 @@ pub(crate) fn adopt_orphans() -> io::Result<()> {
     check(unsafe { libc::prctl(libc::PR_SET_CHILD_SUBREAPER, 1) })
 }
 
-/// Returns the children of every process.
+/// Maps each pid to its children.
 pub(crate) fn children() -> BTreeMap<u32, Vec<u32>> {
     let mut children: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -49,8 +50,9 @@ pub(crate) fn children() -> BTreeMap<u32, Vec<u32>> {
         else {
             continue;
         };
+
         let stat = fs::read_to_string(entry.path().join("stat")).unwrap_or_default();
-        // The name of the program is in parentheses, and may contain any characters.
+        // The command name is in parentheses and may contain anything.
         let parent = stat
             .rsplit(')')
             .next()
@@ -74,14 +76,14 @@ pub(crate) fn descendants() -> Vec<u32> {
 }
 
 pub(crate) fn processor_time(pid: u32) -> io::Result<Duration> {
-    // The first number of `schedstat` is the time on a processor. A thread may end meanwhile.
+    // The first field of `schedstat` is CPU time. Threads may exit while we iterate.
     let threads = fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
     let nanos = threads
         .filter_map(|thread| number(thread.path().join("schedstat"), ""))
         .reduce(|sum, one| sum + one);
     nanos
         .map(Duration::from_nanos)
-        .ok_or_else(|| io::Error::other(format!("/proc/{pid}/task has no processor time")))
+        .ok_or_else(|| io::Error::other(format!("cannot read CPU time from /proc/{pid}/task")))
 }
 
 pub(crate) fn own_memory() -> u64 {
@@ -105,8 +107,8 @@ mod tests {
         let all = || processor_time(std::process::id()).expect("Linux provides it");
         let before = own_time();
         let all_before = all();
-        // The kernel updates the processor time of a process only occasionally, and that of ended
-        // threads is lost. Keep working until it has grown, for at most 2 s.
+        // The kernel only updates a process's CPU time occasionally, and exited threads drop out of
+        // the sum, so spin for up to 2 s.
         let grown = || all() >= all_before + Duration::from_millis(5);
         while !grown() {
             assert!(

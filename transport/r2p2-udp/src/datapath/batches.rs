@@ -1,4 +1,4 @@
-//! Batches of received datagrams, and of datagrams to send.
+//! Receive and transmit batches.
 
 use std::fmt::Debug;
 use std::ops::Range;
@@ -9,49 +9,52 @@ use r2p2::{Address, Instant};
 
 use super::SocketId;
 
-/// A buffer that belongs to the packet I/O backend and holds one received datagram. An example is a
-/// frame that a network card has written. See [`ReceiveBatch::lend`].
+/// A datapath-owned buffer holding one received datagram, such as a NIC frame. See
+/// [`ReceiveBatch::lend`].
 pub trait Buffer: Debug + Send {
     /// Returns the UDP payload.
     fn bytes(&self) -> &[u8];
 
-    /// Returns the UDP payload mutably, for decryption in place.
+    /// Returns the UDP payload for in-place decryption.
     fn bytes_mut(&mut self) -> &mut [u8];
 
-    /// Gives the buffer back to its datapath when the batch no longer needs it. A datapath that
-    /// keeps the box for its next datagram never allocates.
+    /// Returns the buffer to its datapath, which can reuse the box to avoid allocating.
     fn give_back(self: Box<Self>) {}
 }
 
 /// One datagram in a [`ReceiveBatch`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Received<'a> {
-    /// Socket that received the datagram.
+    /// The receiving socket.
     pub socket: SocketId,
-    /// Address of the sender.
+    /// The sender's address.
     pub from: Address,
-    /// Time at which the datagram arrived in its socket, if the datapath knows it. With this time,
-    /// clients can slow down before the socket's queue overflows.
+    /// When the datagram reached the socket, if known. Used to slow clients down before the queue
+    /// overflows.
     pub arrived: Option<Instant>,
     /// The UDP payload.
     pub bytes: &'a [u8],
 }
 
-/// Received datagrams, held in buffers borrowed from the datapath or in one block of memory that
-/// later batches reuse.
+/// Received datagrams, stored in a reusable arena or in buffers lent by the datapath.
 ///
-/// The memory grows on demand and never shrinks. Its size is a few times the bytes received between
-/// two calls of `clear`, plus the space for one more system call. Only pages that contained
-/// datagrams are resident.
+/// The arena never shrinks. It grows to a few times the size of the largest batch, plus space for
+/// one more system call, but only pages that have held datagrams are resident.
 #[derive(Debug, Default)]
 pub struct ReceiveBatch {
     arena: Vec<u8>,
     used: usize,
     datagrams: Vec<Slot>,
     lent: Vec<Box<dyn Buffer>>,
-    /// Time of the last read from a socket: (monotonic time, µs since the Unix epoch). `None`
-    /// unless the datapath has read the clocks for its own needs.
-    read_at: Option<(Instant, u64)>,
+    /// Clock readings from the last socket read, if the datapath took any.
+    read_at: Option<ReadTime>,
+}
+
+/// Simultaneous readings of the monotonic and wall clocks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReadTime {
+    pub(crate) now: Instant,
+    pub(crate) unix_micros: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -59,32 +62,33 @@ struct Slot {
     socket: SocketId,
     from: Address,
     arrived: Option<Instant>,
-    /// Index of the buffer, lent by the datapath, that holds this datagram's bytes. `None` if they
-    /// are in the batch's own buffer, `arena`.
+    /// Index into `ReceiveBatch::lent`, or `None` if the bytes are in the arena.
     lent: Option<u32>,
     start: usize,
     len: usize,
 }
 
 impl ReceiveBatch {
-    /// Creates an empty batch. It allocates memory on first use.
+    /// Creates an empty batch without allocating.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Removes the datagrams, gives borrowed buffers back to the datapath, and keeps the batch's
-    /// own memory.
+    /// Removes all datagrams and returns lent buffers to the datapath.
     #[inline]
     pub fn clear(&mut self) {
         if !self.lent.is_empty() {
             self.give_back();
         }
         self.datagrams.clear();
-        (self.used, self.read_at) = (0, None);
+        self.used = 0;
+        self.read_at = None;
     }
 
     fn give_back(&mut self) {
-        self.lent.drain(..).for_each(Buffer::give_back);
+        for buffer in self.lent.drain(..) {
+            buffer.give_back();
+        }
     }
 
     /// Returns the number of datagrams.
@@ -97,40 +101,41 @@ impl ReceiveBatch {
         self.datagrams.is_empty()
     }
 
-    /// Returns the time at which the last datagrams were read, if the datapath has noted it. That
-    /// saves the caller a look at the clock.
+    /// Returns the time of the last read, if recorded, which saves the caller a clock read.
     pub fn read_at(&self) -> Option<Instant> {
-        self.read_at.map(|(now, _)| now)
+        self.read_at.map(|time| time.now)
     }
 
-    /// Returns the time at which the last datagrams were read, in µs since the Unix epoch, if the
-    /// datapath has noted it.
-    pub(crate) fn time_of_day(&self) -> Option<u64> {
-        self.read_at.map(|(_, time_of_day)| time_of_day)
+    /// Like [`Self::read_at`], in µs since the Unix epoch.
+    pub(crate) fn read_at_unix_micros(&self) -> Option<u64> {
+        self.read_at.map(|time| time.unix_micros)
     }
 
     #[cfg(target_os = "linux")]
-    pub(crate) fn set_read_at(&mut self, now: Instant, time_of_day: u64) {
-        self.read_at = Some((now, time_of_day));
+    pub(crate) fn set_read_at(&mut self, time: ReadTime) {
+        self.read_at = Some(time);
     }
 
-    /// Returns the datagrams in the order in which they were received.
+    /// Iterates over the datagrams in arrival order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = Received<'_>> {
-        self.datagrams.iter().map(|slot| Received {
-            socket: slot.socket,
-            from: slot.from,
-            arrived: slot.arrived,
-            bytes: &slot
-                .lent
-                .map_or(&self.arena[..], |index| self.lent[index as usize].bytes())
-                [slot.start..slot.start + slot.len],
+        self.datagrams.iter().map(|slot| {
+            let memory = match slot.lent {
+                Some(index) => self.lent[index as usize].bytes(),
+                None => &self.arena[..],
+            };
+            Received {
+                socket: slot.socket,
+                from: slot.from,
+                arrived: slot.arrived,
+                bytes: &memory[slot.start..slot.start + slot.len],
+            }
         })
     }
 
-    /// Appends a datagram without copying it. `arrived` is as in [`Received`].
+    /// Appends a datagram without copying it.
     ///
-    /// The buffer is [given back](Buffer::give_back) when the batch is cleared or dropped. Callers
-    /// clear the batch before they wait, and copy the bytes that they need for longer.
+    /// The buffer is [given back](Buffer::give_back) when the batch is cleared or dropped, so clear
+    /// the batch before waiting.
     pub fn lend(
         &mut self,
         socket: SocketId,
@@ -151,7 +156,7 @@ impl ReceiveBatch {
         });
     }
 
-    /// Appends a copy of a datagram whose time of arrival is unknown.
+    /// Appends a copy of a datagram with no arrival time.
     pub fn push(&mut self, socket: SocketId, from: Address, bytes: &[u8]) {
         self.push_received(Received {
             socket,
@@ -162,23 +167,21 @@ impl ReceiveBatch {
     }
 
     /// Appends a copy of a datagram.
-    pub fn push_received(
-        &mut self,
-        Received {
+    pub fn push_received(&mut self, received: Received<'_>) {
+        let Received {
             socket,
             from,
             arrived,
             bytes,
-        }: Received<'_>,
-    ) {
+        } = received;
         let start = self.used;
         self.spare(bytes.len())[..bytes.len()].copy_from_slice(bytes);
         self.used += bytes.len();
         self.record(socket, from, arrived, start..self.used);
     }
 
-    /// Calls `open` on each datagram from position `first` on. `open` may change the datagram's
-    /// bytes, and returns the byte range to keep, or `None` to remove the datagram from the batch.
+    /// Calls `open` on each datagram from index `first` on. It may modify the bytes, and returns
+    /// the range to keep, or `None` to drop the datagram.
     #[doc(hidden)]
     pub fn filter(
         &mut self,
@@ -186,16 +189,14 @@ impl ReceiveBatch {
         mut open: impl FnMut(SocketId, Address, &mut [u8]) -> Option<Range<usize>>,
     ) {
         let mut kept = first;
-        for number in first..self.datagrams.len() {
-            let slot = self.datagrams[number];
-            let memory = slot.lent.map_or(&mut self.arena[..], |index| {
-                self.lent[index as usize].bytes_mut()
-            });
-            let Some(range) = open(
-                slot.socket,
-                slot.from,
-                &mut memory[slot.start..][..slot.len],
-            ) else {
+        for position in first..self.datagrams.len() {
+            let slot = self.datagrams[position];
+            let memory = match slot.lent {
+                Some(index) => self.lent[index as usize].bytes_mut(),
+                None => &mut self.arena[..],
+            };
+            let datagram = &mut memory[slot.start..][..slot.len];
+            let Some(range) = open(slot.socket, slot.from, datagram) else {
                 continue;
             };
             assert!(
@@ -212,18 +213,16 @@ impl ReceiveBatch {
         self.datagrams.truncate(kept);
     }
 
-    /// Returns the offset at which the unused part of this batch's receive buffer begins.
     pub(crate) fn used(&self) -> usize {
         self.used
     }
 
-    /// Returns the free memory, which has at least `bytes` bytes.
+    /// Returns the arena's unused tail, grown to at least `bytes`.
     #[inline]
     pub(crate) fn spare(&mut self, bytes: usize) -> &mut [u8] {
         let wanted = self.used + bytes;
         if self.arena.len() < wanted {
-            // A new zeroed allocation is used instead of `resize`, which would write to every page
-            // and so make it resident.
+            // Not `resize`, which would touch every page and make it resident.
             let mut arena = vec![0; wanted.max(self.arena.len() * 2)];
             arena[..self.used].copy_from_slice(&self.arena[..self.used]);
             self.arena = arena;
@@ -231,18 +230,17 @@ impl ReceiveBatch {
         &mut self.arena[self.used..]
     }
 
-    /// Marks the `len` bytes received at offset `start` as used, and returns their final offset.
-    /// `start` must not be less than [`Self::used`].
+    /// Claims `len` bytes received at arena offset `start`, and returns their final offset.
     ///
-    /// Receive calls need large buffers, but most datagrams are short. So a short datagram is moved
-    /// to directly after the previous one. That wastes no space, and lets the next system call
-    /// reuse memory that is still in the CPU cache.
+    /// Receive buffers are large but most datagrams are small, so we compact small ones. That saves
+    /// space and lets the next system call reuse cached memory.
     pub(crate) fn keep(&mut self, start: usize, len: usize) -> usize {
         assert!(
             self.used <= start,
             "free memory starts after the last datagram"
         );
-        let at = if len <= MOVED_MAX { self.used } else { start };
+
+        let at = if len <= COMPACT_MAX { self.used } else { start };
         if at != start {
             self.arena.copy_within(start..start + len, at);
         }
@@ -250,7 +248,7 @@ impl ReceiveBatch {
         at
     }
 
-    /// Adds a datagram whose bytes are already in the batch's memory, at the offsets `place`.
+    /// Adds a datagram that is already in the arena, at `place`.
     pub(crate) fn record(
         &mut self,
         socket: SocketId,
@@ -275,19 +273,18 @@ impl Drop for ReceiveBatch {
     }
 }
 
-/// Received datagrams of up to this many bytes are packed together in the receive buffer: `keep`
-/// moves each one directly behind the previous one. Longer datagrams stay where they are. They fill
-/// their memory pages anyway, so moving them would cost more than it saves.
-const MOVED_MAX: usize = 4096;
+/// The largest datagram that `keep` compacts. Larger ones fill their pages anyway, so moving them
+/// isn't worth the copy.
+const COMPACT_MAX: usize = 4096;
 
 /// One datagram in a [`TransmitBatch`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Outgoing {
-    /// Socket that sends it.
+    /// The sending socket.
     pub socket: SocketId,
-    /// Address of the receiver.
+    /// The receiver's address.
     pub to: Address,
-    /// The UDP payload. A datapath may keep it until its hardware has read it.
+    /// The UDP payload, which a datapath may hold until the hardware has read it.
     pub packet: Bytes,
 }
 
@@ -309,7 +306,7 @@ impl TransmitBatch {
         self.datagrams.push(Outgoing { socket, to, packet });
     }
 
-    /// Appends one datagram for each receiver, all with the same payload.
+    /// Appends the same payload once for each receiver.
     pub fn push_many(&mut self, socket: SocketId, to: &[Address], packet: Bytes) {
         if let Some((&last, others)) = to.split_last() {
             for &to in others {
@@ -334,18 +331,17 @@ impl TransmitBatch {
         self.datagrams.clear();
     }
 
-    /// Removes all datagrams, and returns them in the order in which they were added.
+    /// Removes and returns all datagrams, in order.
     pub fn drain(&mut self) -> impl Iterator<Item = Outgoing> {
         self.datagrams.drain(..)
     }
 
-    /// Calls `keep` on each datagram in order, and removes those for which it returns `false`.
+    /// Retains only the datagrams for which `keep` returns `true`, visiting them in order.
     pub fn retain(&mut self, keep: impl FnMut(&Outgoing) -> bool) {
         self.datagrams.retain(keep);
     }
 
-    /// Fills in the header fields of responses that depend on the time of sending, `now`, and on
-    /// the server's `load`; see [`r2p2::wire::stamp`].
+    /// Fills in the send-time fields of responses; see [`r2p2::wire::stamp`].
     #[doc(hidden)]
     pub fn stamp(&mut self, now: Instant, load: Mark) {
         for Outgoing { packet, .. } in &mut self.datagrams {
@@ -353,12 +349,11 @@ impl TransmitBatch {
         }
     }
 
-    /// Returns the datagrams for modification.
     pub(crate) fn datagrams_mut(&mut self) -> &mut Vec<Outgoing> {
         &mut self.datagrams
     }
 
-    /// Returns the datagrams in the order in which they were added.
+    /// Returns the datagrams in order.
     pub fn datagrams(&self) -> &[Outgoing] {
         &self.datagrams
     }
@@ -407,6 +402,7 @@ mod tests {
         for i in 0..4 {
             batch.push(A, address(i), &[i as u8; 10]);
         }
+
         batch.filter(1, |_, from, bytes| {
             bytes[3] = 99;
             (from != address(2)).then_some(3..5)
@@ -419,20 +415,21 @@ mod tests {
     fn short_datagrams_are_moved_together_and_long_ones_stay() {
         let mut batch = ReceiveBatch::new();
         batch.push(A, address(1), b"one");
-        for (i, len) in [(2, MOVED_MAX), (3, MOVED_MAX + 1), (4, 0), (5, 2)] {
+        for (i, len) in [(2, COMPACT_MAX), (3, COMPACT_MAX + 1), (4, 0), (5, 2)] {
             let start = batch.used() + 100;
             batch.spare(100 + len)[100..100 + len].fill(i);
             let at = batch.keep(start, len);
-            assert_eq!(at == start, len > MOVED_MAX, "{len}");
+            assert_eq!(at == start, len > COMPACT_MAX, "{len}");
             assert_eq!(batch.used(), at + len);
             batch.record(B, address(i.into()), None, at..at + len);
         }
+
         batch.push(A, address(6), b"six");
         let contents: Vec<&[u8]> = batch.iter().map(|received| received.bytes).collect();
         let expected = [
             &b"one"[..],
-            &[2; MOVED_MAX],
-            &[3; MOVED_MAX + 1],
+            &[2; COMPACT_MAX],
+            &[3; COMPACT_MAX + 1],
             &[],
             &[5; 2],
             b"six",
@@ -455,12 +452,14 @@ mod tests {
                 self.1.send(self.0).expect("the pool exists");
             }
         }
+
         let (pool, returned) = mpsc::channel();
         let mut batch = ReceiveBatch::new();
         batch.lend(A, address(1), None, Box::new(Frame([1; 4], pool.clone())));
         batch.push(A, address(2), &[2; 4]);
         batch.lend(A, address(3), None, Box::new(Frame([3; 4], pool.clone())));
         batch.lend(A, address(4), None, Box::new(Frame([4; 4], pool.clone())));
+
         batch.filter(0, |_, from, bytes| {
             bytes[1] = 9;
             (from != address(3)).then_some(1..3)
@@ -472,6 +471,7 @@ mod tests {
                 .eq([[9, 1], [9, 2], [9, 4]])
         );
         assert_eq!(returned.try_recv().ok(), None);
+
         batch.clear();
         batch.lend(A, address(5), None, Box::new(Frame([5; 4], pool)));
         drop(batch);
@@ -489,6 +489,7 @@ mod tests {
         batch.push_many(B, &[], Bytes::from_static(b"nobody"));
         batch.push_many(B, &[address(2), address(3)], Bytes::from_static(b"b"));
         batch.push(A, address(4), Bytes::from_static(b"c"));
+
         let expected =
             [(A, 1, b"a"), (B, 2, b"b"), (B, 3, b"b"), (A, 4, b"c")].map(|(socket, to, packet)| {
                 Outgoing {

@@ -1,15 +1,14 @@
-//! The interface between the protocol and the hardware: [`Datapath`] and all that it uses.
+//! The interface between the protocol and the network.
 //!
-//! A datapath serves a fixed set of sockets for one thread. It gets them as a [`Setup`], moves
-//! batches of datagrams, and lets the thread sleep. Its callers are nodes, clients and network
-//! roles. It does not interpret datagrams, and may lose any of them.
+//! A [`Datapath`] serves a fixed set of sockets for one thread. It moves opaque datagrams in
+//! batches, and may lose any of them.
 //!
-//! These invariants hold for every datapath, and the conformance suite checks them:
+//! The conformance suite checks these invariants:
 //!
-//! - Datagrams from one socket to one receiver leave in their order.
-//! - Only `wait` blocks, and `transmit` for about a millisecond.
-//! - No wake-up is lost, and no wait reports its deadline early.
-//! - Every queue has a limit.
+//! - Datagrams from one socket to one receiver are sent in order.
+//! - Only `wait` blocks, apart from about a millisecond in `transmit`.
+//! - No wake-up is lost, and no deadline is reported early.
+//! - Every queue is bounded.
 
 mod batches;
 mod setup;
@@ -18,12 +17,13 @@ mod waker;
 use std::fmt::Debug;
 use std::io;
 use std::net::IpAddr;
-use std::ops::AddAssign;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
 use r2p2::{Address, Instant};
 
+#[cfg(target_os = "linux")]
+pub(crate) use batches::ReadTime;
 pub use batches::{Buffer, Outgoing, ReceiveBatch, Received, TransmitBatch};
 pub use setup::{Setup, SetupError, SocketOptions};
 pub use waker::Waker;
@@ -34,23 +34,19 @@ pub const DATAGRAM_MAX: usize = 65_507;
 
 /// Batched, non-blocking I/O on a fixed set of sockets.
 ///
-/// A driver loop calls `receive` for every socket, passes the datagrams on, and calls `transmit`
-/// with the results. If no work is left, it calls `wait` with the next deadline. `wait` is
-/// level-triggered: it returns immediately while any socket is readable. Therefore the loop must
-/// read every socket, or it spins.
+/// A driver loop calls `receive` on every socket, `transmit`s the results, and `wait`s when idle.
+/// `wait` is level-triggered, so a loop that leaves a socket unread will spin.
 ///
-/// Every method may panic if a [`SocketId`] does not belong to this datapath.
+/// Any method may panic on a [`SocketId`] from another datapath.
 pub trait Datapath: Debug + Send {
-    /// Appends datagrams that wait on `socket` to `batch`, without blocking. Stops after `budget`
-    /// datagrams or when none are left. If several datagrams arrive in one buffer, all of them are
-    /// taken, so the result may exceed `budget`.
+    /// Appends up to `budget` datagrams from `socket` to `batch`, without blocking. Coalesced
+    /// datagrams are always read together, which may exceed `budget`.
     ///
-    /// Returns the number of datagrams taken from the socket. If it is less than `budget`, the
-    /// socket is empty. Datagrams longer than the socket's `datagram_max` are taken and counted,
-    /// but are not in `batch`.
+    /// Returns how many were read; fewer than `budget` means the socket is drained. Datagrams
+    /// larger than `datagram_max` count towards the result but are discarded.
     ///
     /// # Errors
-    /// If the socket is no longer usable. A node then stops.
+    /// Fails if the socket is no longer usable, which stops a node.
     fn receive(
         &mut self,
         socket: SocketId,
@@ -58,73 +54,64 @@ pub trait Datapath: Debug + Send {
         batch: &mut ReceiveBatch,
     ) -> io::Result<usize>;
 
-    /// Sends every datagram of `batch` and leaves it empty. Datagrams to the same receiver keep
-    /// their order.
+    /// Sends and drains `batch`, preserving order per receiver.
     ///
-    /// Delivery is not guaranteed. If a datagram cannot be sent (send buffer full for too long, no
-    /// route, port closed), it is counted, and the remaining datagrams are still sent.
+    /// Datagrams that can't be sent (full buffer, no route, closed port) are counted and skipped.
     ///
     /// # Errors
-    /// If a socket is no longer usable. The batch is empty in this case too.
+    /// Fails if a socket is no longer usable. The batch is still drained.
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()>;
 
-    /// Blocks until a socket is readable, another thread uses the waker, or `deadline` has passed
-    /// on the [clock](Setup::clock). Without a deadline it may block forever. With a past deadline
-    /// it only looks for datagrams and wake-ups.
+    /// Blocks until a socket is readable, the waker is used, or `deadline` passes on the
+    /// [clock](Setup::clock). A deadline in the past just polls.
     ///
-    /// It may also return early, for instance after a signal handler ran. The result is then
-    /// [`Wake::Woken`].
+    /// May return [`Wake::Woken`] spuriously, for example after a signal.
     ///
     /// # Errors
-    /// If the system cannot wait for the sockets.
+    /// Fails if polling the sockets does.
     fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake>;
 
-    /// Returns a handle with which other threads end a [`wait`](Self::wait).
+    /// Returns a handle that interrupts [`wait`](Self::wait) from other threads.
     fn waker(&self) -> Waker;
 
-    /// Returns a handle with which other threads transmit on the same sockets.
+    /// Returns a handle for transmitting from other threads.
     fn sender(&self) -> Arc<dyn Sender>;
 
-    /// Returns the address to which a socket is bound.
+    /// Returns the address a socket is bound to.
     fn local_address(&self, socket: SocketId) -> Address;
 
-    /// Returns the counters of one socket, including what its senders have transmitted.
+    /// Returns a socket's counters, including traffic from [`Sender`]s.
     fn counters(&self, socket: SocketId) -> SocketCounters;
 
-    /// Returns whether [`SocketCounters::datagrams_dropped_kernel`] is measured: the datagrams for
-    /// which a receive queue had no room.
+    /// Returns whether [`SocketCounters::datagrams_dropped_kernel`] is measured.
     fn counts_drops(&self) -> bool {
         true
     }
 
-    /// Returns whether the socket may be readable. It is `false` only if the last wait found the
-    /// socket empty. A caller that waits before every iteration of its loop can skip such sockets.
+    /// Returns `false` only if the last wait found the socket empty, so that a loop that waits on
+    /// every iteration can skip it.
     fn readable(&self, _socket: SocketId) -> bool {
         true
     }
 
-    /// Marks a socket as deferred, or clears that mark. Datagrams that arrive on a deferred socket
-    /// need not wake `wait`, and may stay unread until another event does. An implementation that
-    /// supports this saves wake-ups, and must report a deferred socket as
-    /// [`readable`](Self::readable).
+    /// Sets whether datagrams on a socket may stay unread until something else ends the wait, which
+    /// saves wake-ups. Deferred sockets must be reported as [`readable`](Self::readable).
     fn defer(&mut self, _socket: SocketId, _deferred: bool) {}
 
-    /// Returns a file descriptor that becomes readable whenever a datagram arrives at the empty
-    /// socket, also if nothing calls `wait`. Only clients in another event loop need it, such as
-    /// those for tokio.
+    /// Returns a descriptor for external event loops such as tokio's. It becomes readable when a
+    /// datagram arrives on the empty socket, even if `wait` is never called.
     fn descriptor(&self, _socket: SocketId) -> Option<BorrowedFd<'_>> {
         None
     }
 
-    /// Returns a sentence of advice for the operator if the machine should be configured
-    /// differently. Nodes, gateways, routers and aggregators log it when they start.
+    /// Returns tuning advice for the operator, if any, to be logged at startup.
     fn advice(&self) -> Option<String> {
         None
     }
 }
 
 impl dyn Datapath {
-    /// Returns the names and values of those counters of a socket that this datapath measures.
+    /// Returns the socket counters that this datapath measures, by name.
     pub fn measured(&self, socket: SocketId) -> impl Iterator<Item = (&'static str, u64)> + use<> {
         let counts_drops = self.counts_drops();
         self.counters(socket)
@@ -133,111 +120,80 @@ impl dyn Datapath {
     }
 }
 
-/// Transmits on the sockets of a [`Datapath`] from any thread. The apply thread of a node answers
-/// clients with it. It may outlive its datapath.
+/// Transmits on a [`Datapath`]'s sockets from any thread. May outlive the datapath.
 pub trait Sender: Debug + Send + Sync {
-    /// Does the same as [`Datapath::transmit`].
+    /// Like [`Datapath::transmit`].
     ///
     /// # Errors
-    /// If a socket is no longer usable.
+    /// Fails if a socket is no longer usable.
     fn transmit(&self, batch: &mut TransmitBatch) -> io::Result<()>;
 
-    /// Sets the source address of all later datagrams of a socket that is bound to all addresses.
-    /// `source` is an address of this host, and applies to receivers of its IP family. With `None`,
-    /// the routing table decides.
+    /// Sets the source address that a wildcard-bound socket uses for receivers in the same IP
+    /// family. It must be local; `None` leaves the choice to the routing table.
     ///
-    /// Nodes, and the firewalls of clients, accept datagrams only from the advertised address.
+    /// Nodes and client firewalls only accept datagrams from the advertised address.
     fn set_source(&self, socket: SocketId, source: Option<IpAddr>);
 
-    /// Sets the DSCP (RFC 2474) of all later datagrams of a socket, from 0 to 63. It is 0 at first.
-    /// Nodes mark heartbeats and votes with it.
+    /// Sets a socket's DSCP (RFC 2474), from 0 (the default) to 63. Nodes use it for heartbeats and
+    /// votes.
     ///
     /// # Errors
-    /// If the datapath cannot mark datagrams. They are then sent without a mark.
+    /// Fails if unsupported, in which case datagrams are sent unmarked.
     fn set_dscp(&self, _socket: SocketId, _dscp: u8) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 }
 
-/// Index of a socket in a datapath, in the order of creation.
+/// A socket's index in its datapath, in creation order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SocketId(pub usize);
 
-/// Reason why [`Datapath::wait`] returned.
+/// Why [`Datapath::wait`] returned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wake {
-    /// At least one socket is readable, and no wake-up was consumed.
+    /// A socket is readable, and no wake-up was consumed.
     Readable,
-    /// Another thread used the waker, or the wait ended early, for instance after a signal. Sockets
-    /// may be readable too, which the next `wait` reports.
+    /// The waker was used, or the wake-up was spurious. The next `wait` reports any readable
+    /// sockets.
     Woken,
-    /// The deadline has passed and no event has occurred.
+    /// The deadline passed.
     Deadline,
 }
 
 r2p2::counters! {
-    /// Counters of one socket, in datagrams unless stated otherwise.
-    pub struct SocketCounters;
+    /// Per-socket counters.
+    pub struct SocketCounters: AddAssign;
 
     /// Datagrams delivered to the caller.
     received_datagrams,
     /// Bytes of UDP payload delivered to the caller.
     received_bytes,
-    /// Buffers received from the kernel. Several datagrams that the kernel has coalesced arrive in
-    /// one buffer.
+    /// Buffers received from the kernel. Coalesced datagrams share one buffer.
     received_buffers,
-    /// The part of `received_datagrams` that came from a kernel-bypass ring. The rest came from the
-    /// socket.
+    /// The part of `received_datagrams` that came from a kernel-bypass ring rather than the socket.
     ring_received_datagrams,
-    /// Datagrams not delivered because they were larger than the socket's `datagram_max`.
+    /// Datagrams dropped for exceeding the socket's `datagram_max`.
     datagrams_dropped_too_long,
-    /// Datagrams that the kernel dropped because the receive buffer was full or the checksum was
-    /// wrong. Several datagrams that the kernel had coalesced into one buffer count once, so the
-    /// true number may be higher.
+    /// Datagrams dropped by the kernel because of a full receive buffer or a bad checksum.
+    /// Coalesced datagrams count once, so the true number may be higher.
     datagrams_dropped_kernel,
-    /// Errors reported by the kernel on receiving. Most of them concern datagrams sent earlier.
+    /// Errors reported by the kernel on receive, mostly about datagrams sent earlier.
     receive_errors,
     /// Datagrams passed to the kernel.
     transmitted_datagrams,
     /// Bytes of UDP payload passed to the kernel.
     transmitted_bytes,
-    /// Buffers passed to the kernel. Several datagrams that the kernel splits itself (segmentation
-    /// offload) count as one buffer.
+    /// Buffers passed to the kernel. Datagrams sent with segmentation offload share one buffer.
     transmitted_buffers,
-    /// The part of `transmitted_datagrams` that went into a kernel-bypass ring. The rest used the
+    /// The part of `transmitted_datagrams` that went to a kernel-bypass ring rather than the
     /// socket.
     ring_transmitted_datagrams,
-    /// Runs (several datagrams in one buffer, for UDP segmentation offload) that the kernel
-    /// refused. Their datagrams were sent one by one.
+    /// Runs (datagrams batched for segmentation offload) that the kernel rejected and that were
+    /// sent one by one instead.
     runs_split,
-    /// Datagrams not sent because the send buffer stayed full.
+    /// Datagrams dropped because the send buffer stayed full.
     datagrams_dropped_send_buffer_full,
-    /// Errors reported by the kernel on sending, such as no route, port closed, or datagram too
-    /// large.
+    /// Errors reported by the kernel on send, such as no route, a closed port or an oversized
+    /// datagram.
     transmit_errors,
-}
-
-impl AddAssign for SocketCounters {
-    fn add_assign(&mut self, other: Self) {
-        *self = Self {
-            received_datagrams: self.received_datagrams + other.received_datagrams,
-            received_bytes: self.received_bytes + other.received_bytes,
-            received_buffers: self.received_buffers + other.received_buffers,
-            ring_received_datagrams: self.ring_received_datagrams + other.ring_received_datagrams,
-            datagrams_dropped_too_long: self.datagrams_dropped_too_long
-                + other.datagrams_dropped_too_long,
-            datagrams_dropped_kernel: self.datagrams_dropped_kernel
-                + other.datagrams_dropped_kernel,
-            receive_errors: self.receive_errors + other.receive_errors,
-            transmitted_datagrams: self.transmitted_datagrams + other.transmitted_datagrams,
-            transmitted_bytes: self.transmitted_bytes + other.transmitted_bytes,
-            transmitted_buffers: self.transmitted_buffers + other.transmitted_buffers,
-            ring_transmitted_datagrams: self.ring_transmitted_datagrams
-                + other.ring_transmitted_datagrams,
-            runs_split: self.runs_split + other.runs_split,
-            datagrams_dropped_send_buffer_full: self.datagrams_dropped_send_buffer_full
-                + other.datagrams_dropped_send_buffer_full,
-            transmit_errors: self.transmit_errors + other.transmit_errors,
-        };
-    }
 }

@@ -1,4 +1,4 @@
-//! The description from which a datapath is created.
+//! Datapath configuration.
 
 use std::io;
 use std::net::UdpSocket;
@@ -7,13 +7,13 @@ use std::time::Duration;
 use super::{DATAGRAM_MAX, SocketId};
 use crate::{Clock, UnknownDatapath};
 
-/// All that a [`Provider`](crate::Provider) needs to open a datapath for one thread.
+/// Everything a [`Provider`](crate::Provider) needs to open a datapath.
 ///
-/// The sockets are kernel sockets, bound and ready. A socket that is bound to a multicast address
-/// has joined that group. A socket with port 0 is only a placeholder, and receives nothing.
+/// The sockets are already bound, and have joined their multicast groups. A socket with port 0 is a
+/// placeholder that receives nothing.
 ///
-/// A datapath that bypasses the kernel reads the addresses of the sockets and keeps them open. They
-/// then reserve its ports, and the kernel announces its multicast groups to the switches.
+/// Kernel-bypass datapaths keep the sockets open too, to reserve their ports and keep the kernel
+/// announcing their groups to switches.
 #[derive(Debug)]
 pub struct Setup {
     clock: Clock,
@@ -22,8 +22,7 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Creates the description of a datapath, with no sockets yet. By default, a wait busy-polls
-    /// for at most 20 µs before it blocks.
+    /// Creates a setup with no sockets and a [`spin`](Self::spin) time of 20 µs.
     pub fn new(clock: Clock) -> Self {
         Self {
             clock,
@@ -32,56 +31,54 @@ impl Setup {
         }
     }
 
-    /// Adds a bound socket. Multicast membership, interface, TTL and loop-back must be set before.
+    /// Adds a bound socket, whose multicast options must already be set.
     pub fn add_socket(&mut self, socket: UdpSocket, options: SocketOptions) -> SocketId {
         self.sockets.push((socket, options));
         SocketId(self.sockets.len() - 1)
     }
 
-    /// Sets the value of [`spin`](Self::spin).
+    /// Sets the [`spin`](Self::spin) time.
     pub fn set_spin(&mut self, spin: Duration) {
         self.spin = spin;
     }
 
-    /// Returns the clock of all deadlines and times of arrival.
+    /// Returns the clock used for deadlines and arrival times.
     pub fn clock(&self) -> Clock {
         self.clock
     }
 
-    /// Returns the longest time for which a wait should poll before it blocks. Polling avoids the
-    /// microseconds that a blocked thread needs to wake up, but occupies a core. A datapath may
-    /// ignore this hint.
+    /// Returns a hint for how long a wait should busy-poll before blocking, trading CPU time for a
+    /// few microseconds of wake-up latency.
     pub fn spin(&self) -> Duration {
         self.spin
     }
 
-    /// Returns the sockets. The position of each is its [`SocketId`].
+    /// Returns the sockets, indexed by [`SocketId`].
     pub fn into_sockets(self) -> Vec<(UdpSocket, SocketOptions)> {
         self.sockets
     }
 
     pub(crate) fn validate(&self) -> Result<(), SetupError> {
-        let mut lengths = self.sockets.iter().map(|(_, options)| options.datagram_max);
-        lengths
-            .find(|len| !(1..=DATAGRAM_MAX).contains(len))
-            .map_or(Ok(()), |len| Err(SetupError::DatagramMax(len)))
+        for (_, options) in &self.sockets {
+            if !(1..=DATAGRAM_MAX).contains(&options.datagram_max) {
+                return Err(SetupError::DatagramMax(options.datagram_max));
+            }
+        }
+        Ok(())
     }
 }
 
-/// Options of a socket.
+/// Per-socket options.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SocketOptions {
-    /// Length limit of received datagrams in bytes, from 1 to [`DATAGRAM_MAX`]. Longer ones are
-    /// counted and not delivered. The default suffices for a full Ethernet frame.
-    /// Internal sockets on loopback use [`DATAGRAM_MAX`].
+    /// Largest datagram to accept, from 1 to [`DATAGRAM_MAX`] bytes. Larger ones are counted and
+    /// dropped. The default fits an Ethernet frame.
     pub datagram_max: usize,
-    /// Bytes of memory for datagrams that have arrived but were not read. For each datagram the
-    /// kernel needs a few hundred bytes in addition to the payload.
+    /// Receive buffer size in bytes. The kernel adds a few hundred bytes of overhead per datagram.
     pub receive_buffer: usize,
-    /// Bytes of memory for datagrams that have not been sent yet.
+    /// Send buffer size in bytes.
     pub send_buffer: usize,
-    /// Whether the datapath may send several datagrams to one receiver as one buffer, and accept
-    /// such buffers. The receiver gets the same datagrams either way.
+    /// Whether to use segmentation and receive offload, which is transparent to the peer.
     pub runs: bool,
 }
 
@@ -96,48 +93,47 @@ impl Default for SocketOptions {
     }
 }
 
-/// Reason why a datapath cannot be opened.
+/// An error opening a datapath.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SetupError {
-    /// The program has no datapath of this name.
+    /// This build has no datapath with that name.
     #[error(transparent)]
     Unknown(#[from] UnknownDatapath),
-    /// The system refuses a call that the datapath `linux` needs.
+    /// A system call needed by the `linux` datapath is forbidden.
     #[error(
-        "this system does not permit the call {0}, which datapath = \"linux\" needs; permit it in \
-         the profile of the sandbox (seccomp), or set datapath = \"portable\""
+        "this system does not permit the call {0}, which datapath = \"linux\" needs; allow it in \
+         the sandbox's seccomp profile, or set datapath = \"portable\""
     )]
     Forbidden(&'static str),
-    /// The length limit is outside the range of UDP payloads.
+    /// [`SocketOptions::datagram_max`] is out of range.
     #[error("datagram_max is {0}; it must be from 1 to {DATAGRAM_MAX} bytes")]
     DatagramMax(usize),
-    /// A datapath that [bypasses the kernel](crate::Provider::bypassing) was opened without an
-    /// interface.
+    /// A [kernel-bypass](crate::Provider::bypassing) datapath was opened without an interface.
     #[error("the datapath `{0}` needs a network interface; call `Provider::attach` first")]
     NotAttached(&'static str),
-    /// A datapath cannot [attach](crate::Provider::attach) to a network interface.
+    /// [Attaching](crate::Provider::attach) to an interface failed.
     #[error("datapath = \"{datapath}\" cannot use the interface {interface}: {reason}")]
     Attach {
-        /// The name of the datapath.
+        /// The datapath's name.
         datapath: &'static str,
-        /// The name of the interface.
+        /// The interface's name.
         interface: String,
-        /// What has happened, and what to do.
+        /// The cause and a remedy.
         reason: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// A system call or a call of a driver failed.
+    /// A system or driver call failed.
     #[error("cannot {what}: {source}")]
     System {
         /// The action that failed, as a verb phrase.
         what: &'static str,
-        /// Error of the system.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
 impl SetupError {
-    /// Returns a function for `map_err` that names the action which has failed, as a verb phrase.
+    /// Returns a `map_err` adapter that builds [`Self::System`].
     pub fn system(what: &'static str) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::System { what, source }
     }

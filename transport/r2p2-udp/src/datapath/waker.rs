@@ -1,4 +1,4 @@
-//! Waking the network thread from another thread.
+//! Cross-thread wake-ups.
 
 use std::fmt;
 use std::os::fd::BorrowedFd;
@@ -9,18 +9,18 @@ use loom::sync::atomic::{AtomicU8, Ordering};
 #[cfg(not(all(loom, test)))]
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// Handle for ending the [`wait`](super::Datapath::wait) of a datapath from any thread.
+/// Interrupts a datapath's [`wait`](super::Datapath::wait) from any thread.
 ///
-/// First put the work for the waiting thread into a queue, then call [`wake`](Self::wake). No
-/// wake-up is lost: if the thread is not waiting, its next wait returns immediately. Several
-/// wake-ups may end a single wait.
+/// Queue the work first, then call [`wake`](Self::wake). Wake-ups may be coalesced but are never
+/// lost: if the thread isn't waiting, its next wait returns immediately.
 #[derive(Clone)]
 pub struct Waker(Arc<dyn Signal>);
 
 impl Waker {
-    /// Creates a waker that calls `wake`. The function must not block for long, and may be called
-    /// after its datapath is gone. Busy threads call it often, so it should make a system call only
-    /// if the other thread is blocked.
+    /// Creates a waker that calls `wake`, possibly after the datapath is gone.
+    ///
+    /// It's called often, so it must not block for long, and should only make a system call if the
+    /// other thread is asleep.
     pub fn new(wake: impl Fn() + Send + Sync + 'static) -> Self {
         Self(Arc::new(wake))
     }
@@ -29,14 +29,13 @@ impl Waker {
         Self(signal)
     }
 
-    /// Ends the current or the next wait of the thread.
+    /// Ends the current or next wait.
     pub fn wake(&self) {
         self.0.wake();
     }
 
-    /// Returns the only file descriptor that a wake-up uses, or `None` if a wake-up may use any
-    /// descriptor. A thread that closes its copies of all other descriptors must keep this one
-    /// open.
+    /// Returns the descriptor that must stay open for wake-ups to work, or `None` if they may use
+    /// any.
     pub fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         self.0.descriptor()
     }
@@ -48,7 +47,6 @@ impl fmt::Debug for Waker {
     }
 }
 
-/// The part of a [`Waker`] that depends on the datapath.
 pub(crate) trait Signal: Send + Sync {
     fn wake(&self);
 
@@ -63,12 +61,7 @@ impl<F: Fn() + Send + Sync> Signal for F {
     }
 }
 
-/// State shared by a waiting thread and the threads that wake it.
-///
-/// - `AWAKE`: no wake-up is pending.
-/// - `ASLEEP`: the waiter is blocked, so the next notifier must signal its kernel event (an
-///   eventfd, for example).
-/// - `NOTIFIED`: the waiter must check its queues.
+/// Lets notifiers skip the system call unless the waiter is blocked.
 #[derive(Debug)]
 pub(crate) struct WakeState(AtomicU8);
 
@@ -76,29 +69,26 @@ const AWAKE: u8 = 0;
 const ASLEEP: u8 = 1;
 const NOTIFIED: u8 = 2;
 
-// All operations modify the same atomic variable, so they have a total order. The notifier's
-// release and the waiter's acquire make everything visible that was queued before the notification.
+// All operations are on one atomic, so they're totally ordered. Release/acquire publishes
+// everything queued before a notification.
 impl WakeState {
     pub(crate) fn new() -> Self {
         Self(AtomicU8::new(AWAKE))
     }
 
-    /// Records a wake-up. Returns whether the waiter is asleep, in which case the caller must
-    /// signal the kernel event on which it blocks.
+    /// Records a wake-up. Returns `true` if the waiter is asleep, so the caller must signal its
+    /// kernel event.
     pub(crate) fn notify(&self) -> bool {
         self.0.swap(NOTIFIED, Ordering::AcqRel) == ASLEEP
     }
 
-    /// Records that the waiting thread is awake, and consumes any pending wake-up. Returns whether
-    /// a wake-up was pending.
+    /// Marks the waiter as awake, and returns whether that consumed a wake-up.
     pub(crate) fn take(&self) -> bool {
-        // The relaxed load avoids taking the cache line exclusively in every iteration of a
-        // spinning waiter.
+        // The relaxed load keeps a spinning waiter from taking the cache line exclusively.
         self.0.load(Ordering::Relaxed) != AWAKE && self.0.swap(AWAKE, Ordering::AcqRel) == NOTIFIED
     }
 
-    /// Announces that the thread is about to block, and returns `true` if it may. If a wake-up is
-    /// pending, consumes it and returns `false`.
+    /// Marks the waiter as asleep, or returns `false` after consuming a pending wake-up.
     pub(crate) fn fall_asleep(&self) -> bool {
         if self
             .0
@@ -107,8 +97,8 @@ impl WakeState {
         {
             return true;
         }
-        // This must be a swap and not a store, so that data queued between the two operations
-        // becomes visible.
+
+        // A swap rather than a store, to acquire anything queued since the failed exchange.
         self.0.swap(AWAKE, Ordering::AcqRel);
         false
     }
@@ -151,15 +141,13 @@ mod loom_tests {
 
     use super::WakeState;
 
-    /// Two threads queue an item with a relaxed write, which only the wake-up makes visible, and
-    /// wake the waiter. In every interleaving the waiter must find both items. If it missed a
-    /// wake-up, loom would report a deadlock.
+    /// Two threads each publish an item with a relaxed write and then notify. The waiter must see
+    /// both; loom would report a lost wake-up as a deadlock.
     #[test]
     fn loom_no_wake_up_is_lost() {
         loom::model(|| {
             let state = Arc::new(WakeState::new());
-            // Model of the kernel's event: a notifier sets it, and the sleeper waits for it and
-            // resets it.
+            // Stands in for the kernel event.
             let event = Arc::new((Mutex::new(false), Condvar::new()));
             let queues: Arc<[AtomicUsize; 2]> =
                 Arc::new([AtomicUsize::new(0), AtomicUsize::new(0)]);

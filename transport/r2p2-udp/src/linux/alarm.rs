@@ -1,71 +1,66 @@
-//! One timer for many short waits.
+//! One kernel timer shared by many short waits.
 //!
-//! A wait with a timeout starts a timer of the kernel and cancels it. For a near deadline both
-//! steps program the hardware, which takes microseconds in a virtual machine. A busy thread
-//! therefore sets an alarm that rings at its deadline or earlier, and waits without a timeout.
+//! A wait with a timeout starts and cancels a kernel timer. For a near deadline both reprogram the
+//! hardware, which takes microseconds in a VM. A busy thread instead leaves one timer armed, the
+//! *alarm*, and waits without a timeout.
 
 use std::time::Duration;
 
 use r2p2::Instant;
 
-/// Maximum time between the starts of two waits for which the thread still counts as busy.
+/// Maximum gap between the starts of two waits on a busy thread.
 const BUSY_GAP: Duration = Duration::from_micros(300);
-/// Number of consecutive waits, each within `BUSY_GAP` of the previous one, after which a thread
-/// counts as busy. A busy thread shares one kernel timer (the alarm) among its waits, instead of
-/// giving each a timeout. An idle thread does not, because the leftover timer would wake it after
-/// every operation.
+/// Consecutive close waits before we use the alarm. On an idle thread, the leftover timer would
+/// cause a wake-up after every operation.
 const BUSY_WAITS: u32 = 8;
 
-/// Decides how a thread's blocking wait is timed: with its own timeout, or with the alarm, one
-/// kernel timer that many successive waits share. This type does no I/O.
+/// Chooses between a timeout and the alarm for each wait.
 #[derive(Debug, Default)]
 pub(super) struct Alarm {
-    rings_at: Option<Instant>,
+    fires_at: Option<Instant>,
     last_wait: Instant,
     busy_waits: u32,
 }
 
-/// The way in which a wait ends at its deadline.
+/// How a wait's deadline is enforced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Limit {
-    /// The waiting system call gets its own timeout, instead of relying on the kernel timer that
-    /// many waits share.
     Timeout,
-    /// The caller must set the alarm, a kernel timer that many waits share, to this wait's
-    /// deadline.
+    /// The caller must set the alarm to the deadline.
     NewAlarm,
-    /// The kernel timer is already set to fire no later than the deadline, so the wait can reuse
-    /// it.
+    /// The alarm is already set to fire by the deadline.
     OldAlarm,
 }
 
 impl Alarm {
-    /// Decides how a wait ends at `deadline`: by its own timeout, or by the alarm, a kernel timer
-    /// that many waits share. `deadline` must be after `now`.
+    /// `deadline` must be after `now`.
     pub(super) fn plan(&mut self, now: Instant, deadline: Instant) -> Limit {
-        let is_soon = now.since(std::mem::replace(&mut self.last_wait, now)) <= BUSY_GAP;
+        let is_soon = now.since(self.last_wait) <= BUSY_GAP;
+        self.last_wait = now;
         self.busy_waits = if is_soon {
             self.busy_waits.saturating_add(1)
         } else {
             0
         };
-        // Moving an alarm that is about to ring costs less than waking for nothing.
-        let is_in_the_way = self
-            .rings_at
+
+        // Moving an alarm that's about to fire is cheaper than a spurious wake-up.
+        let is_imminent = self
+            .fires_at
             .is_some_and(|at| at <= now + BUSY_GAP && at < deadline);
-        if !is_in_the_way && self.rings_at.is_some_and(|at| at <= deadline) {
+        if !is_imminent && self.fires_at.is_some_and(|at| at <= deadline) {
             Limit::OldAlarm
-        } else if deadline > now + BUSY_GAP && (is_in_the_way || self.busy_waits >= BUSY_WAITS) {
-            self.rings_at = Some(deadline);
+        } else if deadline > now + BUSY_GAP && (is_imminent || self.busy_waits >= BUSY_WAITS) {
+            self.fires_at = Some(deadline);
             Limit::NewAlarm
         } else {
             Limit::Timeout
         }
     }
 
-    /// Notes that the alarm has rung, or could not be set.
+    /// Records that the alarm fired or couldn't be set.
     pub(super) fn clear(&mut self) {
-        (self.rings_at, self.busy_waits) = (None, 0);
+        self.fires_at = None;
+        self.busy_waits = 0;
     }
 }
 
@@ -93,7 +88,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_wait_outlasts_its_deadline(waits in prop::collection::vec((0..320_u64, 1..3000_u64), 0..200)) {
+        fn no_wait_outlasts_its_deadline(
+            waits in prop::collection::vec((0..320_u64, 1..3000_u64), 0..200),
+        ) {
             let mut alarm = Alarm::default();
             let mut now = 0;
             let mut set = 0;

@@ -1,5 +1,5 @@
-//! The datapath `linux`: UDP sockets with batched system calls. It adapts how long it spins before
-//! blocking, and counts every loss.
+//! The `linux` datapath: UDP sockets with batched system calls, adaptive spinning and drop
+//! accounting.
 
 mod alarm;
 mod poller;
@@ -20,14 +20,14 @@ use std::time::Duration;
 use r2p2::{Address, Instant};
 
 use self::poller::Poller;
-use self::runs::cut;
+use self::runs::segments;
 use self::sender::Sockets;
 use self::sleeper::Sleeper;
 use self::socket::LinuxSocket;
 use self::spin::Spin;
 use crate::datapath::{
-    Datapath, ReceiveBatch, Sender, Setup, SetupError, SocketCounters, SocketId, TransmitBatch,
-    Wake, Waker,
+    Datapath, ReadTime, ReceiveBatch, Sender, Setup, SetupError, SocketCounters, SocketId,
+    TransmitBatch, Wake, Waker,
 };
 use crate::losses::Losses;
 use crate::socket::{RECEIVE_ERRORS_MAX, is_forbidden};
@@ -35,54 +35,54 @@ use crate::{Clock, wall_time};
 
 pub(crate) use sys::forbidden_call;
 
-/// The `linux` datapath. Applications get it from a [`Provider`](crate::Provider).
+/// The `linux` datapath, normally opened through a [`Provider`](crate::Provider).
 ///
-/// The type is public for datapaths that put their own queues beside the sockets. They add the
-/// descriptors of those queues with [`watch`](Self::watch), and so share the code that waits.
+/// It's public so that other datapaths can reuse its wait loop, by [watching](Self::watch) their
+/// own queues.
 #[derive(Debug)]
 pub struct Linux {
     sockets: Arc<Sockets>,
     clock: Clock,
     sleeper: Sleeper,
-    /// Polls the file descriptors of all sockets first, then the descriptor with which other
-    /// threads wake this thread, and then the [watched](Self::watch) ones.
+    /// Polls the sockets, the waker and then the watched descriptors, indexed in that order.
     poller: Poller,
     spin: Spin,
-    heads: Vec<sys::Head>,
-    /// Number of buffers that the next `recvmmsg` call offers to the kernel, by socket.
-    places: Vec<usize>,
-    /// For each socket, the last time at which a read left it empty.
-    emptied: Vec<Instant>,
+    metas: Vec<sys::BufferMeta>,
+    /// Per socket, how many buffers to offer in the next `recvmmsg`.
+    buffer_counts: Vec<usize>,
+    /// Per socket, when a read last drained it.
+    drained_at: Vec<Instant>,
     losses: Losses,
 }
 
-/// Identifies a descriptor that was passed to [`Linux::watch`].
+/// A descriptor registered with [`Linux::watch`].
 #[derive(Clone, Copy, Debug)]
 pub struct Watched(usize);
 
-/// What [`Linux::wait_with`] does next.
+/// What [`Linux::wait_with`] should do next.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Peek {
-    /// Return without a system call. [`Datapath::readable`] then still shows the result of the last
-    /// poll.
+    /// Return without a system call, leaving [`Datapath::readable`] as of the last poll.
     Ready,
-    /// Spin without a system call, or block if the time for spinning is over.
+    /// Keep spinning without a system call, or block if the spin time is up.
     Idle,
-    /// Ask the kernel about all descriptors.
+    /// Poll all descriptors.
     Poll,
 }
 
 impl Linux {
-    /// Opens the datapath. When it waits for packets, it first spins and then blocks. The spin time
-    /// adapts and may shrink to zero; on a single core it is always zero. With a spin time of
-    /// [`Duration::MAX`] it never blocks, which suits dedicated cores.
+    /// Opens the datapath.
+    ///
+    /// Waits spin for an adaptive time before blocking, except on a single core. With a spin time
+    /// of [`Duration::MAX`] they never block, which suits dedicated cores.
     ///
     /// # Errors
-    /// If a system call fails or is not permitted.
+    /// Fails if a system call fails or is forbidden.
     pub fn open(setup: Setup) -> Result<Self, SetupError> {
         if let Some(call) = forbidden_call() {
             return Err(SetupError::Forbidden(call));
         }
+
         let clock = setup.clock();
         let spin = setup.spin();
         let sockets = setup
@@ -90,46 +90,49 @@ impl Linux {
             .into_iter()
             .map(|(socket, options)| LinuxSocket::new(socket, options));
         let sockets = sockets.collect::<Result<Vec<_>, _>>()?;
+
         let sleeper = Sleeper::new().map_err(SetupError::system("create an eventfd"))?;
         let poller = Poller::new(sockets.iter().map(LinuxSocket::fd).chain([sleeper.fd()]))
             .map_err(SetupError::system("add the sockets to an epoll instance"))?;
+        let spin = if spin < Duration::MAX && is_on_one_core() {
+            Duration::ZERO
+        } else {
+            spin
+        };
+
         Ok(Self {
-            places: vec![sys::RECEIVE_MAX; sockets.len()],
-            // A socket may have received datagrams before, but not before the clock has started.
-            emptied: vec![Instant::ZERO; sockets.len()],
+            buffer_counts: vec![sys::RECEIVE_MAX; sockets.len()],
+            // Datagrams may already be queued, but none from before the clock started.
+            drained_at: vec![Instant::ZERO; sockets.len()],
             sockets: Arc::new(Sockets::new(sockets, clock)),
             clock,
             sleeper,
             poller,
-            spin: Spin::new(if spin < Duration::MAX && is_on_one_core() {
-                Duration::ZERO
-            } else {
-                spin
-            }),
-            heads: Vec::with_capacity(sys::RECEIVE_MAX),
+            spin: Spin::new(spin),
+            metas: Vec::with_capacity(sys::RECEIVE_MAX),
             losses: Losses::default(),
         })
     }
 
-    /// Makes waits end with [`Wake::Readable`] while `fd` is readable. It must stay open.
+    /// Makes waits return [`Wake::Readable`] while `fd` is readable. It must stay open.
     ///
     /// # Errors
-    /// If epoll refuses the descriptor.
+    /// Fails if epoll rejects the descriptor.
     pub fn watch(&mut self, fd: BorrowedFd<'_>) -> io::Result<Watched> {
         self.poller.add(fd).map(Watched)
     }
 
-    /// Does the same as [`Datapath::defer`] for a watched descriptor.
+    /// Like [`Datapath::defer`], for a watched descriptor.
     pub fn defer_watched(&mut self, watched: Watched, fd: BorrowedFd<'_>, deferred: bool) {
         self.poller
             .ignore(watched.0, fd, deferred && self.spin.is_paused());
     }
 
-    /// Does the same as [`Datapath::wait`], but lets `peek` look at the caller's own queues, first
-    /// and in each round of spinning. It gets the current time.
+    /// Like [`Datapath::wait`], but calls `peek` with the current time before each spin so that it
+    /// can check the caller's own queues.
     ///
     /// # Errors
-    /// If the system cannot wait for the sockets.
+    /// Fails if polling the sockets does.
     #[inline]
     pub fn wait_with(
         &mut self,
@@ -137,12 +140,10 @@ impl Linux {
         peek: impl FnMut(Instant) -> Peek,
     ) -> io::Result<Wake> {
         let start = self.clock.now();
+        let sockets = self.sockets.all().iter();
         self.losses.report(
             start,
-            self.sockets
-                .all()
-                .iter()
-                .map(|socket| (socket.plain(), socket.counters())),
+            sockets.map(|socket| (socket.plain(), socket.counters())),
         );
         let wake = self.wait_until(start, deadline, peek)?;
         if !self.spin.is_paused() {
@@ -200,7 +201,7 @@ impl Linux {
             Err(error) => {
                 self.sleeper.awake(false);
                 self.poller.forget();
-                // A signal handler has run and may have queued work.
+                // A signal handler may have queued work.
                 if error.kind() == io::ErrorKind::Interrupted {
                     Ok(Wake::Woken)
                 } else {
@@ -210,8 +211,7 @@ impl Linux {
         }
     }
 
-    /// Returns why a wait that found an event has ended: another thread woke this one, or a socket
-    /// became readable.
+    /// Classifies a wait that found an event.
     fn awake(&self) -> Wake {
         let event = self.poller.readable(self.sockets.all().len());
         if self.sleeper.awake(event) {
@@ -234,17 +234,13 @@ impl Datapath for Linux {
         let datagram_max = socket.plain().datagram_max();
         let mut taken = 0;
         let mut errors = 0;
+
         while taken < budget {
-            let count = (budget - taken).min(self.places[id.0]);
+            let count = (budget - taken).min(self.buffer_counts[id.0]);
             let start = batch.used();
-            match sys::receive(
-                socket.fd(),
-                batch.spare(count * sys::BUFFER_LEN),
-                count,
-                &mut self.heads,
-            ) {
-                Ok(()) => {}
-                Err(error) => match error.raw_os_error() {
+            let buffers = batch.spare(count * sys::BUFFER_LEN);
+            if let Err(error) = sys::receive(socket.fd(), buffers, count, &mut self.metas) {
+                match error.raw_os_error() {
                     Some(libc::EAGAIN) => break,
                     Some(libc::EBADF | libc::ENOTSOCK | libc::EFAULT | libc::EINVAL) => {
                         return Err(error);
@@ -252,48 +248,50 @@ impl Datapath for Linux {
                     _ if is_forbidden(&error) => {
                         return Err(io::Error::other(SetupError::Forbidden("recvmmsg")));
                     }
-                    _ => {
-                        tracing::trace!(socket = id.0, %error, "the kernel reported an error on receiving");
-                        counters.receive_errors.add(1);
-                        errors += 1;
-                        if errors == RECEIVE_ERRORS_MAX {
-                            break;
-                        }
-                        continue;
-                    }
-                },
+                    _ => {}
+                }
+
+                tracing::trace!(socket = id.0, %error, "receive failed");
+                counters.receive_errors.add(1);
+                errors += 1;
+                if errors == RECEIVE_ERRORS_MAX {
+                    break;
+                }
+                continue;
             }
+
+            let time = ReadTime {
+                now: self.clock.now(),
+                unix_micros: wall_time(),
+            };
+            batch.set_read_at(time);
+
             let mut received = 0;
             let mut bytes = 0;
             let mut truncated = 0;
-            let now = self.clock.now();
-            let time_of_day = wall_time();
-            batch.set_read_at(now, time_of_day);
-            for (
-                i,
-                &sys::Head {
+            for (i, meta) in self.metas.iter().enumerate() {
+                let sys::BufferMeta {
                     from,
                     len,
                     segment,
                     arrived,
-                },
-            ) in self.heads.iter().enumerate()
-            {
+                } = *meta;
                 let Some(from) = from else {
                     counters.receive_errors.add(1);
                     taken += 1;
                     continue;
                 };
                 if segment.is_none() && len > datagram_max {
-                    // The datagram is dropped now and not at the end of the batch. Otherwise a
-                    // sender of many long datagrams could occupy much memory.
-                    (taken, truncated) = (taken + 1, truncated + 1);
+                    // Drop it before it claims arena space, or a flood of oversized datagrams could
+                    // use a lot of memory.
+                    taken += 1;
+                    truncated += 1;
                     continue;
                 }
-                let arrived =
-                    arrived.and_then(|at| monotonic(at, (now, time_of_day), self.emptied[id.0]));
+
+                let arrived = arrived.and_then(|at| monotonic(at, time, self.drained_at[id.0]));
                 let kept = batch.keep(start + i * sys::BUFFER_LEN, len);
-                for datagram in cut(len, segment) {
+                for datagram in segments(len, segment) {
                     taken += 1;
                     if datagram.len() > datagram_max {
                         truncated += 1;
@@ -309,18 +307,21 @@ impl Datapath for Linux {
                     );
                 }
             }
+
             counters.received_datagrams.add(received);
             counters.received_bytes.add(bytes);
-            counters.received_buffers.add(self.heads.len());
+            counters.received_buffers.add(self.metas.len());
             counters.datagrams_dropped_too_long.add(truncated);
-            // Preparing a buffer costs time too. One more than needed shows that the socket is
-            // empty, so the number doubles at once and falls slowly.
-            let places = &mut self.places[id.0];
-            *places = (2 * self.heads.len())
-                .max(*places - 1)
+
+            // Preparing buffers has a cost, but we need a spare one to see that the socket is
+            // drained, so the count doubles quickly and decays slowly.
+            let buffer_count = &mut self.buffer_counts[id.0];
+            *buffer_count = (2 * self.metas.len())
+                .max(*buffer_count - 1)
                 .clamp(2, sys::RECEIVE_MAX);
-            if self.heads.len() < count {
-                self.emptied[id.0] = now;
+
+            if self.metas.len() < count {
+                self.drained_at[id.0] = time.now;
                 break;
             }
         }
@@ -355,8 +356,7 @@ impl Datapath for Linux {
         self.poller.readable(socket.0)
     }
 
-    /// Sets whether datagrams on `socket` may stay unread until another event ends a wait. Has no
-    /// effect while the thread spins, because it then receives without a wake-up.
+    /// A no-op while spinning, because receiving then needs no wake-up.
     fn defer(&mut self, socket: SocketId, deferred: bool) {
         self.poller.ignore(
             socket.0,
@@ -377,31 +377,29 @@ impl Datapath for Linux {
     }
 }
 
-/// Converts the wall-clock time at which a datagram has `arrived` (µs since the Unix epoch) to the
-/// monotonic clock, given the present readings of both clocks.
+/// Converts an arrival timestamp, in µs since the Unix epoch, to the monotonic clock.
 ///
-/// Returns `None` if the result is long before the socket was last `emptied`. Then the wall clock
-/// has jumped, or the process sees a different wall clock than the kernel.
-fn monotonic(
-    arrived: u64,
-    (now, time_of_day): (Instant, u64),
-    emptied: Instant,
-) -> Option<Instant> {
-    // This runs for every datagram, and conversions to `Duration` would triple its cost.
-    let waited = time_of_day.saturating_sub(arrived).saturating_mul(1000);
-    let wait_max = (now + STAMP_SLACK)
+/// Returns `None` if it's long before `drained_at`, which means that the wall clock jumped or
+/// differs from the kernel's.
+fn monotonic(arrived: u64, time: ReadTime, drained_at: Instant) -> Option<Instant> {
+    let ReadTime { now, unix_micros } = time;
+
+    // This runs for every datagram, and using `Duration` would triple its cost.
+    let waited = unix_micros.saturating_sub(arrived).saturating_mul(1000);
+    let wait_max = (now + TIMESTAMP_SLACK)
         .as_nanos()
-        .saturating_sub(emptied.min(now).as_nanos());
-    (waited <= wait_max).then_some(Instant::from_nanos(now.as_nanos().saturating_sub(waited)))
+        .saturating_sub(drained_at.min(now).as_nanos());
+    if waited > wait_max {
+        return None;
+    }
+    Some(Instant::from_nanos(now.as_nanos().saturating_sub(waited)))
 }
 
-/// Time by which a datagram's arrival timestamp may precede the last read that emptied its socket.
-/// The kernel stamps a datagram before it queues it, and this thread may be preempted before it
-/// reads the clock.
-const STAMP_SLACK: Duration = Duration::from_millis(20);
+/// How far an arrival timestamp may precede the last read that drained its queue. The kernel stamps
+/// a datagram before queueing it, and the reader may be preempted before it reads the clock.
+pub const TIMESTAMP_SLACK: Duration = Duration::from_millis(20);
 
-/// Returns whether this thread has only one core. Then no sender on this machine can run while it
-/// spins.
+/// On a single core, spinning would keep local senders from running.
 fn is_on_one_core() -> bool {
     std::thread::available_parallelism().is_ok_and(|cores| cores.get() == 1)
 }

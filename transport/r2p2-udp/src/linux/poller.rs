@@ -1,4 +1,4 @@
-//! Waiting for several sockets at once.
+//! Waiting on several descriptors.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -11,32 +11,36 @@ use super::alarm::{Alarm, Limit};
 use super::sys;
 use crate::Clock;
 
-/// Number under which epoll reports the timer.
+/// The timer's epoll token.
 const TIMER: u64 = u64::MAX;
-/// Time by which the timer may be late. It is the kernel's default slack for timeouts.
+/// The kernel's default timer slack.
 const LATENESS_MAX: Duration = Duration::from_micros(50);
 
-/// Tracks which of its file descriptors are readable.
+/// Tracks which descriptors are readable.
 ///
-/// It uses epoll, which is faster than `ppoll`. With five sockets it takes half the time if no
-/// socket is readable, and less than that otherwise.
+/// With five sockets, epoll is at least twice as fast as `ppoll`.
 #[derive(Debug)]
 pub(super) struct Poller {
     epoll: OwnedFd,
     events: Vec<epoll_event>,
     readable: Vec<bool>,
-    /// For each file descriptor, whether it is currently removed from the epoll set. It is then
-    /// unknown whether the file descriptor is readable.
+    /// Descriptors removed from the epoll set, whose readiness is unknown.
     ignored: Vec<bool>,
     alarm: Alarm,
-    /// The timerfd that wakes the thread from an epoll wait at its deadline. It is created on first
-    /// use.
+    /// The alarm's timerfd, created on first use.
     timer: Option<OwnedFd>,
 }
 
+/// Why a single epoll wait returned.
+#[derive(PartialEq, Eq)]
+enum Event {
+    Readable,
+    TimedOut,
+    Alarm,
+}
+
 impl Poller {
-    /// Creates a poller for `watched`. The descriptors must stay open, and their indexes start
-    /// at 0.
+    /// The descriptors must stay open, and are indexed from 0.
     pub(super) fn new<'a>(watched: impl Iterator<Item = BorrowedFd<'a>>) -> io::Result<Self> {
         let mut poller = Self {
             epoll: sys::epoll()?,
@@ -65,13 +69,13 @@ impl Poller {
         Ok(index)
     }
 
-    /// Sets whether the descriptor `fd` at `index` is ignored by waits. If the system refuses the
-    /// change, nothing changes. Some waits then end too early or too late, but the caller still
-    /// reads all datagrams after each wait.
+    /// Sets whether waits ignore `fd`. A failure only affects when waits end, because the caller
+    /// reads every socket afterwards anyway.
     pub(super) fn ignore(&mut self, index: usize, fd: BorrowedFd<'_>, ignored: bool) {
         if self.ignored[index] == ignored {
             return;
         }
+
         let epoll = self.epoll.as_fd();
         let changed = if ignored {
             sys::unwatch(epoll, fd)
@@ -81,18 +85,17 @@ impl Poller {
         match changed {
             Ok(()) => self.ignored[index] = ignored,
             Err(error) => {
-                tracing::debug!(socket = index, ignored, %error, "epoll did not accept the change")
+                tracing::debug!(socket = index, ignored, %error, "cannot update the epoll set")
             }
         }
     }
 
-    /// Returns whether any watched descriptor is readable, without waiting.
+    /// Returns whether any descriptor is readable, without blocking.
     pub(super) fn poll(&mut self) -> io::Result<bool> {
-        Ok(self.wait_once(Some(Duration::ZERO))?.unwrap_or(false))
+        Ok(self.wait_once(Some(Duration::ZERO))? == Event::Readable)
     }
 
-    /// Waits from `now` until a descriptor is readable, at most until `deadline`. Returns whether
-    /// one is.
+    /// Waits for a readable descriptor. Returns `false` if `deadline` passes first.
     pub(super) fn wait(
         &mut self,
         clock: Clock,
@@ -100,28 +103,29 @@ impl Poller {
         deadline: Option<Instant>,
     ) -> io::Result<bool> {
         loop {
-            let deadline = deadline
-                .filter(|deadline| *deadline <= now || !self.rings_in_time(clock, now, *deadline));
-            if let Some(is_readable) =
-                self.wait_once(deadline.map(|deadline| deadline.since(now)))?
-            {
-                return Ok(is_readable);
+            let timeout = match deadline {
+                Some(deadline) if deadline > now && self.alarm_covers(clock, now, deadline) => None,
+                Some(deadline) => Some(deadline.since(now)),
+                None => None,
+            };
+            match self.wait_once(timeout)? {
+                Event::Readable => return Ok(true),
+                Event::TimedOut => return Ok(false),
+                Event::Alarm => now = clock.now(),
             }
-            now = clock.now();
         }
     }
 
-    /// Sets the alarm timer if that is cheaper than a timeout for this wait. Returns whether the
-    /// timer fires by `deadline`, so that the wait needs no timeout.
-    fn rings_in_time(&mut self, clock: Clock, now: Instant, deadline: Instant) -> bool {
+    /// Sets the alarm if that's cheaper than a timeout, and returns whether it will fire by
+    /// `deadline`.
+    fn alarm_covers(&mut self, clock: Clock, now: Instant, deadline: Instant) -> bool {
         match self.alarm.plan(now, deadline) {
             Limit::Timeout => false,
             Limit::OldAlarm => true,
             Limit::NewAlarm => {
-                // A sandbox may forbid timers, or the process may have no descriptor left.
+                // A sandbox may forbid timers, or we may be out of descriptors.
                 let is_set = self.set_timer(deadline.since(now)).is_ok();
-                // If the thread was interrupted, the timer is late. Further waits must not rely on
-                // it.
+                // If we were preempted, the timer is late and later waits can't rely on it.
                 if !is_set || clock.now().since(now) > LATENESS_MAX {
                     self.alarm.clear();
                 }
@@ -138,27 +142,36 @@ impl Poller {
         sys::set_timer(timer.as_fd(), after)
     }
 
-    /// Returns whether a descriptor is readable, or `None` if only the alarm has ended the wait.
-    fn wait_once(&mut self, timeout: Option<Duration>) -> io::Result<Option<bool>> {
+    fn wait_once(&mut self, timeout: Option<Duration>) -> io::Result<Event> {
         let ready = sys::wait(self.epoll.as_fd(), &mut self.events, timeout)?;
+
         self.readable.copy_from_slice(&self.ignored);
         let mut is_readable = false;
         for event in &self.events[..ready] {
             match event.u64 {
                 TIMER => self.alarm.clear(),
-                index => (self.readable[index as usize], is_readable) = (true, true),
+                index => {
+                    self.readable[index as usize] = true;
+                    is_readable = true;
+                }
             }
         }
-        Ok((is_readable || ready == 0).then_some(is_readable))
+
+        Ok(if is_readable {
+            Event::Readable
+        } else if ready == 0 {
+            Event::TimedOut
+        } else {
+            Event::Alarm
+        })
     }
 
-    /// Returns whether the descriptor may be readable. It is `false` only if the last wait found
-    /// that it is not.
+    /// `false` only if the last wait found the descriptor not ready.
     pub(super) fn readable(&self, index: usize) -> bool {
         self.readable[index]
     }
 
-    /// Discards the result of the last wait, so that every descriptor counts as possibly readable.
+    /// Marks every descriptor as possibly readable.
     pub(super) fn forget(&mut self) {
         self.readable.fill(true);
     }
@@ -174,7 +187,7 @@ mod tests {
         let mut poller = Poller::new(std::iter::empty()).unwrap();
         for deadline_ms in [2, 6] {
             let now = clock.now();
-            assert!((0..20).any(|_| poller.rings_in_time(
+            assert!((0..20).any(|_| poller.alarm_covers(
                 clock,
                 now,
                 now + Duration::from_millis(2)

@@ -1,6 +1,7 @@
-//! Grouping of datagrams into runs. A run is several datagrams to one receiver that the kernel
-//! takes as one buffer. The kernel splits the buffer as late as possible, and never if the receiver
-//! is on the same machine and accepts runs.
+//! Grouping datagrams for segmentation offload (GSO).
+//!
+//! A *run* is a series of datagrams for one receiver, passed to the kernel as one buffer. The
+//! kernel splits it as late as possible, or not at all for a local receiver that uses GRO.
 
 use std::num::NonZeroUsize;
 use std::ops::Range;
@@ -9,23 +10,19 @@ use r2p2::Address;
 
 use crate::datapath::{DATAGRAM_MAX, Outgoing};
 
-/// Number of outgoing datagrams that are examined together for UDP segmentation offload, and so the
-/// most that can share one buffer. Linux accepts 64 datagrams in one buffer, and newer
-/// versions 128.
+/// How many datagrams are grouped at a time. Linux accepts 64 per buffer (128 in newer versions).
 pub(super) const WINDOW: usize = u64::BITS as usize;
 
-/// Bit set of the datagrams in a window, a slice of at most `WINDOW` datagrams to send. Bit i
-/// stands for datagram i.
+/// A set of indexes into a window.
 pub(super) type Mask = u64;
 
-/// Returns the set of the first `len` datagrams.
 pub(super) fn all_of(len: usize) -> Mask {
     assert!(len <= WINDOW, "a window has at most WINDOW datagrams");
     Mask::MAX.checked_shr((WINDOW - len) as u32).unwrap_or(0)
 }
 
-/// Datagrams to one receiver. All have the same length, except that the last may be shorter but not
-/// empty.
+/// Datagrams for one receiver, all the same size except that the last may be smaller (but not
+/// empty).
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Run<'a> {
     window: &'a [Outgoing],
@@ -33,7 +30,6 @@ pub(super) struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    /// Whether the run has exactly one datagram.
     pub(super) fn is_single(&self) -> bool {
         self.mask.is_power_of_two()
     }
@@ -51,28 +47,23 @@ impl<'a> Run<'a> {
         self.mask.count_ones() as usize
     }
 
-    /// Returns the first datagram, which determines the receiver and the length.
     pub(super) fn first(self) -> &'a Outgoing {
         &self.window[self.mask.trailing_zeros() as usize]
     }
 
-    /// Returns whether the datagram `next` may be appended to this run. A run is a series of
-    /// datagrams for one receiver, which the kernel takes as one buffer and splits itself.
-    fn may_go_on(self, next: &Outgoing) -> bool {
+    fn can_append(self, next: &Outgoing) -> bool {
         let first = self.first();
         let len = next.packet.len();
         let segment = first.packet.len();
         first.to == next.to
             && (1..=segment).contains(&len)
-            // No shorter datagram has ended the run.
+            // A smaller datagram would have ended the run.
             && self.window[self.mask.ilog2() as usize].packet.len() == segment
             && segment * self.len() + len <= DATAGRAM_MAX
     }
 }
 
-/// The datagrams of a window (a slice of a batch), grouped into runs, each of which the kernel
-/// takes as one buffer. The runs are ordered by their first datagrams. Datagrams to one receiver
-/// keep their order.
+/// A window's datagrams grouped into runs, preserving order per receiver.
 pub(super) struct Runs<'a> {
     window: &'a [Outgoing],
     runs: [Mask; WINDOW],
@@ -80,7 +71,6 @@ pub(super) struct Runs<'a> {
 }
 
 impl<'a> Runs<'a> {
-    /// Creates an empty list of runs for `window`, which [`group`](Self::group) fills in place.
     #[inline]
     pub(super) const fn new(window: &'a [Outgoing]) -> Self {
         Self {
@@ -90,28 +80,24 @@ impl<'a> Runs<'a> {
         }
     }
 
-    /// Replaces the runs by those of the datagrams that `mask` selects. Datagrams in `alone`, and
-    /// those longer than `segment_max`, get a run of their own.
-    ///
-    /// # Panics
-    /// If the window has more than [`WINDOW`] datagrams.
+    /// Regroups the datagrams in `mask`. Those in `alone` or larger than `segment_max` each get
+    /// their own run.
     #[inline]
     pub(super) fn group(&mut self, mask: Mask, alone: Mask, segment_max: usize) {
         self.len = 0;
-        // Latest run for each hash of a receiver. If two receivers have the same hash, they replace
-        // each other's entry, which only leads to more runs.
+
+        // The latest run per receiver hash. Collisions only result in more runs.
         let mut latest = [u8::MAX; BUCKETS];
-        for (index, datagram) in self
-            .window
-            .iter()
-            .enumerate()
-            .filter(|(index, _)| mask >> index & 1 == 1)
-        {
+        for (index, datagram) in self.window.iter().enumerate() {
+            if mask >> index & 1 == 0 {
+                continue;
+            }
+
             let latest = &mut latest[bucket(datagram.to)];
             let joins = self.get(usize::from(*latest)).is_some_and(|run| {
                 (run.mask | 1 << index) & alone == 0
                     && run.first().packet.len() <= segment_max
-                    && run.may_go_on(datagram)
+                    && run.can_append(datagram)
             });
             if joins {
                 self.runs[usize::from(*latest)] |= 1 << index;
@@ -145,10 +131,11 @@ fn bucket(to: Address) -> usize {
     (mixed >> (u64::BITS - BUCKETS.ilog2())) as usize
 }
 
-/// Returns the ranges of the datagrams in a received buffer of `len` bytes. Each datagram is
-/// `segment` bytes long, and the last may be shorter. `None` means that the buffer has one
-/// datagram.
-pub(super) fn cut(len: usize, segment: Option<NonZeroUsize>) -> impl Iterator<Item = Range<usize>> {
+/// Splits a received buffer into datagram ranges of `segment` bytes, or one range if `None`.
+pub(super) fn segments(
+    len: usize,
+    segment: Option<NonZeroUsize>,
+) -> impl Iterator<Item = Range<usize>> {
     // An empty buffer is one empty datagram.
     let segment = segment.map_or(len, NonZeroUsize::get);
     let from = move |start: usize| start..len.min(start.saturating_add(segment));
@@ -169,7 +156,7 @@ mod tests {
 
     fn grouped(window: &[Outgoing], mask: Mask, alone: Mask, segment_max: usize) -> Runs<'_> {
         let mut runs = Runs::new(window);
-        // Nothing of an earlier grouping may remain.
+        // Regrouping must discard the previous runs.
         runs.group(all_of(window.len()), 0, DATAGRAM_MAX);
         runs.group(mask, alone, segment_max);
         runs
@@ -229,7 +216,10 @@ mod tests {
     proptest! {
         #[test]
         fn every_datagram_is_in_one_run_and_receivers_keep_their_order(
-            window in prop::collection::vec((0..5_u16, prop_oneof![0..4_usize, 30_000..DATAGRAM_MAX]), 0..=WINDOW),
+            window in prop::collection::vec(
+                (0..5_u16, prop_oneof![0..4_usize, 30_000..DATAGRAM_MAX]),
+                0..=WINDOW,
+            ),
             mask: Mask,
             alone: Mask,
         ) {
@@ -241,10 +231,16 @@ mod tests {
             let sent: Vec<_> = runs.iter().flat_map(Run::datagrams).collect();
             for to in 0..5 {
                 let to = datagram(to, 0).to;
-                let wanted = window.iter().enumerate().filter(|(index, one)| mask >> index & 1 == 1 && one.to == to);
+                let wanted = window
+                    .iter()
+                    .enumerate()
+                    .filter(|(index, one)| mask >> index & 1 == 1 && one.to == to);
                 let wanted: Vec<_> = wanted.map(|(_, one)| std::ptr::from_ref(one)).collect();
-                let sent: Vec<_> =
-                    sent.iter().filter(|one| one.to == to).map(|&one| std::ptr::from_ref(one)).collect();
+                let sent: Vec<_> = sent
+                    .iter()
+                    .filter(|one| one.to == to)
+                    .map(|&one| std::ptr::from_ref(one))
+                    .collect();
                 prop_assert_eq!(sent, wanted);
             }
             for run in runs.iter().filter(|run| run.len() > 1) {
@@ -253,7 +249,7 @@ mod tests {
                 prop_assert!(full.iter().all(|len| *len == lens[0]));
                 prop_assert!((1..=lens[0]).contains(last));
                 prop_assert!(run.datagrams().all(|one| one.to == run.first().to));
-                prop_assert!(run.datagrams().map(|datagram| datagram.packet.len()).sum::<usize>() <= DATAGRAM_MAX);
+                prop_assert!(lens.iter().sum::<usize>() <= DATAGRAM_MAX);
                 prop_assert_eq!(run.mask & alone, 0);
             }
         }
@@ -275,8 +271,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_ranges_of_a_run_cover_the_buffer(len in 0_usize..70_000, segment in 0_usize..70_000) {
-            let pieces: Vec<_> = cut(len, NonZeroUsize::new(segment)).collect();
+        fn the_ranges_of_a_run_cover_the_buffer(
+            len in 0_usize..70_000,
+            segment in 0_usize..70_000,
+        ) {
+            let pieces: Vec<_> = segments(len, NonZeroUsize::new(segment)).collect();
             let (last, full) = pieces.split_last().expect("every buffer has a datagram");
             prop_assert_eq!(pieces[0].start, 0);
             prop_assert_eq!(last.end, len);

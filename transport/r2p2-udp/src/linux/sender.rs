@@ -1,18 +1,18 @@
-//! Transmission, from the datapath's own thread and from others.
+//! The transmit path.
 
 use std::io;
 use std::net::IpAddr;
 
 use r2p2::{Address, Instant};
 
-use super::runs::{Run, Runs, WINDOW, all_of};
+use super::runs::{Mask, Run, Runs, WINDOW, all_of};
 use super::socket::LinuxSocket;
 use super::sys;
 use crate::Clock;
 use crate::datapath::{Outgoing, Sender, SocketId, TransmitBatch};
 use crate::socket::TRANSMIT_WAIT;
 
-/// The sockets of a datapath. They stay open until it and all its senders are dropped.
+/// Shared between a datapath and its senders.
 #[derive(Debug)]
 pub(super) struct Sockets {
     all: Vec<LinuxSocket>,
@@ -31,13 +31,11 @@ impl Sockets {
 
 impl Sender for Sockets {
     fn transmit(&self, batch: &mut TransmitBatch) -> io::Result<()> {
-        let result = transmit_all(
-            batch,
-            &mut Kernel {
-                sockets: self,
-                give_up: None,
-            },
-        );
+        let mut kernel = Kernel {
+            sockets: self,
+            deadline: None,
+        };
+        let result = transmit_all(batch, &mut kernel);
         batch.clear();
         result
     }
@@ -51,25 +49,20 @@ impl Sender for Sockets {
     }
 }
 
-/// System interface for transmission. Tests replace it to simulate full buffers and errors.
+/// The system interface, which tests replace to simulate full buffers and errors.
 trait Backend {
-    /// Returns the length limit in bytes for datagrams that `socket` sends as part of a run
-    /// (several datagrams in one GSO buffer).
+    /// The largest datagram that may be part of a run.
     fn segment_max(&self, socket: SocketId) -> usize;
 
-    /// Sends runs (groups of datagrams to one receiver) on `socket`, and returns how many runs were
-    /// sent. An error concerns the first run.
+    /// Returns how many runs were sent. An error applies to the first run.
     fn send(&mut self, socket: SocketId, runs: &Runs<'_>) -> io::Result<usize>;
 
-    /// Waits until `socket` may have room. Returns `false` if the time limit has passed.
+    /// Returns `false` once the time limit has passed.
     fn wait_writable(&mut self, socket: SocketId) -> bool;
 
-    /// Counts an event. Called once for every sent or dropped group of datagrams, and for every
-    /// error.
     fn count(&mut self, socket: SocketId, what: Sent);
 
-    /// Notes that a datagram could not be sent to its destination.
-    fn refused(&mut self, _: SocketId, _: Address, _: &io::Error) {}
+    fn report_send_error(&mut self, _: SocketId, _: Address, _: &io::Error) {}
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -83,10 +76,9 @@ enum Sent {
         datagrams: usize,
     },
     Error,
-    /// The kernel refused a run (several datagrams in one GSO buffer), but accepted its datagrams
-    /// one by one.
-    RunRefused {
-        /// New length limit in bytes for datagrams that are sent together in one GSO buffer.
+    /// The kernel rejected a run but accepted its datagrams individually.
+    RunRejected {
+        /// The new size limit for datagrams in runs.
         segment_max: usize,
     },
 }
@@ -112,45 +104,30 @@ fn transmit_window(
     backend: &mut impl Backend,
 ) -> io::Result<()> {
     let mut left = all_of(window.len());
-    // Datagrams of refused runs, which are sent one by one.
+    // Datagrams from rejected runs, to be sent individually.
     let mut alone = 0;
-    // New `segment_max` that applies if the datagrams of the refused run can be sent one by one.
-    let mut suspicion = None;
+    // The new `segment_max`, if sending them individually works.
+    let mut suspected_max = None;
     let mut retried = 0;
     let mut runs = Runs::new(window);
+
     while left != 0 {
         runs.group(left, alone, backend.segment_max(socket));
         match backend.send(socket, &runs) {
             Ok(sent) => {
                 assert!(sent > 0, "sendmmsg sends at least one message or fails");
-                let mut datagrams = 0;
-                let mut bytes = 0;
-                for run in runs.iter().take(sent) {
-                    left &= !run.mask;
-                    for datagram in run.datagrams() {
-                        datagrams += 1;
-                        bytes += datagram.packet.len();
-                    }
-                }
-                backend.count(
-                    socket,
-                    Sent::Transmitted {
-                        datagrams,
-                        bytes,
-                        buffers: sent,
-                    },
-                );
-                if let Some(segment_max) = suspicion.take() {
-                    backend.count(socket, Sent::RunRefused { segment_max });
+                left &= !count_transmitted(socket, &runs, sent, backend);
+                if let Some(segment_max) = suspected_max.take() {
+                    backend.count(socket, Sent::RunRejected { segment_max });
                 }
             }
             Err(error) => {
                 let Some(run) = runs.iter().next() else {
                     return Err(error);
                 };
-                match Refusal::of(&error) {
-                    Refusal::Interrupted => {}
-                    Refusal::Full => {
+                match SendError::of(&error) {
+                    SendError::Interrupted => {}
+                    SendError::Full => {
                         if !backend.wait_writable(socket) {
                             backend.count(
                                 socket,
@@ -161,22 +138,22 @@ fn transmit_window(
                             left &= !run.mask;
                         }
                     }
-                    Refusal::Unusable => return Err(error),
-                    Refusal::Destination {
-                        perhaps_earlier: true,
+                    SendError::Unusable => return Err(error),
+                    SendError::Destination {
+                        maybe_earlier: true,
                     } if retried != run.mask => {
                         backend.count(socket, Sent::Error);
                         retried = run.mask;
                     }
-                    Refusal::Destination { .. } if run.len() > 1 => {
+                    SendError::Destination { .. } if run.len() > 1 => {
                         alone |= run.mask;
-                        suspicion = segment_max_after(&error, run);
+                        suspected_max = segment_max_after(&error, run);
                     }
-                    Refusal::Destination { .. } => {
-                        backend.refused(socket, run.first().to, &error);
+                    SendError::Destination { .. } => {
+                        backend.report_send_error(socket, run.first().to, &error);
                         backend.count(socket, Sent::Error);
                         left &= !run.mask;
-                        suspicion = None;
+                        suspected_max = None;
                     }
                 }
             }
@@ -185,34 +162,62 @@ fn transmit_window(
     Ok(())
 }
 
-/// Returns a new length limit for datagrams in runs (GSO buffers) after the kernel has refused
-/// `run`; 0 disables runs. `None` if the error cannot be due to sending the datagrams together.
+/// Counts the first `sent` runs, and returns the datagrams in them.
+#[inline]
+fn count_transmitted(
+    socket: SocketId,
+    runs: &Runs<'_>,
+    sent: usize,
+    backend: &mut impl Backend,
+) -> Mask {
+    let mut mask = 0;
+    let mut datagrams = 0;
+    let mut bytes = 0;
+    for run in runs.iter().take(sent) {
+        mask |= run.mask;
+        for datagram in run.datagrams() {
+            datagrams += 1;
+            bytes += datagram.packet.len();
+        }
+    }
+
+    backend.count(
+        socket,
+        Sent::Transmitted {
+            datagrams,
+            bytes,
+            buffers: sent,
+        },
+    );
+    mask
+}
+
+/// Returns the `segment_max` that would avoid `error`, or `None` if GSO can't be the cause.
 fn segment_max_after(error: &io::Error, run: Run<'_>) -> Option<usize> {
     match error.raw_os_error() {
-        // The datagrams are longer than the packets of the interface.
+        // The datagrams exceed the interface's MTU.
         Some(libc::EINVAL | libc::EMSGSIZE) => Some(run.first().packet.len() - 1),
-        // The interface cannot compute checksums, or the route is encrypted.
+        // No checksum offload, or the route is encrypted.
         Some(libc::EIO | libc::EOPNOTSUPP) => Some(0),
         _ => None,
     }
 }
 
-/// Meaning of a kernel error for the remaining datagrams.
+/// Classifies a send error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Refusal {
-    /// The call was interrupted and is repeated.
+enum SendError {
     Interrupted,
-    /// The send buffer is full.
     Full,
-    /// The socket is unusable, which is a bug of this program and not a network error.
+    /// A bug on our side rather than a network error.
     Unusable,
-    /// The datagram was not sent, because of an error about its destination. With
-    /// `perhaps_earlier`, the error may concern an *earlier* datagram instead: a connected socket
-    /// reports a refusal once, on a later send.
-    Destination { perhaps_earlier: bool },
+    /// A problem with the destination. With `maybe_earlier` it may belong to an earlier datagram,
+    /// because connected sockets report such errors on a later send.
+    Destination {
+        maybe_earlier: bool,
+    },
 }
 
-impl Refusal {
+impl SendError {
     fn of(error: &io::Error) -> Self {
         match error.raw_os_error() {
             Some(libc::EINTR) => Self::Interrupted,
@@ -225,21 +230,19 @@ impl Refusal {
                 | libc::EHOSTDOWN
                 | libc::EPROTO,
             ) => Self::Destination {
-                perhaps_earlier: true,
+                maybe_earlier: true,
             },
             _ => Self::Destination {
-                perhaps_earlier: false,
+                maybe_earlier: false,
             },
         }
     }
 }
 
-/// Makes the system calls that send one batch of datagrams.
 struct Kernel<'a> {
     sockets: &'a Sockets,
-    /// Time after which this batch no longer waits for room in a send buffer. The batch's first
-    /// wait sets it.
-    give_up: Option<Instant>,
+    /// When this batch stops waiting for buffer space. Set by the first wait.
+    deadline: Option<Instant>,
 }
 
 impl Backend for Kernel<'_> {
@@ -255,21 +258,21 @@ impl Backend for Kernel<'_> {
     fn wait_writable(&mut self, socket: SocketId) -> bool {
         let Sockets { all, clock } = self.sockets;
         let now = clock.now();
-        let give_up = *self.give_up.get_or_insert(now + TRANSMIT_WAIT);
-        let left = give_up.since(now);
+        let deadline = *self.deadline.get_or_insert(now + TRANSMIT_WAIT);
+        let left = deadline.since(now);
         if left.is_zero() {
             return false;
         }
-        // The result does not matter: the next attempt to send shows whether there is room, and the
-        // time limit applies in any case.
+
+        // The next send will tell us whether there's space.
         let _ = sys::poll(all[socket.0].fd(), libc::POLLOUT, Some(left));
         true
     }
 
-    fn refused(&mut self, socket: SocketId, to: Address, error: &io::Error) {
+    fn report_send_error(&mut self, socket: SocketId, to: Address, error: &io::Error) {
         self.sockets.all[socket.0]
             .plain()
-            .refused(self.sockets.clock.now(), to, error);
+            .report_send_error(self.sockets.clock.now(), to, error);
     }
 
     fn count(&mut self, socket: SocketId, what: Sent) {
@@ -289,7 +292,7 @@ impl Backend for Kernel<'_> {
                 counters.datagrams_dropped_send_buffer_full.add(datagrams)
             }
             Sent::Error => counters.transmit_errors.add(1),
-            Sent::RunRefused { segment_max } => {
+            Sent::RunRejected { segment_max } => {
                 counters.runs_split.add(1);
                 socket.lower_segment_max(segment_max);
             }
@@ -448,19 +451,18 @@ mod tests {
         let sockets = Sockets::new([A, B].map(open).map(Result::unwrap).into(), Clock::new());
         let mut kernel = Kernel {
             sockets: &sockets,
-            give_up: None,
+            deadline: None,
         };
-        // The buffers have room, so each wait returns immediately. If the kernel reported "full"
-        // nevertheless, the sender would retry until the time limit.
+        // The buffers aren't full, so each wait returns immediately until the time limit.
         while kernel.wait_writable(A) {}
         assert!(
             !kernel.wait_writable(B),
             "the time limit applies to the whole batch"
         );
-        assert!(sockets.clock.now() >= kernel.give_up.expect("the first wait sets the limit"));
+        assert!(sockets.clock.now() >= kernel.deadline.expect("the first wait sets the limit"));
     }
 
-    /// Returns a batch of numbered datagrams, with the given number on each socket.
+    /// Builds a batch of numbered datagrams from (socket, count) pairs.
     fn batch(stretches: &[(SocketId, usize)]) -> TransmitBatch {
         let mut batch = TransmitBatch::new();
         for &(socket, count) in stretches {
@@ -477,7 +479,7 @@ mod tests {
         batch
     }
 
-    /// Predefined results of `send`. After the last one every call succeeds.
+    /// Scripted results for `send`, which always succeeds once they run out.
     struct Script {
         answers: VecDeque<Result<usize, i32>>,
         segment_max: usize,
@@ -491,7 +493,7 @@ mod tests {
     }
 
     impl Script {
-        /// Creates a script without runs.
+        /// GSO is disabled.
         fn new<const N: usize>(answers: [Result<usize, i32>; N]) -> Self {
             Self {
                 answers: answers.into(),
@@ -536,10 +538,9 @@ mod tests {
         }
 
         fn wait_writable(&mut self, _: SocketId) -> bool {
-            self.waits_left
-                .checked_sub(1)
-                .inspect(|left| self.waits_left = *left)
-                .is_some()
+            let may_wait = self.waits_left > 0;
+            self.waits_left = self.waits_left.saturating_sub(1);
+            may_wait
         }
 
         fn count(&mut self, _: SocketId, what: Sent) {
@@ -551,7 +552,7 @@ mod tests {
                 }
                 Sent::Dropped { datagrams } => self.dropped += datagrams,
                 Sent::Error => self.errors += 1,
-                Sent::RunRefused { segment_max } => self.segment_max = segment_max,
+                Sent::RunRejected { segment_max } => self.segment_max = segment_max,
             }
         }
     }

@@ -17,8 +17,8 @@ struct Shared {
 impl Signal for Shared {
     fn wake(&self) {
         if self.state.notify() {
-            // The write fails only if the event's counter is full. The event is readable then too,
-            // which is sufficient.
+            // This only fails if the counter is full, in which case the eventfd is already
+            // readable.
             let _ = (&self.event).write(&1_u64.to_ne_bytes());
         }
     }
@@ -39,7 +39,7 @@ impl Sleeper {
         Ok(Self {
             shared: Arc::new(Shared {
                 state: WakeState::new(),
-                event: sys::event_file()?,
+                event: sys::eventfd()?,
             }),
         })
     }
@@ -48,29 +48,23 @@ impl Sleeper {
         Waker::of(self.shared.clone())
     }
 
-    /// Returns the descriptor that becomes readable on a wake-up during sleep.
     pub(super) fn fd(&self) -> BorrowedFd<'_> {
         self.shared.event.as_fd()
     }
 
-    /// Consumes a pending wake-up. Returns whether there was one.
     pub(super) fn take(&self) -> bool {
         self.shared.state.take()
     }
 
-    /// Announces that the thread will block. If a wake-up is pending, consumes it and returns
-    /// `false`.
     pub(super) fn fall_asleep(&self) -> bool {
         self.shared.state.fall_asleep()
     }
 
-    /// Ends the sleep and returns whether a wake-up occurred. `readable` is whether the wait found
-    /// the eventfd readable.
+    /// Ends the sleep and returns whether we were woken. `readable` is the eventfd's readiness.
     pub(super) fn awake(&self, readable: bool) -> bool {
         let notified = self.shared.state.take();
         if readable {
-            // The notifier may write to the event only after the wake-up was consumed. A later wait
-            // then returns once without a reason.
+            // If the notifier's write lands after this, a later wait wakes spuriously once.
             let _ = (&self.shared.event).read(&mut [0; 8]);
         }
         notified || readable

@@ -1,4 +1,4 @@
-//! A socket with the options of Linux.
+//! Linux-specific socket options.
 
 use std::net::UdpSocket;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -8,13 +8,11 @@ use super::sys;
 use crate::datapath::{DATAGRAM_MAX, SetupError, SocketCounters, SocketOptions};
 use crate::socket::Socket;
 
-/// A socket that sends and receives several datagrams in one buffer if the kernel can
-/// (`UDP_SEGMENT` of Linux 4.18, `UDP_GRO` of Linux 5.0). It also reports arrival timestamps.
+/// A socket with arrival timestamps and, if available, GSO (Linux 4.18) and GRO (5.0).
 #[derive(Debug)]
 pub(super) struct LinuxSocket {
     plain: Socket,
-    /// Length limit in bytes for datagrams that are sent as part of a run (several datagrams in one
-    /// GSO buffer). 0 disables runs.
+    /// The largest datagram that may be part of a run; 0 disables GSO.
     segment_max: AtomicUsize,
 }
 
@@ -22,27 +20,34 @@ impl LinuxSocket {
     pub(super) fn new(socket: UdpSocket, options: SocketOptions) -> Result<Self, SetupError> {
         let plain = Socket::new(socket, options)?;
         let fd = plain.udp().as_fd();
+
+        // With enough privileges, we can exceed the system-wide limits.
         let buffers = plain.buffers();
-        // These options exceed the limit of the system, and need a privilege.
         if buffers.receive < buffers.receive_wanted {
             _ = sys::force_buffer_size(fd, libc::SO_RCVBUFFORCE, buffers.receive_wanted);
         }
         if buffers.send < buffers.send_wanted {
             _ = sys::force_buffer_size(fd, libc::SO_SNDBUFFORCE, buffers.send_wanted);
         }
-        // Older kernels would send a whole run as one datagram, so support is queried instead of
-        // tried.
-        let cuts = options.runs && sys::can_cut_runs(fd);
+
+        // Probe instead of just trying, because older kernels would send a run as one datagram.
+        let use_gso = options.runs && sys::supports_gso(fd);
         if options.runs {
-            _ = sys::receive_runs(fd);
+            _ = sys::enable_gro(fd);
         }
-        if let Err(error) = sys::stamp_arrivals(fd) {
+
+        if let Err(error) = sys::enable_timestamps(fd) {
             let local = plain.local();
-            tracing::info!(%local, %error, "the system states no times of arrival, so a queue in this socket slows no sender");
+            tracing::info!(
+                %local,
+                %error,
+                "arrival timestamps are unavailable, so queueing in this socket won't slow senders"
+            );
         }
+
         Ok(Self {
             plain,
-            segment_max: AtomicUsize::new(if cuts { DATAGRAM_MAX } else { 0 }),
+            segment_max: AtomicUsize::new(if use_gso { DATAGRAM_MAX } else { 0 }),
         })
     }
 
@@ -62,11 +67,9 @@ impl LinuxSocket {
         self.segment_max.fetch_min(to, Ordering::Relaxed);
     }
 
-    /// Returns the socket's counters, after updating the number of datagrams that the kernel has
-    /// dropped.
     pub(super) fn counters(&self) -> SocketCounters {
         if let Ok(drops) = sys::kernel_drops(self.fd()) {
-            self.plain.counters().kernel_drops_are(drops);
+            self.plain.counters().update_kernel_drops(drops);
         }
         self.plain.counters().read()
     }

@@ -1,4 +1,4 @@
-//! Adaptive spinning before a thread blocks.
+//! Adaptive spinning.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -6,18 +6,17 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
-/// Decides how long a thread busy-polls for datagrams before it blocks.
+/// Decides how long to busy-poll before blocking.
 ///
-/// Busy-polling avoids the delay of waking the thread, but only helps if a core is free. Otherwise
-/// it holds up the very threads that would send the datagrams. The waiting time does not reveal
-/// this: those threads run as soon as this one blocks, so datagrams still arrive within
-/// microseconds. So the decision also considers the time spent in the scheduler's run queue.
+/// Spinning avoids wake-up latency, but without a free core it holds up the very threads we're
+/// waiting for. Wait times don't reveal that, because those threads run as soon as we block, so we
+/// also watch our time in the scheduler's run queue.
 #[derive(Debug)]
 pub(super) struct Spin {
     max: Duration,
-    now: Duration,
+    current: Duration,
     contention: Contention,
-    /// Scheduler statistics of the waiting thread, opened in its first wait.
+    /// Opened in the first wait, so that it refers to the waiting thread.
     schedstat: Option<SchedStat>,
 }
 
@@ -25,17 +24,18 @@ impl Spin {
     pub(super) fn new(max: Duration) -> Self {
         Self {
             max,
-            now: max,
+            current: max,
             contention: Contention::default(),
             schedstat: None,
         }
     }
 
-    /// Returns how long a wait that starts now should spin.
+    /// Returns how long this wait should spin.
     pub(super) fn begin(&mut self, now: Instant) -> Duration {
         if self.max == Duration::ZERO || self.max == Duration::MAX {
             return self.max;
         }
+
         if now >= self.contention.check_at {
             let schedstat = self.schedstat.get_or_insert_with(SchedStat::of_this_thread);
             self.contention.check(now, schedstat.waited());
@@ -43,83 +43,75 @@ impl Spin {
         if self.contention.paused {
             Duration::ZERO
         } else {
-            self.now
+            self.current
         }
     }
 
-    /// Returns whether waits block immediately, because spinning is disabled or no core is free for
-    /// it.
     pub(super) fn is_paused(&self) -> bool {
         self.max == Duration::ZERO || self.max < Duration::MAX && self.contention.paused
     }
 
-    /// Adapts the spin time after a wait that lasted `waited`. `event` is whether an event ended
-    /// the wait, and not its deadline.
-    pub(super) fn learn(&mut self, waited: Duration, event: bool) {
-        if event && waited <= self.max {
-            self.now = self.max;
-        } else if waited > self.now {
-            self.now /= 2;
+    /// Adapts the spin time to a finished wait. `had_event` is `false` if it timed out.
+    pub(super) fn learn(&mut self, waited: Duration, had_event: bool) {
+        if had_event && waited <= self.max {
+            self.current = self.max;
+        } else if waited > self.current {
+            self.current /= 2;
         }
     }
 }
 
-/// Length of a trial period in which the thread busy-waits before it blocks. After it, the thread's
-/// time in the kernel's run queue decides whether busy-waiting continues.
+/// Interval between contention checks while spinning.
 const TRIAL: Duration = Duration::from_millis(10);
-/// Spinning pauses if the thread spent more than 1/`CONTENDED` (a fifth) of a trial period in the
-/// scheduler's run queue.
+/// Spinning pauses if over `1 / CONTENDED` of a trial was spent in the run queue.
 const CONTENDED: u32 = 5;
-/// Upper bound on the time without spinning.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Detects whether more threads want to run than there are cores, from this thread's time in the
-/// run queue. If so, spinning pauses.
+/// Pauses spinning while threads compete for cores.
 #[derive(Debug)]
 struct Contention {
     paused: bool,
     check_at: Instant,
-    /// Length of the next pause in spinning. It doubles while the contention lasts.
+    /// Length of the next pause, which doubles while contention lasts.
     pause: Duration,
-    /// When the current period of busy-polling began, and how long the thread had waited in the
-    /// kernel's run queue in total by then.
-    begun: (Instant, Duration),
+    trial_start: Instant,
+    /// Total run queue time as of `trial_start`.
+    waited_at_start: Duration,
 }
 
 impl Default for Contention {
-    /// Creates the state in which busy-polling is paused until the first check for contention among
-    /// threads. That check is due immediately.
     fn default() -> Self {
         Self {
             paused: true,
             check_at: Instant::ZERO,
             pause: TRIAL,
-            begun: (Instant::ZERO, Duration::ZERO),
+            trial_start: Instant::ZERO,
+            waited_at_start: Duration::ZERO,
         }
     }
 }
 
 impl Contention {
-    /// Suspends or resumes busy-polling, depending on how long the thread has recently had to wait
-    /// for a CPU core. `waited` is the total time that the thread has spent in the run queue.
+    /// `waited` is the thread's total time in the run queue.
     fn check(&mut self, now: Instant, waited: Duration) {
-        let (begun, before) = self.begun;
-        if !self.paused && waited.saturating_sub(before) > now.since(begun) / CONTENDED {
+        let waited_in_trial = waited.saturating_sub(self.waited_at_start);
+        if !self.paused && waited_in_trial > now.since(self.trial_start) / CONTENDED {
             self.paused = true;
             self.check_at = now + self.pause;
             self.pause = (self.pause * 2).min(PAUSE_MAX);
             return;
         }
+
         if !self.paused {
             self.pause = TRIAL;
         }
         self.paused = false;
         self.check_at = now + TRIAL;
-        self.begun = (now, waited);
+        self.trial_start = now;
+        self.waited_at_start = waited;
     }
 }
 
-/// The system's scheduler statistics of one thread.
 #[derive(Debug)]
 struct SchedStat(Option<File>);
 
@@ -128,7 +120,7 @@ impl SchedStat {
         Self(File::open("/proc/thread-self/schedstat").ok())
     }
 
-    /// Returns the thread's total time in the run queue, or zero if the system does not provide it.
+    /// Returns the total time in the run queue, or zero if unavailable.
     fn waited(&self) -> Duration {
         let mut text = [0; 80];
         let len = self
@@ -136,13 +128,12 @@ impl SchedStat {
             .as_ref()
             .and_then(|file| file.read_at(&mut text, 0).ok())
             .unwrap_or(0);
-        Duration::from_nanos(second_number(&text[..len]).unwrap_or(0))
+        Duration::from_nanos(run_queue_nanos(&text[..len]).unwrap_or(0))
     }
 }
 
-/// Returns the second number of a `schedstat` file: the nanoseconds in the run queue. The first is
-/// the nanoseconds on a processor, and the third the number of time slices.
-fn second_number(schedstat: &[u8]) -> Option<u64> {
+/// Run queue time is the second field, after CPU time.
+fn run_queue_nanos(schedstat: &[u8]) -> Option<u64> {
     std::str::from_utf8(schedstat)
         .ok()?
         .split_ascii_whitespace()
@@ -204,6 +195,7 @@ mod tests {
             !contention.paused,
             "earlier time in the run queue does not count"
         );
+
         let mut pauses = Vec::new();
         for _ in 0..9 {
             now = contention.check_at;
@@ -217,6 +209,7 @@ mod tests {
             assert!(!contention.paused);
         }
         assert_eq!(pauses, [10, 20, 40, 80, 160, 320, 640, 1000, 1000]);
+
         now = contention.check_at;
         contention.check(now, waited + TRIAL / CONTENDED);
         assert!(
@@ -228,8 +221,8 @@ mod tests {
 
     #[test]
     fn parses_the_scheduler_statistics() {
-        assert_eq!(second_number(b"4100565 19007286 2\n"), Some(19_007_286));
-        assert_eq!(second_number(b""), None);
+        assert_eq!(run_queue_nanos(b"4100565 19007286 2\n"), Some(19_007_286));
+        assert_eq!(run_queue_nanos(b""), None);
         let schedstat = SchedStat::of_this_thread();
         assert!(schedstat.waited() <= schedstat.waited());
         assert_eq!(SchedStat(None).waited(), Duration::ZERO);

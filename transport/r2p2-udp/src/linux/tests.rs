@@ -1,4 +1,4 @@
-//! Tests of the datapath `linux` beyond the conformance suite.
+//! Tests of the `linux` datapath beyond the conformance suite.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use prerequisites::{holds, require};
 use super::*;
 use crate::{Provider, SocketOptions};
 
-/// Time limit that only prevents a hanging test.
+/// Keeps a failing test from hanging.
 const GUARD: Duration = Duration::from_secs(60);
 
 #[test]
@@ -34,7 +34,11 @@ fn each_datagram_of_a_run_states_when_it_has_arrived() {
 #[test]
 fn a_stamp_from_before_the_last_read_or_from_the_future_is_not_believed() {
     let at = |seconds| Instant::ZERO + Duration::from_secs(seconds);
-    let arrival = |seconds: u64| monotonic(seconds * 1_000_000, (at(10), 1_000_000_000), at(7));
+    let time = ReadTime {
+        now: at(10),
+        unix_micros: 1_000_000_000,
+    };
+    let arrival = |seconds: u64| monotonic(seconds * 1_000_000, time, at(7));
     assert_eq!(
         [998, 996, 1005].map(arrival),
         [Some(at(8)), None, Some(at(10))]
@@ -98,7 +102,8 @@ fn forbid_in_this_thread(calls: &[libc::c_long], error: i32) {
     const JUMP_IF_EQUAL: u16 = (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16;
     const RETURN: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
     let step = |code, jt, k| libc::sock_filter { code, jt, jf: 0, k };
-    // The number of the call is the first field of what the filter sees.
+
+    // The system call number is the first field of `seccomp_data`.
     let mut filter = vec![step(LOAD, 0, 0)];
     for (at, call) in calls.iter().enumerate() {
         filter.push(step(JUMP_IF_EQUAL, (calls.len() - at) as u8, *call as u32));
@@ -109,8 +114,8 @@ fn forbid_in_this_thread(calls: &[libc::c_long], error: i32) {
         len: filter.len() as u16,
         filter: filter.as_mut_ptr(),
     };
-    // SAFETY: the program points to a filter that outlives the call. It applies to this thread
-    // only.
+
+    // SAFETY: `program` points to a filter that outlives the call. It only affects this thread.
     let installed = unsafe {
         libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0
             && libc::prctl(
@@ -146,7 +151,8 @@ fn runs_are_invisible_to_receivers() {
                 "this kernel sends no runs"
             )
         );
-        // The last datagram of the run is shorter, and the next one is longer again.
+
+        // A smaller datagram ends the first run, and a new one starts after it.
         let lens = [[100; 63].as_slice(), &[7], &[100; 10], &[0]].concat();
         let contents: Vec<Bytes> = lens
             .iter()
@@ -158,9 +164,11 @@ fn runs_are_invisible_to_receivers() {
             batch.push(a, right.local_address(b), packet.clone());
         }
         left.transmit(&mut batch).expect("the sockets are usable");
+
         let mut received = ReceiveBatch::new();
         receive_all(&mut right, b, contents.len(), &mut received);
         assert!(received.iter().map(|received| received.bytes).eq(&contents));
+
         let left = left.counters(a);
         let right = right.counters(b);
         assert_eq!(
@@ -187,11 +195,13 @@ fn too_long_datagrams_in_a_run_are_counted_one_by_one() {
         datagram_max: 100,
         ..SocketOptions::default()
     });
+
     let mut batch = TransmitBatch::new();
     for len in [101, 101, 100] {
         batch.push(a, right.local_address(b), Bytes::from(vec![1; len]));
     }
     left.transmit(&mut batch).expect("the sockets are usable");
+
     let mut received = ReceiveBatch::new();
     receive_all(&mut right, b, 1, &mut received);
     assert_eq!(
@@ -214,9 +224,10 @@ fn refusals_on_a_connected_socket_lose_no_other_datagrams() {
     let b = setup.add_socket(other, SocketOptions::default());
     let mut datapath = Linux::open(setup).expect("the sockets are valid");
     let open = datapath.local_address(b);
+
     let mut received = ReceiveBatch::new();
-    // The kernel limits the rate of refusals that it reports, so their number varies. The tests of
-    // `sender` cover the handling of each error.
+    // The kernel rate-limits these errors, so their number varies. The tests in `sender` cover each
+    // one.
     for i in 0..10 {
         let mut batch = TransmitBatch::new();
         batch.push_many(a, &[closed, open], Bytes::from(vec![i]));
@@ -230,6 +241,7 @@ fn refusals_on_a_connected_socket_lose_no_other_datagrams() {
             0
         );
     }
+
     receive_all(&mut datapath, b, 10, &mut received);
     assert!(received.iter().map(|received| received.bytes[0]).eq(0..10));
 }
@@ -256,6 +268,7 @@ fn deferred_datagrams_do_not_end_a_wait() {
                 .expect("the socket is usable"),
             1
         );
+
         send(&mut datapath, id, own, 1, 5);
         datapath.defer(id, false);
         wait_readable(&mut datapath);
@@ -285,7 +298,7 @@ fn faults_apply_to_real_sockets() {
 
     let Pair { left, right, a, b } = pair(SocketOptions::default());
     let to = right.local_address(b);
-    let protector = right.clock.now() + GUARD;
+    let deadline = right.clock.now() + GUARD;
     let mut left = Faulty::new(
         left.sender(),
         1,
@@ -302,17 +315,19 @@ fn faults_apply_to_real_sockets() {
             ..Faults::NONE
         },
     );
+
     let mut batch = TransmitBatch::new();
     batch.push_many(a, &[to; 100], Bytes::from_static(b"twice"));
     left.transmit(&mut batch).expect("the sockets are usable");
     assert_eq!(left.fault_counters(a).transmitted_datagrams_duplicated, 100);
+
     let mut received = ReceiveBatch::new();
     let mut taken = 0;
     while taken < 200 {
         assert_eq!(
             right
                 .inner_mut()
-                .wait(Some(protector))
+                .wait(Some(deadline))
                 .expect("the sockets can be polled"),
             Wake::Readable
         );
@@ -320,6 +335,7 @@ fn faults_apply_to_real_sockets() {
             .receive(b, 30, &mut received)
             .expect("the socket is usable");
     }
+
     let lost = right.fault_counters(b).received_datagrams_lost;
     assert!(lost > 0);
     assert_eq!(received.len() as u64, 200 - lost);
@@ -355,8 +371,7 @@ fn bind() -> UdpSocket {
     UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback can be bound")
 }
 
-/// Returns a port that is not bound now. If another process binds it during the test, it only
-/// receives a few bytes.
+/// Returns a currently unbound port. If another process binds it, it only gets a few stray bytes.
 fn closed_port() -> Address {
     Address::from(bind().local_addr().expect("the socket is bound"))
 }
@@ -372,10 +387,10 @@ fn send(datapath: &mut impl Datapath, socket: SocketId, to: Address, count: usiz
 }
 
 fn wait_readable(datapath: &mut Linux) {
-    let protector = datapath.clock.now() + GUARD;
+    let deadline = datapath.clock.now() + GUARD;
     assert_eq!(
         datapath
-            .wait(Some(protector))
+            .wait(Some(deadline))
             .expect("the sockets can be polled"),
         Wake::Readable
     );

@@ -1,5 +1,4 @@
-//! The `bpf(2)` system call. The structures are prefixes of `union bpf_attr`, without implicit
-//! padding.
+//! The `bpf(2)` system call. Structs here are prefixes of `union bpf_attr`, with explicit padding.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -11,11 +10,9 @@ const PROG_LOAD: i32 = 5;
 const LINK_CREATE: i32 = 28;
 
 /// # Safety
-/// `attributes` must have the layout for `command`, and its addresses must be valid for what it
-/// does.
+/// `attributes` must have the layout for `command`, and any pointers in it must be valid.
 unsafe fn bpf<T>(command: i32, attributes: &mut T) -> io::Result<RawFd> {
-    // SAFETY: the kernel accesses only the given number of bytes. The caller vouches for their
-    // contents.
+    // SAFETY: the size matches `attributes`, and the caller guarantees its contents.
     let result = unsafe {
         libc::syscall(
             libc::SYS_bpf,
@@ -34,7 +31,7 @@ unsafe fn bpf<T>(command: i32, attributes: &mut T) -> io::Result<RawFd> {
 /// # Safety
 /// As for [`bpf`], and `command` must return a new descriptor.
 unsafe fn create<T>(command: i32, attributes: &mut T) -> io::Result<OwnedFd> {
-    // SAFETY: the descriptor is new, so it has no other owner. The kernel sets `O_CLOEXEC` on it.
+    // SAFETY: the descriptor is new, so nothing else owns it. The kernel sets `O_CLOEXEC`.
     unsafe { Ok(OwnedFd::from_raw_fd(bpf(command, attributes)?)) }
 }
 
@@ -72,7 +69,6 @@ pub(crate) enum MapKind {
     XdpSockets = 17,
 }
 
-/// A map with keys of `KEY_LEN` bytes and `u32` values.
 #[derive(Debug)]
 pub(crate) struct Map<const KEY_LEN: usize>(OwnedFd);
 
@@ -92,7 +88,7 @@ impl<const KEY_LEN: usize> Map<KEY_LEN> {
             size_of::<u32>() as u32,
             capacity,
         ];
-        // SAFETY: the attributes hold no address.
+        // SAFETY: the attributes contain no pointers.
         unsafe { create(MAP_CREATE, &mut attributes) }.map(Self)
     }
 
@@ -104,7 +100,7 @@ impl<const KEY_LEN: usize> Map<KEY_LEN> {
             key: key.as_ptr() as u64,
             value,
         };
-        // SAFETY: the kernel reads a key and a value of the sizes with which the map was created.
+        // SAFETY: the key and value have the sizes the map was created with.
         unsafe { bpf(MAP_UPDATE_ELEM, &mut element) }.map(drop)
     }
 
@@ -115,7 +111,7 @@ impl<const KEY_LEN: usize> Map<KEY_LEN> {
             key: key.as_ptr() as u64,
             value: 0,
         };
-        // SAFETY: the kernel reads a key of the size with which the map was created.
+        // SAFETY: the key has the size the map was created with.
         unsafe { bpf(MAP_DELETE_ELEM, &mut element) }.map(drop)
     }
 }
@@ -151,10 +147,10 @@ pub(crate) fn load_xdp_program(code: &[Instruction]) -> io::Result<OwnedFd> {
     unsafe { create(PROG_LOAD, &mut attributes) }
 }
 
-/// Attaches a program to the driver of an interface, until the returned link is closed. So nothing
-/// stays attached when the process is killed.
+/// Attaches in driver mode until the returned link is closed, so a killed process leaves nothing
+/// behind.
 ///
-/// Generic XDP is not offered, because it would deliver the datagrams of a GSO buffer as one.
+/// We don't support generic XDP, which would deliver a GSO buffer as one datagram.
 pub(crate) fn attach_xdp_program(program: BorrowedFd<'_>, interface: u32) -> io::Result<OwnedFd> {
     const ATTACH_TYPE_XDP: u32 = 37;
     const XDP_FLAGS_DRV_MODE: u32 = 4;
@@ -165,7 +161,7 @@ pub(crate) fn attach_xdp_program(program: BorrowedFd<'_>, interface: u32) -> io:
         ATTACH_TYPE_XDP,
         XDP_FLAGS_DRV_MODE,
     ];
-    // SAFETY: the attributes hold no address.
+    // SAFETY: the attributes contain no pointers.
     unsafe { create(LINK_CREATE, &mut attributes) }
 }
 

@@ -1,5 +1,4 @@
-//! Safe interfaces to the parts of the kernel that `rustix` does not cover. All unsafe code is
-//! here.
+//! Safe wrappers for kernel interfaces that `rustix` doesn't cover.
 
 pub(crate) mod bpf;
 mod ring;
@@ -10,7 +9,7 @@ use std::os::fd::AsRawFd;
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
-/// Returns the number of active receive queues of an interface, as `ethtool -l` shows it.
+/// Returns the number of active receive queues, like `ethtool -l`.
 pub(crate) fn receive_queues(interface: &str) -> io::Result<u32> {
     const ETHTOOL_GCHANNELS: u32 = 0x3c;
 
@@ -30,7 +29,7 @@ pub(crate) fn receive_queues(interface: &str) -> io::Result<u32> {
         command: ETHTOOL_GCHANNELS,
         ..Channels::default()
     };
-    // SAFETY: the structure consists of integers and a pointer, which may all be zero.
+    // SAFETY: all zeros is valid for integers and a raw pointer.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     for (to, byte) in request.ifr_name[..libc::IFNAMSIZ - 1]
         .iter_mut()

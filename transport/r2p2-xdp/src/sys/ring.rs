@@ -1,4 +1,4 @@
-//! The single-producer, single-consumer rings that an AF_XDP socket shares with the kernel.
+//! The SPSC rings that an AF_XDP socket shares with the kernel.
 
 use std::io;
 use std::marker::PhantomData;
@@ -25,7 +25,7 @@ unsafe impl Entry for u64 {}
 // SAFETY: it consists of integers.
 unsafe impl Entry for Descriptor {}
 
-/// One end of a ring. The kernel has the other end, so a ring is used either to push or to pop.
+/// Our end of a ring, used either to push or to pop.
 ///
 /// # Invariants
 /// - `capacity` is a power of two, and the two indexes and all entries are aligned and inside
@@ -42,7 +42,7 @@ pub(super) struct Ring<T> {
 }
 
 impl<T: Entry> Ring<T> {
-    /// Maps the ring at `position` of `socket`, whose size has been set to `capacity`.
+    /// The ring's size must already be set to `capacity`.
     pub(super) fn map(
         socket: BorrowedFd<'_>,
         position: u64,
@@ -69,6 +69,7 @@ impl<T: Entry> Ring<T> {
             capacity as usize * size_of::<T>(),
             align_of::<T>()
         ));
+
         Self {
             memory,
             offsets,
@@ -84,11 +85,11 @@ impl<T: Entry> Ring<T> {
             .wrapping_sub(self.consumer().load(Ordering::Acquire))
     }
 
-    /// # Panics
-    /// If the ring is full. Each ring that we fill can hold all frames that are meant for it.
+    /// Panics if full, which can't happen because each ring has space for all of its frames.
     #[inline]
     pub(super) fn push(&mut self, entry: T) {
         assert!(self.len() < self.capacity, "the ring is full");
+
         let index = self.producer().load(Ordering::Relaxed);
         // SAFETY: the ring is not full, so the producer owns this entry.
         unsafe { self.entry(index).write(entry) };
@@ -101,6 +102,7 @@ impl<T: Entry> Ring<T> {
         if self.len() == 0 {
             return None;
         }
+
         let index = self.consumer().load(Ordering::Relaxed);
         // SAFETY: the ring is not empty, so the consumer owns this entry. Any contents are valid.
         let entry = unsafe { self.entry(index).read() };
@@ -156,7 +158,9 @@ mod tests {
         for start in u32::MAX - 8..=u32::MAX {
             let mut ring = ring_at(start);
             for count in [3, 4, 1, 4] {
-                (0..count).for_each(|entry| ring.push(entry));
+                for entry in 0..count {
+                    ring.push(entry);
+                }
                 assert_eq!(u64::from(ring.len()), count);
                 assert!(std::iter::from_fn(|| ring.pop()).eq(0..count));
             }
@@ -167,6 +171,8 @@ mod tests {
     #[should_panic = "the ring is full"]
     fn a_full_ring_is_not_overwritten() {
         let mut ring = ring_at(u32::MAX - 1);
-        (0..5).for_each(|entry| ring.push(entry));
+        for entry in 0..5 {
+            ring.push(entry);
+        }
     }
 }

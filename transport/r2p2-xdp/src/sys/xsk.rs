@@ -1,13 +1,12 @@
 //! AF_XDP sockets and their frames.
 //!
-//! Each queue of the interface has one UMEM, the memory for its frames. It belongs to a socket that
-//! only transmits, and all receiving sockets of that queue share it.
+//! Each queue has one UMEM (frame memory), owned by a transmit-only socket and shared by the
+//! queue's receiving sockets.
 //!
 //! # Invariant
-//! The offset of each frame is in exactly one place: in a ring, with the kernel, in the
-//! transmitter's free list, or in a call of this module that has taken it from one of those. Only
-//! that call may access the frame, and the reference that it lends out ends before it passes the
-//! offset on.
+//! Each frame's offset is in exactly one place: a ring, the kernel, the transmitter's free list, or
+//! a call in this module. Only that call may access the frame, and any borrow ends before it passes
+//! the offset on.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -23,15 +22,15 @@ use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, sockopt};
 
 use super::ring::{Descriptor, Ring};
 
-/// The kernel's minimum. It puts 256 bytes of headroom before a received frame.
+/// The kernel's minimum, including 256 bytes of receive headroom.
 const FRAME_SIZE: usize = 2048;
-/// The capacity of a receive ring, in frames.
+/// Capacity in frames.
 pub(crate) const RECEIVE_RING: u32 = 2048;
-/// The number of receive rings that can all be full without taking frames from each other.
+/// How many receive rings can be full without starving each other of frames.
 pub(crate) const ISOLATED_RINGS: u32 = 4;
 const RECEIVE_FRAMES: u32 = ISOLATED_RINGS * RECEIVE_RING;
 const TRANSMIT_FRAMES: u32 = 512;
-/// The locked memory of one queue, in bytes.
+/// Locked memory per queue, in bytes.
 pub(crate) const UMEM_SIZE: usize = (RECEIVE_FRAMES + TRANSMIT_FRAMES) as usize * FRAME_SIZE;
 
 fn socket() -> io::Result<OwnedFd> {
@@ -43,7 +42,6 @@ fn socket() -> io::Result<OwnedFd> {
     )?)
 }
 
-/// One queue of an interface, with its UMEM.
 #[derive(Debug)]
 pub(crate) struct Queue {
     socket: OwnedFd,
@@ -54,14 +52,13 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    /// Sets up the UMEM, which fails with `ENOBUFS` beyond the limit on locked memory.
+    /// Fails with `ENOBUFS` if the UMEM exceeds the locked memory limit.
     pub(crate) fn new(interface: u32, number: u32) -> io::Result<(Arc<Self>, Transmitter)> {
         let socket = socket()?;
         let umem = MmapRaw::from(MmapMut::map_anon(UMEM_SIZE)?);
         // A fork would have to copy all pinned pages.
         umem.advise(Advice::DontFork)?;
-        // The kernel pins the pages, so it never writes to other memory, even after they are
-        // unmapped.
+        // The kernel pins these pages, so unmapping them can't make it write to other memory.
         let registration = XdpUmemReg {
             addr: umem.as_mut_ptr() as u64,
             len: UMEM_SIZE as u64,
@@ -72,14 +69,12 @@ impl Queue {
         };
         sockopt::set_xdp_umem_reg(&socket, registration)?;
 
-        // The kernel publishes its index of the fill ring late, so that ring may seem fuller than
-        // it is.
+        // The kernel publishes its fill ring index late, so the ring can look fuller than it is.
         let fill_capacity = 2 * RECEIVE_FRAMES;
         sockopt::set_xdp_umem_fill_ring_size(&socket, fill_capacity)?;
         sockopt::set_xdp_umem_completion_ring_size(&socket, TRANSMIT_FRAMES)?;
         sockopt::set_xdp_tx_ring_size(&socket, 2 * TRANSMIT_FRAMES)?;
-        // The default holds fewer frames than the ring. With less than this, a burst only waits
-        // sooner.
+        // The default is smaller than the ring. If this fails, bursts just stall earlier.
         _ = sockopt::set_socket_send_buffer_size_force(
             &socket,
             2 * TRANSMIT_FRAMES as usize * FRAME_SIZE,
@@ -107,7 +102,9 @@ impl Queue {
 
         let mut frames = (0..UMEM_SIZE as u64).step_by(FRAME_SIZE);
         let free = frames.by_ref().take(TRANSMIT_FRAMES as usize).collect();
-        frames.for_each(|offset| fill.push(offset));
+        for offset in frames {
+            fill.push(offset);
+        }
 
         let queue = Arc::new(Self {
             socket,
@@ -116,25 +113,22 @@ impl Queue {
             umem,
             fill: Mutex::new(fill),
         });
-        Ok((
-            Arc::clone(&queue),
-            Transmitter {
-                queue,
-                ring,
-                completed,
-                free,
-            },
-        ))
+        let transmitter = Transmitter {
+            queue: Arc::clone(&queue),
+            ring,
+            completed,
+            free,
+        };
+        Ok((queue, transmitter))
     }
 
-    /// Takes over the queue. It may be called again after `EBUSY`.
+    /// Can be retried after `EBUSY`.
     pub(crate) fn bind(&self) -> io::Result<()> {
-        // Zero-copy mode has never been tested, because veth does not have it.
+        // Zero-copy mode is untested, because veth doesn't support it.
         let address = SocketAddrXdp::new(SocketAddrXdpFlags::XDP_COPY, self.interface, self.number);
         Ok(rustix::net::bind(&self.socket, &address)?)
     }
 
-    /// Returns a pointer to `len` bytes of one frame.
     fn bytes(&self, offset: u64, len: usize) -> *mut [u8] {
         assert!(offset < UMEM_SIZE as u64 && len <= FRAME_SIZE - offset as usize % FRAME_SIZE);
         std::ptr::slice_from_raw_parts_mut(
@@ -144,7 +138,6 @@ impl Queue {
     }
 }
 
-/// A socket that receives frames from one queue.
 #[derive(Debug)]
 pub(crate) struct Receiver {
     socket: OwnedFd,
@@ -153,7 +146,7 @@ pub(crate) struct Receiver {
 }
 
 impl Receiver {
-    /// Opens a socket on a queue that is [bound](Queue::bind).
+    /// `queue` must be [bound](Queue::bind).
     pub(crate) fn new(queue: &Arc<Queue>) -> io::Result<Self> {
         let socket = socket()?;
         sockopt::set_xdp_rx_ring_size(&socket, RECEIVE_RING)?;
@@ -170,13 +163,11 @@ impl Receiver {
             queue.interface,
             queue.number,
         );
-        rustix::net::bind(
-            &socket,
-            &SocketAddrXdpWithSharedUmem {
-                addr,
-                shared_umem_fd: queue.socket.as_fd(),
-            },
-        )?;
+        let shared = SocketAddrXdpWithSharedUmem {
+            addr,
+            shared_umem_fd: queue.socket.as_fd(),
+        };
+        rustix::net::bind(&socket, &shared)?;
         Ok(Self {
             socket,
             queue: Arc::clone(queue),
@@ -189,7 +180,7 @@ impl Receiver {
         self.ring.len() > 0
     }
 
-    /// Passes up to `budget` frames to `handle`, and returns their number.
+    /// Passes up to `budget` frames to `handle`, and returns the count.
     #[inline]
     pub(crate) fn receive(&mut self, budget: usize, mut handle: impl FnMut(&[u8])) -> usize {
         if !self.has_frames() {
@@ -213,8 +204,7 @@ impl Receiver {
         budget
     }
 
-    /// Returns how many frames the kernel has dropped, because this ring was full or no frame was
-    /// free.
+    /// Frames dropped because this ring was full or no frame was free.
     pub(crate) fn dropped(&self) -> u64 {
         sockopt::xdp_statistics(&self.socket).map_or(0, |stats| {
             stats.rx_dropped + stats.rx_ring_full.unwrap_or(0)
@@ -228,7 +218,6 @@ impl AsFd for Receiver {
     }
 }
 
-/// Sends frames on one queue.
 #[derive(Debug)]
 pub(crate) struct Transmitter {
     queue: Arc<Queue>,
@@ -238,8 +227,7 @@ pub(crate) struct Transmitter {
 }
 
 impl Transmitter {
-    /// Queues a frame, unless none is free. `write` fills the buffer, and returns the frame's
-    /// length.
+    /// Queues a frame, or returns `false` if none is free. `write` returns the frame's length.
     #[inline]
     pub(crate) fn push(&mut self, write: impl FnOnce(&mut [u8]) -> usize) -> bool {
         if self.free.is_empty() {
@@ -261,20 +249,19 @@ impl Transmitter {
         true
     }
 
-    /// Returns the number of frames that the driver has not taken yet.
+    /// Frames that the driver hasn't picked up yet.
     #[inline]
     pub(crate) fn queued(&self) -> u32 {
         self.ring.len()
     }
 
-    /// Passes the queued frames to the driver, as far as it takes them. Returns how many it has
-    /// dropped.
+    /// Kicks the driver, and returns how many frames it dropped.
     #[inline]
     pub(crate) fn flush(&mut self) -> io::Result<u64> {
         const FRAMES_PER_CALL: u32 = 32;
 
-        // Before Linux 6.17, a call that stops at its limit does not publish its progress. So the
-        // number of calls cannot depend on that.
+        // Before Linux 6.17, a call that hits its limit doesn't publish its progress, so we fix the
+        // number of calls up front.
         let mut dropped = 0;
         for _ in 0..self.queued().div_ceil(FRAMES_PER_CALL) {
             match rustix::net::send(&self.queue.socket, &[], SendFlags::DONTWAIT) {

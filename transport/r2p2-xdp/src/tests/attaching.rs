@@ -7,7 +7,7 @@ use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 use super::{FIRST, PORT, Peer, at, bind, network, until, xdp};
 use crate::device::Device;
 
-/// Capabilities belong to a thread, so this affects no other test.
+/// Capabilities are per thread, so this affects no other test.
 fn drop_capabilities(dropped: CapabilitySet) {
     let mut sets = capabilities(None).unwrap();
     sets.effective -= dropped;
@@ -137,7 +137,7 @@ fn a_new_interface_is_served_by_the_sockets() {
     switch.connect(&host, 1);
     let mut exchange = |node: &mut Peer| {
         let mut replies = 0;
-        // One datagram a second would use the socket in any case.
+        // A single reply proves nothing, because one datagram a second uses the socket anyway.
         until("fifty datagrams in a row are answered", || {
             client.send(at(1), &[b"ping"]);
             if !node.poll(FIRST).is_empty() {

@@ -23,7 +23,7 @@ use crate::program::Program;
 const FIRST: SocketId = SocketId(0);
 const PORT: u16 = 7400;
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 9, 9, 9);
-/// The time after which a test fails instead of waiting further.
+/// Keeps a failing test from hanging.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a switch and its hosts 1 to `N`, or reports that the test is skipped.
@@ -39,12 +39,12 @@ fn clock() -> Clock {
     *CLOCK.get_or_init(Clock::new)
 }
 
-/// Calls `is_done` until it returns `true`. It must wait a little itself.
+/// Polls `is_done`, which must itself block briefly.
 #[track_caller]
 fn until(what: &str, mut is_done: impl FnMut() -> bool) {
     let deadline = clock().now() + TIMEOUT;
     while !is_done() {
-        assert!(clock().now() < deadline, "timed out until {what}");
+        assert!(clock().now() < deadline, "timed out waiting until {what}");
     }
 }
 
@@ -52,8 +52,7 @@ fn at(host: u8) -> Address {
     Address::v4(address(host), PORT)
 }
 
-/// Waits for the port, because a child process of another test has copies of all descriptors until
-/// its `exec`.
+/// Retries because another test's child process holds copies of all descriptors until its `exec`.
 fn bind(address: impl Into<SocketAddr>) -> UdpSocket {
     let address = address.into();
     let mut socket = None;
@@ -143,7 +142,7 @@ impl Peer {
         sender.unwrap()
     }
 
-    /// Sends probes until one of them has gone through the ring, and has arrived at `receiver`.
+    /// Sends probes until one reaches `receiver` through the ring.
     #[track_caller]
     fn warm_up(&mut self, to: Address, receiver: &mut Self, socket: SocketId) {
         let mut number = 0_u64;

@@ -155,7 +155,9 @@ fn a_flood_of_one_port_takes_no_frames_from_another() {
     let before = node.counters().ring_received_datagrams;
 
     for port in [PORT, PORT + 2, PORT + 3] {
-        (0..FLOOD).for_each(|_| attacker.send(Address::v4(address(1), port), &[b"flood"]));
+        for _ in 0..FLOOD {
+            attacker.send(Address::v4(address(1), port), &[b"flood"]);
+        }
     }
     attacker.send(Address::v4(address(1), PORT + 1), &[b"heartbeat"]);
     node.expect(SECOND, b"heartbeat");

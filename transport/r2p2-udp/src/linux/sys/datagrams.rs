@@ -10,54 +10,46 @@ use hovercraft_platform::network::SourceControl;
 use libc::{c_int, cmsghdr, iovec, mmsghdr, sockaddr_in, sockaddr_in6, socklen_t};
 use r2p2::Address;
 
-use super::result::{check, is_refusal};
+use super::result::{check, is_unavailable};
 use crate::datapath::Outgoing;
 use crate::linux::runs::{Runs, WINDOW};
 
-/// Limit on the buffers received by one system call. A higher limit would save little, because the
-/// call itself then takes only a few per cent of the time.
+/// Buffers per `recvmmsg`. More would gain little, as call overhead is down to a few percent.
 pub(crate) const RECEIVE_MAX: usize = 16;
 
-/// Memory for each received buffer in bytes. The kernel never returns a longer datagram, or a
-/// longer buffer of coalesced datagrams (GRO).
+/// Enough for any datagram or GRO buffer.
 pub(crate) const BUFFER_LEN: usize = 1 << 16;
 
-/// Metadata of one received buffer, which holds one datagram or several that the kernel has
-/// coalesced.
+/// Metadata for one received buffer.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Head {
-    /// Sender's address, or `None` if it is not an IP address.
+pub(crate) struct BufferMeta {
+    /// `None` if the sender has no IP address.
     pub from: Option<Address>,
     pub len: usize,
-    /// If the buffer holds several coalesced datagrams (GRO): the length of each in bytes. The last
-    /// one may be shorter.
+    /// The GRO segment size, if datagrams were coalesced.
     pub segment: Option<NonZeroUsize>,
-    /// Time of arrival in µs since the Unix epoch, if the kernel has stated it.
+    /// In µs since the Unix epoch.
     pub arrived: Option<u64>,
 }
 
-/// Receives at most `count` buffers without blocking, and never more than [`RECEIVE_MAX`]. Each
-/// buffer goes to the next [`BUFFER_LEN`] bytes of `buffer`. Replaces the contents of `heads` by
-/// the metadata of each received buffer.
-///
-/// # Panics
-/// If `buffer` is too short for `count` buffers.
+/// Receives into up to `count` chunks of `buffer`, each [`BUFFER_LEN`] bytes, without blocking.
+/// Overwrites `metas` with their metadata.
 pub(crate) fn receive(
     fd: BorrowedFd<'_>,
     buffer: &mut [u8],
     count: usize,
-    heads: &mut Vec<Head>,
+    metas: &mut Vec<BufferMeta>,
 ) -> io::Result<()> {
-    heads.clear();
+    metas.clear();
     let count = count.min(RECEIVE_MAX);
     assert!(
         count * BUFFER_LEN <= buffer.len(),
-        "the buffer has room for every message"
+        "the buffer must fit `count` messages"
     );
 
     let mut names = [const { MaybeUninit::<sockaddr_in6>::uninit() }; RECEIVE_MAX];
     let mut parts = [const { MaybeUninit::<iovec>::uninit() }; RECEIVE_MAX];
-    let mut controls = [const { MaybeUninit::<Notes>::uninit() }; RECEIVE_MAX];
+    let mut controls = [const { MaybeUninit::<ReceiveControl>::uninit() }; RECEIVE_MAX];
     let mut messages = [const { MaybeUninit::<mmsghdr>::uninit() }; RECEIVE_MAX];
     for (i, buffer) in buffer.chunks_exact_mut(BUFFER_LEN).take(count).enumerate() {
         let name = names[i].write(address_to_kernel(Address::NONE));
@@ -66,14 +58,14 @@ pub(crate) fn receive(
             iov_len: BUFFER_LEN,
         });
         let header = &mut messages[i].write(message(name, part, 1, None)).msg_hdr;
-        header.msg_control = std::ptr::from_mut(controls[i].write(Notes::default())).cast();
-        header.msg_controllen = size_of::<Notes>() as _;
+        header.msg_control =
+            std::ptr::from_mut(controls[i].write(ReceiveControl::default())).cast();
+        header.msg_controllen = size_of::<ReceiveControl>() as _;
     }
 
     let received = loop {
         // SAFETY: the first `count` messages were initialised above. Each points to its own name,
-        // part and control message, which outlive the call. Each part is a separate chunk of
-        // `buffer`, which is mutably borrowed. There is no timeout.
+        // control buffer and chunk of `buffer`, all of which outlive the call.
         let result = check(unsafe {
             let messages = messages.as_mut_ptr().cast();
             let flags = libc::MSG_DONTWAIT as _;
@@ -91,9 +83,10 @@ pub(crate) fn receive(
             Err(error) => return Err(error),
         }
     };
+
     for ((message, name), control) in messages[..received].iter().zip(&names).zip(&controls) {
-        // SAFETY: `received <= count`, and the first `count` elements of all arrays were
-        // initialised above. The kernel only wrote plain integers into them.
+        // SAFETY: `received <= count`, so these elements were initialised above, and the kernel
+        // only wrote integers to them.
         let (message, name, control) = unsafe {
             (
                 message.assume_init_ref(),
@@ -102,7 +95,7 @@ pub(crate) fn receive(
             )
         };
         let (segment, arrived) = control.read(message.msg_hdr.msg_controllen as _);
-        heads.push(Head {
+        metas.push(BufferMeta {
             from: address_from_kernel(name),
             len: message.msg_len as usize,
             segment,
@@ -112,9 +105,8 @@ pub(crate) fn receive(
     Ok(())
 }
 
-/// Sends runs (groups of datagrams to one receiver) in order without blocking, and returns how many
-/// the kernel accepted. Fails if it did not accept the first. `source` overrides the source address
-/// for receivers of its IP family.
+/// Sends runs without blocking, and returns how many the kernel accepted. Fails only if that's
+/// none. `source` applies to receivers in its IP family.
 pub(crate) fn send(
     fd: BorrowedFd<'_>,
     runs: &Runs<'_>,
@@ -123,7 +115,7 @@ pub(crate) fn send(
     let mut all = runs.iter();
     match (all.next(), all.next(), source) {
         (Some(run), None, None) if run.is_single() => {
-            // `sendto` spares the kernel the copies of a header and a vector.
+            // `sendto` saves the kernel from copying a header and an iovec.
             send_one(fd, run.first())?;
             Ok(1)
         }
@@ -133,8 +125,7 @@ pub(crate) fn send(
 
 fn send_one(fd: BorrowedFd<'_>, Outgoing { to, packet, .. }: &Outgoing) -> io::Result<()> {
     let name = address_to_kernel(*to);
-    // SAFETY: `packet` and `name` outlive the call, and have the stated lengths. The kernel only
-    // reads them.
+    // SAFETY: `packet` and `name` are valid for reads of the given lengths.
     let sent = unsafe {
         libc::sendto(
             fd.as_raw_fd(),
@@ -152,16 +143,15 @@ fn send_one(fd: BorrowedFd<'_>, Outgoing { to, packet, .. }: &Outgoing) -> io::R
     }
 }
 
-/// Sends `runs` (groups of datagrams that each form one kernel message) with one `sendmmsg` call,
-/// and returns how many the kernel accepted. Not inlined, because its arrays touch several pages of
-/// the stack.
+// Not inlined, because the arrays span several stack pages.
 #[inline(never)]
 fn send_many(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io::Result<usize> {
     let mut names = [const { MaybeUninit::<sockaddr_in6>::uninit() }; WINDOW];
     let mut parts = [const { MaybeUninit::<iovec>::uninit() }; WINDOW];
-    let mut controls = [const { MaybeUninit::<Control>::uninit() }; WINDOW];
-    let mut sourced = [const { MaybeUninit::<Sourced>::uninit() }; WINDOW];
+    let mut controls = [const { MaybeUninit::<SegmentControl>::uninit() }; WINDOW];
+    let mut sourced = [const { MaybeUninit::<SourcedControl>::uninit() }; WINDOW];
     let mut messages = [const { MaybeUninit::<mmsghdr>::uninit() }; WINDOW];
+
     let mut count = 0;
     let mut unused = &mut parts[..];
     for (i, run) in runs.iter().enumerate() {
@@ -174,20 +164,31 @@ fn send_many(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io:
                 iov_len: bytes.len(),
             });
         }
+
         let first = run.first();
         let name = names[i].write(address_to_kernel(first.to));
-        let control = (run.len() > 1)
-            .then(|| &mut *controls[i].write(Control::cut_every(first.packet.len())));
+        let control = if run.len() > 1 {
+            Some(controls[i].write(SegmentControl::with_segment_size(first.packet.len())))
+        } else {
+            None
+        };
         let message = messages[i].write(message(name, own.as_mut_ptr().cast(), run.len(), control));
-        if let Some(source) = source.filter(|source| source.is_ipv4() == first.to.ip().is_ipv4()) {
-            // A length of 0 asks for no cuts.
-            let cut = Control::cut_every(if run.len() > 1 { first.packet.len() } else { 0 });
-            let both = sourced[i].write(Sourced {
-                cut,
+
+        if let Some(source) = source
+            && source.is_ipv4() == first.to.ip().is_ipv4()
+        {
+            // A segment size of 0 disables segmentation.
+            let segment = SegmentControl::with_segment_size(if run.len() > 1 {
+                first.packet.len()
+            } else {
+                0
+            });
+            let both = sourced[i].write(SourcedControl {
+                segment,
                 source: SourceControl::new(source),
             });
             message.msg_hdr.msg_controllen =
-                (size_of::<Control>() + both.source.as_bytes().len()) as _;
+                (size_of::<SegmentControl>() + both.source.as_bytes().len()) as _;
             message.msg_hdr.msg_control = std::ptr::from_mut(both).cast();
         }
         count = i + 1;
@@ -195,9 +196,10 @@ fn send_many(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io:
     if count == 0 {
         return Ok(0);
     }
-    // SAFETY: the first `count` messages were initialised above. Each points to its own name, parts
-    // and optional control message, which were initialised and outlive the call. Each part points
-    // to bytes that are borrowed for longer than the call, and the kernel only reads them.
+
+    // SAFETY: the first `count` messages were initialised above, as were the names, iovecs and
+    // control messages they point to. All of these and the payloads outlive the call, and the
+    // kernel only reads the payloads.
     check(unsafe {
         libc::sendmmsg(
             fd.as_raw_fd(),
@@ -208,48 +210,42 @@ fn send_many(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io:
     })
 }
 
-/// Returns the name of the system call `recvmmsg` or `sendmmsg` if a sandbox forbids it or the
-/// kernel lacks it. Returns `None` if both are available.
+/// Returns `"recvmmsg"` or `"sendmmsg"` if that call is forbidden or unsupported.
 pub(crate) fn forbidden_call() -> Option<&'static str> {
-    // A permitted call fails with another error, because there is no such descriptor.
-    let is_forbidden = |result| check(result).is_err_and(|error| is_refusal(&error));
-    // SAFETY: neither call gets a message or a timeout.
-    unsafe {
-        if is_forbidden(libc::recvmmsg(
-            -1,
-            std::ptr::null_mut(),
-            0,
-            0,
-            std::ptr::null_mut(),
-        )) {
-            return Some("recvmmsg");
-        }
-        is_forbidden(libc::sendmmsg(-1, std::ptr::null_mut(), 0, 0)).then_some("sendmmsg")
+    // A permitted call fails with `EBADF` instead.
+    let is_forbidden = |result| check(result).is_err_and(|error| is_unavailable(&error));
+    let null = std::ptr::null_mut();
+
+    // SAFETY: we pass no messages and no timeout.
+    if is_forbidden(unsafe { libc::recvmmsg(-1, null, 0, 0, std::ptr::null_mut()) }) {
+        return Some("recvmmsg");
     }
+    // SAFETY: we pass no messages.
+    if is_forbidden(unsafe { libc::sendmmsg(-1, null, 0, 0) }) {
+        return Some("sendmmsg");
+    }
+    None
 }
 
-/// Control message (`UDP_SEGMENT`) with the length of the datagrams into which the kernel splits a
-/// sent buffer.
+/// A `UDP_SEGMENT` control message.
 #[repr(C)]
-struct Control {
+struct SegmentControl {
     header: cmsghdr,
-    /// The control message's data. It directly follows the header, whose size is a multiple of
-    /// every integer's alignment. It is one word long, because the kernel rounds up to that.
+    /// Directly follows the header, and is padded to a word as the kernel expects.
     value: [u8; size_of::<usize>()],
 }
 
-impl Control {
+impl SegmentControl {
     fn new() -> Self {
-        // SAFETY: zeros are valid values for the integers in the header. It has private padding on
-        // some targets, so it cannot be written as a literal.
+        // SAFETY: all zeros is a valid header. Private padding on some targets rules out a literal.
+        let header = unsafe { MaybeUninit::zeroed().assume_init() };
         Self {
-            header: unsafe { MaybeUninit::zeroed().assume_init() },
+            header,
             value: Default::default(),
         }
     }
 
-    /// Returns a request to split a buffer into datagrams of `segment` bytes.
-    fn cut_every(segment: usize) -> Self {
+    fn with_segment_size(segment: usize) -> Self {
         let mut control = Self::new();
         let segment = (segment as u16).to_ne_bytes();
         control.header.cmsg_len = (size_of::<cmsghdr>() + segment.len()) as _;
@@ -260,33 +256,33 @@ impl Control {
     }
 }
 
-/// Room for the control messages of a received buffer: its time of arrival, and the length of the
-/// datagrams that the kernel has coalesced in it.
+/// Space for a received buffer's timestamp and GRO control messages.
 #[repr(C, align(8))]
-struct Notes([u8; 64]);
+struct ReceiveControl([u8; 64]);
 
-impl Default for Notes {
+impl Default for ReceiveControl {
     fn default() -> Self {
         Self([0; 64])
     }
 }
 
-impl Notes {
-    /// Parses the `len` bytes of control messages that the kernel has written into this buffer.
-    /// Returns the GRO segment size and the arrival time, for [`Head::segment`] and
-    /// [`Head::arrived`].
+impl ReceiveControl {
+    /// Parses the first `len` bytes into [`BufferMeta::segment`] and [`BufferMeta::arrived`].
     fn read(&self, len: usize) -> (Option<NonZeroUsize>, Option<u64>) {
-        // The kernel's header is a length of one word, a level and a type.
+        // A header is a word-sized length, a level and a type.
         const WORD: usize = size_of::<usize>();
         let int = |bytes: &[u8]| bytes.first_chunk().copied().map(c_int::from_ne_bytes);
         let word = |bytes: &[u8]| bytes.first_chunk().copied().map(usize::from_ne_bytes);
+
         let mut rest = &self.0[..len.min(self.0.len())];
         let mut segment = None;
         let mut arrived = None;
         while let Some(end) = word(rest)
             && let Some(value) = rest.get(size_of::<cmsghdr>()..end)
         {
-            match (int(&rest[WORD..]), int(&rest[WORD + size_of::<c_int>()..])) {
+            let level = int(&rest[WORD..]);
+            let kind = int(&rest[WORD + size_of::<c_int>()..]);
+            match (level, kind) {
                 (Some(libc::SOL_UDP), Some(libc::UDP_GRO)) => {
                     segment = int(value).and_then(|len| NonZeroUsize::new(len.try_into().ok()?));
                 }
@@ -304,26 +300,22 @@ impl Notes {
     }
 }
 
-/// Two consecutive control messages for sending: a [`Control`] with the `UDP_SEGMENT` size, and one
-/// that sets the source address.
+/// Back-to-back control messages for segment size and source address.
 #[repr(C)]
-struct Sourced {
-    cut: Control,
+struct SourcedControl {
+    segment: SegmentControl,
     source: SourceControl,
 }
 
-const _: () = assert!(offset_of!(Sourced, source) == size_of::<Control>());
+const _: () = assert!(offset_of!(SourcedControl, source) == size_of::<SegmentControl>());
 
-/// Builds an `mmsghdr` from the socket address `name`, the `count` buffers at `parts`, and an
-/// optional control message.
 fn message(
     name: &mut sockaddr_in6,
     parts: *mut iovec,
     count: usize,
-    control: Option<&mut Control>,
+    control: Option<&mut SegmentControl>,
 ) -> mmsghdr {
-    // SAFETY: zeros are a valid message header with null pointers and zero lengths. It has private
-    // padding on some targets, so it cannot be written as a literal.
+    // SAFETY: all zeros is a valid header. Private padding on some targets rules out a literal.
     let mut message: mmsghdr = unsafe { MaybeUninit::zeroed().assume_init() };
     message.msg_hdr.msg_name = std::ptr::from_mut(name).cast();
     message.msg_hdr.msg_namelen = size_of::<sockaddr_in6>() as socklen_t;
@@ -331,18 +323,16 @@ fn message(
     message.msg_hdr.msg_iovlen = count as _;
     if let Some(control) = control {
         message.msg_hdr.msg_control = std::ptr::from_mut(control).cast();
-        message.msg_hdr.msg_controllen = size_of::<Control>() as _;
+        message.msg_hdr.msg_controllen = size_of::<SegmentControl>() as _;
     }
     message
 }
 
-// One type holds the names of both families: an IPv4 address lies where IPv6 has its flow label.
+// `sockaddr_in6` serves for both families, with an IPv4 address in place of the flow label.
 const _: () = assert!(offset_of!(sockaddr_in, sin_addr) == offset_of!(sockaddr_in6, sin6_flowinfo));
 const _: () = assert!(offset_of!(sockaddr_in, sin_port) == offset_of!(sockaddr_in6, sin6_port));
 
-/// Converts an address to the kernel's form, using `sockaddr_in6` for both families. Linux accepts
-/// an address structure that is longer than its family needs, and an IPv4 address on a dual-stack
-/// socket.
+/// Linux accepts oversized address structs, as well as IPv4 addresses on dual-stack sockets.
 fn address_to_kernel(address: Address) -> sockaddr_in6 {
     let (family, sin6_flowinfo, s6_addr) = match address.ip() {
         IpAddr::V4(ip) => (libc::AF_INET, ip.to_bits().to_be(), [0; 16]),
