@@ -1,18 +1,18 @@
-//! Processor time per packet of the gateway, router and aggregator. A forwarder without any logic
-//! runs in the same process on the same loopback interface for comparison.
+//! Measures the CPU time per packet of the gateway, router and aggregator, against a baseline that
+//! forwards over the same loopback interface without any logic.
 //!
 //! ```text
-//! cargo bench -p hovercraft-multicast --features shell --bench forwarding           # 1 000 000 requests each
-//! cargo bench -p hovercraft-multicast --features shell --bench forwarding -- 100000 # fewer requests
+//! # 1,000,000 requests each, or as many as given
+//! cargo bench -p hovercraft-multicast --features shell --bench forwarding
+//! cargo bench -p hovercraft-multicast --features shell --bench forwarding -- 100000
 //! ```
 //!
-//! Requests are sent in batches of 32, and each batch waits until the previous one has arrived. So
-//! no packet is lost and queues stay short. Every batch has one FEEDBACK packet with one item per
-//! request, as busy nodes send it. The forwarder *bare* only calls recvmmsg and sendmmsg with the
-//! same buffers, as a C program would.
+//! Requests go out in batches of 32, one batch at a time, so nothing is lost and queues stay short.
+//! As on a busy node, one FEEDBACK packet reports the whole batch. The *bare* baseline just calls
+//! `recvmmsg` and `sendmmsg` on the same buffers, as a C implementation would.
 //!
-//! An aggregator receives an Append and one acknowledgement per follower, and sends one message for
-//! all of them. Its comparison *bare* forwards one of the same number of datagrams.
+//! The aggregator receives an Append and an acknowledgement from each follower, and sends a single
+//! message. Its baseline receives and sends the same number of datagrams.
 
 #![expect(
     clippy::disallowed_methods,
@@ -44,68 +44,73 @@ const ROUNDS: usize = 3;
 
 fn main() {
     if let Err(error) = hovercraft_platform::require_linux("this benchmark") {
-        return eprintln!("{error}");
+        eprintln!("{error}");
+        return;
     }
+
     let requests = std::env::args()
         .skip(1)
         .find_map(|argument| argument.parse().ok())
         .unwrap_or(1_000_000_usize);
     println!(
-        "{requests} requests of {BODY} B, batches of {BATCH}; processor time of the thread in \
-         between"
+        "{requests} requests of {BODY} B, batches of {BATCH}; CPU time of the forwarding thread"
     );
     println!(
         "{:<28} {:>14} {:>18} {:>10}",
         "", "ns per packet", "ns per request", "of bare"
     );
-    // The minimum of several rounds, because other load on the machine can only add time.
-    let mut least = [f64::INFINITY; 4];
-    let mut folded = [f64::INFINITY; 2];
+
+    // Keep the best of several rounds, since background load can only add time.
+    let mut forwarding = [f64::INFINITY; 4];
+    let mut aggregation = [f64::INFINITY; 2];
     for _ in 0..ROUNDS {
-        least[0] = least[0].min(measure(requests, None));
-        least[1] = least[1].min(measure(requests, Some(Kind::Copying)));
-        least[2] = least[2].min(measure(requests, Some(Kind::Gateway)));
-        least[3] = least[3].min(measure(requests, Some(Kind::Router)));
-        folded[0] = folded[0].min(measure_folding(requests, false));
-        folded[1] = folded[1].min(measure_folding(requests, true));
+        let kinds = [Kind::Bare, Kind::Copying, Kind::Gateway, Kind::Router];
+        for (best, kind) in forwarding.iter_mut().zip(kinds) {
+            *best = best.min(measure(requests, kind));
+        }
+        aggregation[0] = aggregation[0].min(measure_bare_aggregation(requests));
+        aggregation[1] = aggregation[1].min(measure_aggregator(requests));
     }
+
     for (name, per_request) in ["bare", "shell that copies", "gateway", "router"]
         .into_iter()
-        .zip(least)
+        .zip(forwarding)
     {
         // One packet in, one out, and a share of one FEEDBACK.
         println!(
             "{name:<28} {:>14.0} {per_request:>18.0} {:>9.2}x",
             per_request / (2.0 + 1.0 / BATCH as f64),
-            per_request / least[0]
+            per_request / forwarding[0]
         );
     }
+
     println!(
         "\n{:<28} {:>14} {:>18} {:>10}",
         "", "ns per packet", "ns per Append", "of bare"
     );
     for (name, per_append) in ["bare, one of five", "aggregator of five"]
         .into_iter()
-        .zip(folded)
+        .zip(aggregation)
     {
         // All packets in, and one out.
         let packets = (NODES + 1) as f64;
         println!(
             "{name:<28} {:>14.0} {per_append:>18.0} {:>9.2}x",
             per_append / packets,
-            per_append / folded[0]
+            per_append / aggregation[0]
         );
     }
 }
 
 #[derive(Clone, Copy)]
 enum Kind {
+    Bare,
     Copying,
     Gateway,
     Router,
 }
 
-/// Core that forwards every packet unchanged.
+/// Forwards every packet unchanged.
 struct Copying {
     to: Address,
     from_server: Address,
@@ -139,8 +144,8 @@ impl Role for Copying {
     }
 }
 
-/// Returns the processor time per request in nanoseconds, for the threads that forward them.
-fn measure(requests: usize, kind: Option<Kind>) -> f64 {
+/// Returns the forwarding thread's CPU time per request, in nanoseconds.
+fn measure(requests: usize, kind: Kind) -> f64 {
     let client = bind();
     let server = bind();
     let to = at(&server);
@@ -149,8 +154,9 @@ fn measure(requests: usize, kind: Option<Kind>) -> f64 {
         socket: SocketOptions::default(),
         ..RoleOptions::default()
     };
+
     match kind {
-        None => {
+        Kind::Bare => {
             let socket = bind();
             let address = at(&socket);
             let thread = std::thread::spawn(move || bare(&socket, to, 1));
@@ -161,7 +167,7 @@ fn measure(requests: usize, kind: Option<Kind>) -> f64 {
             thread.join().expect("the thread does not panic");
             cost
         }
-        Some(Kind::Copying) => {
+        Kind::Copying => {
             let core = Copying {
                 to,
                 from_server: to,
@@ -177,7 +183,7 @@ fn measure(requests: usize, kind: Option<Kind>) -> f64 {
                 Policy::Replicated,
             )
         }
-        Some(Kind::Gateway) => {
+        Kind::Gateway => {
             let config = GatewayConfig {
                 receivers: [to].into(),
                 nodes: [to].into(),
@@ -199,7 +205,7 @@ fn measure(requests: usize, kind: Option<Kind>) -> f64 {
                 Policy::Replicated,
             )
         }
-        Some(Kind::Router) => {
+        Kind::Router => {
             let config = RouterConfig {
                 bound: 2 * BATCH,
                 silence: Duration::from_secs(600),
@@ -227,29 +233,34 @@ fn measure(requests: usize, kind: Option<Kind>) -> f64 {
     }
 }
 
-/// Number of nodes that acknowledge to the aggregator.
+/// Size of the aggregator's group.
 const NODES: usize = 5;
-/// Number of Appends in flight at a time.
+/// Appends in flight at a time.
 const APPENDS: usize = 8;
 
-/// Returns the processor time per Append in nanoseconds, for an aggregator or for a forwarder that
-/// sends one of the same number of datagrams.
-fn measure_folding(appends: usize, aggregates: bool) -> f64 {
+/// The baseline for [`measure_aggregator`]: forwards one in every `NODES` datagrams.
+fn measure_bare_aggregation(appends: usize) -> f64 {
     let nodes = (0..NODES).map(|_| bind()).collect::<Vec<_>>();
     let listener = bind();
     let to = at(&listener);
-    let rounds = appends / APPENDS;
-    if !aggregates {
-        let socket = bind();
-        let address = at(&socket);
-        let thread = std::thread::spawn(move || bare(&socket, to, NODES));
-        let cost = fold(rounds, &nodes, &listener, address, 0);
-        nodes[0]
-            .send_to(b"", address)
-            .expect("loopback accepts datagrams");
-        thread.join().expect("the thread does not panic");
-        return cost;
-    }
+    let socket = bind();
+    let address = at(&socket);
+    let thread = std::thread::spawn(move || bare(&socket, to, NODES));
+
+    let cost = drive_appends(appends / APPENDS, &nodes, &listener, address, 0);
+
+    nodes[0]
+        .send_to(b"", address)
+        .expect("loopback accepts datagrams");
+    thread.join().expect("the thread does not panic");
+    cost
+}
+
+/// Returns the aggregator's CPU time per Append, in nanoseconds.
+fn measure_aggregator(appends: usize) -> f64 {
+    let nodes = (0..NODES).map(|_| bind()).collect::<Vec<_>>();
+    let listener = bind();
+    let to = at(&listener);
     let group = GroupConfig {
         group: GROUP,
         nodes: nodes.iter().map(at).collect(),
@@ -261,6 +272,7 @@ fn measure_folding(appends: usize, aggregates: bool) -> f64 {
     };
     let core = Aggregator::new(AggregatorConfig::new(1, vec![group]));
     let role = start(core, Clock::new(), bind(), Vec::new(), options).expect("the role can start");
+
     let member = |(node, socket)| ArmMember {
         id: member(node),
         voter: true,
@@ -277,16 +289,24 @@ fn measure_folding(appends: usize, aggregates: bool) -> f64 {
     nodes[0]
         .send_to(&internal(0, kind::ARM, |to| arm.emit(to)), role.address())
         .expect("loopback accepts datagrams");
+
     let mut buffer = [0; 2048];
     let len = nodes[0].recv(&mut buffer).expect("the aggregator answers");
     let mut armed = Reader::new(&buffer[HEADER_LEN..len]);
     Envelope::parse(&mut armed).expect("the envelope is valid");
     let armed = Armed::parse(&mut armed).expect("the reply is valid");
-    fold(rounds, &nodes, &listener, role.address(), armed.arm)
+
+    drive_appends(
+        appends / APPENDS,
+        &nodes,
+        &listener,
+        role.address(),
+        armed.arm,
+    )
 }
 
 /// Sends Appends and their acknowledgements to `through`, and waits for the results.
-fn fold(
+fn drive_appends(
     rounds: usize,
     nodes: &[UdpSocket],
     listener: &UdpSocket,
@@ -295,7 +315,7 @@ fn fold(
 ) -> f64 {
     let mut buffer = [0; 2048];
     let mut last = 1;
-    let before = others();
+    let before = other_threads_cpu_ns();
     for _ in 0..rounds {
         for _ in 0..APPENDS {
             last += 1;
@@ -315,6 +335,7 @@ fn fold(
             nodes[0]
                 .send_to(&append, through)
                 .expect("loopback accepts datagrams");
+
             for (node, socket) in nodes.iter().enumerate().skip(1) {
                 let ack = AppendAck {
                     matched: last,
@@ -331,24 +352,25 @@ fn fold(
                     .expect("loopback accepts datagrams");
             }
         }
+
         let mut heard = 0;
         while heard < APPENDS {
             let len = listener.recv(&mut buffer).expect("a message arrives");
             let mut message = Reader::new(&buffer[HEADER_LEN..len]);
             let (_, kind) = Envelope::parse(&mut message).expect("the envelope is valid");
-            let all = kind == kind::AGG_COMMIT
-                && AggCommit::parse(&mut message)
-                    .expect("the message is valid")
-                    .commit
-                    == last;
-            heard = if all {
-                APPENDS
-            } else {
-                heard + usize::from(kind != kind::AGG_COMMIT)
-            };
+            if kind != kind::AGG_COMMIT {
+                heard += 1;
+                continue;
+            }
+
+            let announced = AggCommit::parse(&mut message).expect("the message is valid");
+            if announced.commit == last {
+                break;
+            }
         }
     }
-    (others() - before) as f64 / (rounds * APPENDS) as f64
+
+    (other_threads_cpu_ns() - before) as f64 / (rounds * APPENDS) as f64
 }
 
 const GROUP: GroupId = GroupId(1);
@@ -357,7 +379,7 @@ fn member(node: usize) -> MemberId {
     MemberId::new(NodeId(node as u16 + 1), Incarnation(1))
 }
 
-/// Returns an internal message of a node as a datagram.
+/// Encodes an internal message from `node` as a datagram.
 fn internal(node: usize, kind: u8, write: impl FnOnce(&mut Writer)) -> bytes::Bytes {
     let mut message = Envelope::new(GROUP, member(node), 1, 1).emit(kind);
     write(&mut message);
@@ -386,12 +408,13 @@ fn drive(
     let body = [7; BODY];
     let from = at(client);
     let mut seq = 0;
-    let before = others();
+
+    let before = other_threads_cpu_ns();
     for _ in 0..requests / BATCH {
         for _ in 0..BATCH {
             seq += 1;
             let rid = seq as u16;
-            // Requests to a replicated group have a session, and requests to a router have none.
+            // Only requests to a replicated group carry a session.
             let session = (policy == Policy::Replicated).then_some(Session {
                 client: 9,
                 seq,
@@ -414,6 +437,7 @@ fn drive(
             .expect("the message fits into one packet");
             outbox.answered(Feedback { rid, client: from });
         }
+
         for _ in 0..BATCH {
             server.recv(&mut buffer).expect("the request is forwarded");
         }
@@ -423,11 +447,12 @@ fn drive(
                 .expect("loopback accepts datagrams");
         });
     }
-    (others() - before) as f64 / (requests / BATCH * BATCH) as f64
+
+    (other_threads_cpu_ns() - before) as f64 / (requests / BATCH * BATCH) as f64
 }
 
-/// Returns the processor time in nanoseconds that all other threads have used.
-fn others() -> u64 {
+/// Returns the total CPU time of all other threads, in nanoseconds.
+fn other_threads_cpu_ns() -> u64 {
     let read = |clock| {
         let mut time = libc::timespec {
             tv_sec: 0,
@@ -441,13 +466,14 @@ fn others() -> u64 {
     read(libc::CLOCK_PROCESS_CPUTIME_ID).saturating_sub(read(libc::CLOCK_THREAD_CPUTIME_ID))
 }
 
-/// Forwards to `to` one of `every` datagrams from other senders, until an empty datagram arrives.
+/// Forwards one in `every` datagrams to `to`, ignoring those from `to` itself. An empty datagram
+/// stops it.
 #[cfg(target_os = "linux")]
 fn bare(socket: &UdpSocket, to: Address, every: usize) {
     use std::os::fd::AsRawFd;
 
     const BUFFERS: usize = 64;
-    let mut seen = 0;
+    let mut seen = 0_usize;
     let mut buffers = vec![[0_u8; 2048]; BUFFERS];
     let mut names = vec![kernel(to); BUFFERS];
     let receiver = kernel(to);
@@ -458,9 +484,10 @@ fn bare(socket: &UdpSocket, to: Address, every: usize) {
             iov_len: buffer.len(),
         })
         .collect();
-    // SAFETY: zeros are a valid `mmsghdr`.
+    // SAFETY: an all-zero `mmsghdr` is valid.
     let mut messages = vec![unsafe { std::mem::zeroed::<libc::mmsghdr>() }; BUFFERS];
     let name_len = size_of::<libc::sockaddr_in>() as libc::socklen_t;
+
     loop {
         for (at, message) in messages.iter_mut().enumerate() {
             parts[at].iov_len = 2048;
@@ -469,9 +496,9 @@ fn bare(socket: &UdpSocket, to: Address, every: usize) {
             message.msg_hdr.msg_iov = &raw mut parts[at];
             message.msg_hdr.msg_iovlen = 1;
         }
-        // SAFETY: every message points to its own name and part, which live until the end of this
-        // function. With MSG_WAITFORONE the call blocks until the first datagram, and returns the
-        // others that are available.
+
+        // SAFETY: each message points to its own name and iovec, which live until this function
+        // returns. `MSG_WAITFORONE` blocks only for the first datagram.
         let received = unsafe {
             let flags = libc::MSG_WAITFORONE as _;
             libc::recvmmsg(
@@ -483,14 +510,18 @@ fn bare(socket: &UdpSocket, to: Address, every: usize) {
             )
         };
         let received = usize::try_from(received).expect("recvmmsg succeeds");
+
         let mut kept = 0;
         for at in 0..received {
             let len = messages[at].msg_len as usize;
             if len == 0 {
                 return;
             }
-            seen += usize::from(names[at].sin_port != receiver.sin_port);
-            if names[at].sin_port == receiver.sin_port || !seen.is_multiple_of(every) {
+            if names[at].sin_port == receiver.sin_port {
+                continue;
+            }
+            seen += 1;
+            if !seen.is_multiple_of(every) {
                 continue;
             }
             parts[at].iov_len = len;
@@ -499,6 +530,7 @@ fn bare(socket: &UdpSocket, to: Address, every: usize) {
             messages[kept].msg_hdr.msg_namelen = name_len;
             kept += 1;
         }
+
         let mut sent = 0;
         while sent < kept {
             // SAFETY: the first `kept` messages point to the receiver's name and to filled parts.

@@ -1,20 +1,18 @@
-//! Response times behind the router, by load and by the choice of workers. They show the benefit of
-//! JBSQ.
+//! Compares the router's load-balancing policies by response time, to show the benefit of JBSQ.
 //!
 //! ```text
 //! cargo bench -p hovercraft-multicast --bench router                # prints a table
 //! cargo bench -p hovercraft-multicast --bench router -- plot.svg    # also writes a chart
 //! ```
 //!
-//! The benchmark runs the real router core in virtual time. Clients send requests with exponential
-//! gaps (a Poisson process), and four workers answer them one at a time in order of arrival. One
-//! request of ten takes ten times as long as the others (bimodal, mean 50 µs). Each datagram takes
-//! 5 µs, so with JBSQ(1) a worker is idle for 10 µs after each request. The results are the same on
-//! every machine and in every run.
+//! The real router core runs in virtual time, so the results are deterministic. Requests arrive as
+//! a Poisson process, and each of four workers serves its queue in FIFO order. Service times are
+//! bimodal with a mean of 50 µs: one request in ten takes ten times as long. A network hop takes 5
+//! µs, so under JBSQ(1) a worker idles for 10 µs after each request.
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "the program reads its arguments and writes a chart"
+    reason = "the benchmark reads its arguments and writes a chart"
 )]
 
 use std::cmp::Reverse;
@@ -34,11 +32,11 @@ use rand::{Rng, SeedableRng};
 
 const WORKERS: usize = 4;
 const MEAN_NS: f64 = 50_000.0;
-/// Service time of a short request. One request of ten takes ten times as long.
+/// Service time of a short request.
 const SHORT_NS: f64 = MEAN_NS / 1.9;
 const HOP: Duration = Duration::from_micros(5);
 const REQUESTS: u64 = 400_000;
-/// Requests that are not measured, because the system is not in its steady state yet.
+/// Requests left unmeasured while the system reaches its steady state.
 const WARM: u64 = 20_000;
 
 const CHOICES: [(&str, Choice, usize); 6] = [
@@ -55,6 +53,7 @@ fn main() {
     let path = std::env::args()
         .skip(1)
         .find(|argument| !argument.starts_with('-'));
+
     println!(
         "response time behind a router, 4 workers, mean service 50 µs, 10 % of the requests take \
          10 times as long"
@@ -63,6 +62,7 @@ fn main() {
         "{:<16} {:>6} {:>10} {:>10} {:>10} {:>10}",
         "choice", "load", "median µs", "p99 µs", "p99.9 µs", "refused"
     );
+
     let mut curves = Vec::new();
     let mut at_80 = Vec::new();
     for (name, choice, bound) in CHOICES {
@@ -83,20 +83,21 @@ fn main() {
         }
         curves.push((name, curve));
     }
+
     let random = at_80[0].1;
     println!("\nat 80 % load, p99 of random is");
     for (name, p99) in &at_80[1..] {
         println!("  {:.2} times that of {name}", random / p99);
     }
+
     if let Some(path) = path {
         std::fs::write(&path, plot(&curves)).expect("the chart can be written");
         println!("wrote the chart to {path}");
     }
 }
 
-/// Result of one simulation: sorted response times in nanoseconds, and the number of refused
-/// requests.
 struct Run {
+    /// Response times in nanoseconds, sorted.
     times: Vec<u64>,
     refused: u64,
 }
@@ -108,7 +109,6 @@ impl Run {
     }
 }
 
-/// An event of the simulation.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
     /// A client sends a request.
@@ -121,7 +121,7 @@ enum Event {
     Done { worker: usize },
     /// A worker registers.
     Register { worker: usize },
-    /// The router's timeout is due.
+    /// The router's timer fires.
     Timeout,
 }
 
@@ -134,7 +134,7 @@ fn worker_address(worker: usize) -> Address {
     Address::v4(Ipv4Addr::new(10, 0, 0, worker as u8 + 1), 7400)
 }
 
-/// Returns the client address and rid of a request. They are unique except for requests far apart.
+/// Returns a request's client address and rid, which only repeat for requests far apart.
 fn client_of(request: u64) -> (Address, u16) {
     (
         Address::v4(Ipv4Addr::new(10, 1, 0, (request >> 16) as u8), 1000),
@@ -157,16 +157,22 @@ fn run(choice: Choice, bound: usize, load: f64) -> Run {
             outbox: Outbox::new(worker as u64),
         })
         .collect();
-    // All choices get the same sequence of requests.
+
+    // Every policy sees the same requests.
     let mut arrivals = SmallRng::seed_from_u64(7);
     let mut services = SmallRng::seed_from_u64(8);
-    let lengths: Vec<u64> =
-        (0..REQUESTS).map(|_| if services.random_bool(0.1) { SHORT_NS * 10.0 } else { SHORT_NS } as u64).collect();
+    let lengths: Vec<u64> = (0..REQUESTS)
+        .map(|_| {
+            let factor = if services.random_bool(0.1) { 10.0 } else { 1.0 };
+            (SHORT_NS * factor) as u64
+        })
+        .collect();
     let mut sent_at = Vec::with_capacity(REQUESTS as usize);
     let mut run = Run {
         times: Vec::new(),
         refused: 0,
     };
+
     let mut serial = 0;
     let mut events: BinaryHeap<Reverse<(Instant, u64, Event)>> = BinaryHeap::new();
     let mut push = |events: &mut BinaryHeap<_>, at, event| {
@@ -181,6 +187,7 @@ fn run(choice: Choice, bound: usize, load: f64) -> Run {
         Instant::ZERO + Duration::from_millis(1),
         Event::Send,
     );
+
     while let Some(Reverse((now, _, event))) = events.pop() {
         match event {
             Event::Send => {
@@ -242,6 +249,7 @@ fn run(choice: Choice, bound: usize, load: f64) -> Run {
                     run.times
                         .push((now + HOP).since(sent_at[request as usize]).as_nanos() as u64);
                 }
+
                 let (client, rid) = client_of(request);
                 outbox.answered(Feedback { rid, client });
                 outbox.flush(&mut |packet| {
@@ -251,6 +259,7 @@ fn run(choice: Choice, bound: usize, load: f64) -> Run {
                     };
                     push(&mut events, now + HOP, event);
                 });
+
                 if let Some(next) = workers[worker].queue.front() {
                     push(
                         &mut events,
@@ -260,6 +269,7 @@ fn run(choice: Choice, bound: usize, load: f64) -> Run {
                 }
             }
         }
+
         while let Some(Transmit { to, packet, .. }) = router.poll_transmit() {
             let header = Header::parse(
                 &Packet::new_checked(&packet[..]).expect("the router sends valid packets"),
@@ -269,10 +279,11 @@ fn run(choice: Choice, bound: usize, load: f64) -> Run {
                 run.refused += 1;
                 continue;
             }
+
             let client = header
                 .extensions
                 .forwarded
-                .expect("the router states the client")
+                .expect("forwarded requests carry the client's address")
                 .client;
             let request = u64::from(client.ipv6().octets()[15]) << 16 | u64::from(header.rid);
             let worker = (0..WORKERS)
@@ -280,11 +291,13 @@ fn run(choice: Choice, bound: usize, load: f64) -> Run {
                 .expect("the destination is a worker");
             push(&mut events, now + HOP, Event::AtWorker { worker, request });
         }
-        // Packets arrive often enough to replace timeouts, except at the end.
+
+        // Arriving packets keep the router going, so it only needs a timeout at the very end.
         if events.is_empty() && router.in_flight() > 0 {
             push(&mut events, now + Duration::from_secs(61), Event::Timeout);
         }
     }
+
     run.times.sort_unstable();
     run
 }
@@ -304,8 +317,7 @@ fn packet(rid: u16) -> Vec<u8> {
     packet
 }
 
-/// Returns a chart of p99 by load with one line for each choice. The vertical axis is logarithmic,
-/// from 10 µs to 10 ms.
+/// Draws p99 against load as an SVG, with one line per policy and a log scale from 10 µs to 10 ms.
 fn plot(curves: &[(&str, Vec<(f64, f64)>)]) -> String {
     const COLOURS: [&str; 6] = [
         "#c0392b", "#e67e22", "#8e44ad", "#2980b9", "#16a085", "#2c3e50",
@@ -319,6 +331,7 @@ fn plot(curves: &[(&str, Vec<(f64, f64)>)]) -> String {
          behind the router, 4 workers, bimodal service times (mean 50 µs)</text>\n",
     );
     let mut line = |text: std::fmt::Arguments<'_>| _ = svg.write_fmt(text);
+
     for micros in [10.0, 100.0, 1000.0, 10_000.0] {
         let y = y(micros);
         line(format_args!(
@@ -341,6 +354,7 @@ fn plot(curves: &[(&str, Vec<(f64, f64)>)]) -> String {
     line(format_args!(
         "<text x=\"350\" y=\"425\" text-anchor=\"middle\">load</text>\n"
     ));
+
     for (number, ((name, curve), colour)) in curves.iter().zip(COLOURS).enumerate() {
         let points: Vec<String> = curve
             .iter()

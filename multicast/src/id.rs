@@ -1,19 +1,18 @@
-//! Identifiers of nodes, members and groups.
+//! Node, member, group and cluster ids.
 
 use std::fmt;
 
-/// Position in the log. The first entry has index 1.
+/// A position in the log, starting at 1.
 pub type LogIndex = u64;
-/// Raft term. 0 means "none".
+/// A Raft term, or 0 for none.
 pub type Term = u64;
 
-/// Node of a group as in the configuration, from 1 to [`NodeId::MAX`].
+/// A node's configured id within its group, from 1 to [`NodeId::MAX`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct NodeId(pub u16);
 
 impl NodeId {
-    /// Stands for no node. A log entry that needs no reply, such as the first entry of a term,
-    /// names it as the node that replies.
+    /// No node. This is the replier for entries that need no reply, such as a term's first.
     pub const NONE: Self = Self(0);
     /// Highest valid node id.
     pub const MAX: u16 = 255;
@@ -31,31 +30,30 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// Generation number of a node's storage. A restarted node with `durability = "memory"` has lost
-/// its vote and its acknowledgements. So it must rejoin under a new identity: the same node id with
-/// the next incarnation (docs/internals/protocol/restart.md).
+/// Counts how often a node has lost its storage.
+///
+/// Such a node, for example after a restart with `durability = "memory"`, has forgotten its vote
+/// and acknowledgements, and must rejoin under a new identity. See
+/// docs/internals/protocol/restart.md.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Incarnation(pub u32);
 
-/// Identity of a member in Raft, packed into the `u64` that the `raft` crate uses. It consists of
-/// the node id and the incarnation, a counter that increases when the node rejoins after losing its
-/// storage.
+/// A member's Raft identity: a [`NodeId`] and an [`Incarnation`], packed into a `u64`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberId(u64);
 
 impl MemberId {
-    /// Creates the id of `node` with this incarnation.
+    /// Combines a node id and an incarnation.
     pub const fn new(node: NodeId, incarnation: Incarnation) -> Self {
         Self((node.0 as u64) << 32 | incarnation.0 as u64)
     }
 
-    /// Converts an id of the `raft` crate.
+    /// Wraps an id from the `raft` crate.
     pub const fn from_raft(id: u64) -> Self {
         Self(id)
     }
 
-    /// Returns the id for the `raft` crate. It is never 0, which means "none" there, because node
-    /// ids start at 1.
+    /// Returns the id for the `raft` crate. Node ids start at 1, so this is never its reserved 0.
     pub const fn raft(self) -> u64 {
         self.0
     }
@@ -65,8 +63,7 @@ impl MemberId {
         NodeId((self.0 >> 32) as u16)
     }
 
-    /// Returns the member's incarnation, a number that rises each time the node loses its storage
-    /// and rejoins the group.
+    /// Returns the incarnation.
     pub const fn incarnation(self) -> Incarnation {
         Incarnation(self.0 as u32)
     }
@@ -78,34 +75,31 @@ impl fmt::Debug for MemberId {
     }
 }
 
-/// Replication group. Its id is in every internal message, so one host can run nodes of several
-/// groups.
+/// Identifies a replication group in every internal message, so that one host can run several.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct GroupId(pub u32);
 
-/// Identity of a cluster: one replicated log and its members
-/// (docs/internals/protocol/clusters.md#cluster-id). Everything that belongs to the log carries
-/// this id, so that clusters on the same addresses never mix.
+/// Identifies one replicated log and its members, so that clusters reusing the same addresses never
+/// mix.
 ///
-/// The upper 32 bits are the cluster's *origin*, which all nodes restored from the same backup
-/// share. Such a node knows them before there is a leader. The first leader draws the lower 32
-/// bits.
+/// The upper 32 bits are the *origin*, shared by all nodes restored from the same backup and known
+/// before there is a leader. The first leader picks the lower 32 bits. See
+/// docs/internals/protocol/clusters.md#cluster-id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ClusterId(pub u64);
 
 impl ClusterId {
-    /// No cluster is known yet.
+    /// Used until the cluster is known.
     pub const UNKNOWN: Self = Self(0);
 
-    /// Returns the provisional cluster id that a node restored from a backup uses until its cluster
-    /// has a leader. The upper 32 bits are `origin`, which identifies the backup, and the lower 32
-    /// bits are 0.
+    /// Returns the provisional id that a restored node uses until there is a leader. `origin`
+    /// identifies the backup.
     pub const fn of_origin(origin: u32) -> Self {
-        Self((if origin == 0 { 1 } else { origin } as u64) << 32)
+        let origin = if origin == 0 { 1 } else { origin };
+        Self((origin as u64) << 32)
     }
 
-    /// Returns the id for a cluster that starts now. The upper 32 bits are those of `self`, unless
-    /// they are zero. All other bits come from the random number `random`.
+    /// Generates a complete id from `random`, keeping the origin if there is one.
     #[must_use]
     pub const fn drawn(self, random: u64) -> Self {
         let origin = if self.0 >> 32 == 0 {
@@ -114,24 +108,25 @@ impl ClusterId {
             self
         };
         let lower = random as u32;
-        Self(origin.0 >> 32 << 32 | if lower == 0 { 1 } else { lower } as u64)
+        let lower = if lower == 0 { 1 } else { lower };
+        Self((origin.0 >> 32 << 32) | lower as u64)
     }
 
-    /// Whether the lower 32 bits of this cluster id are set. They are 0 until the cluster's first
-    /// leader chooses them. Only a complete id identifies a single cluster.
+    /// Whether the first leader has set the lower half. Only a complete id identifies a single
+    /// cluster.
     pub const fn is_complete(self) -> bool {
         self.0 as u32 != 0
     }
 
-    /// Whether both ids can belong to the same cluster. An id of 0 is unknown and agrees with any
-    /// id. If an id still lacks the lower half, which the first leader chooses, only the upper
-    /// halves are compared.
+    /// Whether both ids could refer to the same cluster. An unknown id agrees with any other, and
+    /// incomplete ids are compared by origin.
     pub const fn agrees_with(self, other: Self) -> bool {
+        if self.0 == other.0 || self.0 == 0 || other.0 == 0 {
+            return true;
+        }
+
         let same_origin = self.0 >> 32 == other.0 >> 32;
-        self.0 == other.0
-            || self.0 == 0
-            || other.0 == 0
-            || same_origin && !(self.is_complete() && other.is_complete())
+        same_origin && !(self.is_complete() && other.is_complete())
     }
 }
 
@@ -160,6 +155,7 @@ mod tests {
             (fresh.0, one.0),
             (0x0000_0005_0000_0006, 0x0000_0009_0000_0007)
         );
+
         for (id, complete) in [
             (ClusterId::UNKNOWN, false),
             (restored, false),
@@ -173,6 +169,7 @@ mod tests {
                     && ClusterId::UNKNOWN.agrees_with(id)
             );
         }
+
         assert!(restored.agrees_with(one) && one.agrees_with(restored));
         for (a, b) in [
             (fresh, one),

@@ -1,12 +1,12 @@
-//! Processes that run in the network between clients and nodes: the [`aggregator`], the [`gateway`]
-//! and the [`router`]. They keep only soft state, so losing one costs performance but never safety.
+//! The processes that sit between clients and nodes: the [`aggregator`], [`gateway`] and
+//! [`router`]. They keep only soft state, so losing one costs performance but never safety.
 //!
-//! Each core implements the trait [`Role`] without I/O, like the core of a node, and the simulator
-//! runs the same code. The module `shell` runs a core with sockets, a thread and a clock, and
-//! `fan_out` sends one datagram to all nodes. Both exist only with the cargo feature `shell`.
+//! Each is a sans-I/O core that implements [`Role`], so the simulator can run the same code. The
+//! `shell` feature adds two modules: `shell` drives a core with real sockets, and `fan_out` sends a
+//! datagram to all nodes.
 //!
-//! The cores read messages of nodes. For that they need only the nodes' identities ([`id`]) and a
-//! few fixed layouts ([`message`]), and no knowledge of Raft.
+//! The cores know nothing about Raft beyond node identities ([`id`]) and a few fixed wire layouts
+//! ([`message`]).
 
 #[macro_use(guard, invariant, mutated, verify)]
 extern crate r2p2;
@@ -17,7 +17,7 @@ pub mod credit;
 #[allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "it opens sockets, and is no core"
+    reason = "this module opens sockets and isn't part of a core"
 )]
 pub mod fan_out;
 mod format;

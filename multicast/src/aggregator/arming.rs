@@ -1,15 +1,12 @@
-//! State of one arming (a leader's use of the aggregator for one term and membership): its members,
-//! their acknowledgements, and the resulting commit index.
+//! Acknowledgement tracking for one leader, term and membership.
 
 use r2p2::{Address, Instant};
 
 use super::{AggregatorConfig, Counters};
 use crate::To;
 use crate::id::{ClusterId, LogIndex, MemberId, Term};
-use crate::message::{AggCommit, AppendAck, AppendHead, Arm, ArmMember, Envelope, Figures};
+use crate::message::{AggCommit, AppendAck, AppendHead, Arm, Envelope, Figures, MEMBERS_MAX};
 
-/// The aggregator's state for one leader, term and membership: the members and the acknowledgements
-/// received from them.
 #[derive(Debug)]
 pub(super) struct Arming {
     pub(super) id: u64,
@@ -17,24 +14,21 @@ pub(super) struct Arming {
     pub(super) term: Term,
     pub(super) leader: MemberId,
     pub(super) request: u64,
-    /// Where the aggregator sends messages for the whole group: the group's multicast address, or
-    /// without multicast the address of each member.
+    /// The multicast address or, without multicast, every member.
     pub(super) to: To,
-    /// Members to which Appends are forwarded if there is no multicast.
+    /// Where to relay Appends if there is no multicast.
     pub(super) others: Option<To>,
     epoch: u64,
-    /// Index of the first log entry in the leader's current term.
+    /// The first index in the leader's term.
     first: LogIndex,
     members: Vec<Member>,
-    /// Last index of the leader's log, as far as its messages show.
+    /// The end of the leader's log, as far as we know.
     last: LogIndex,
-    /// Highest index that a majority of the voters has acknowledged. 0 until it covers an entry of
-    /// this term.
+    /// Stays 0 until a majority has an entry from this term.
     commit: LogIndex,
-    /// The commit index has increased and was not announced yet.
-    risen: bool,
-    /// Time at which the leader is told of acknowledgements that have not advanced the commit
-    /// index. `None` if none are pending.
+    /// Whether `commit` has advanced since it was last announced.
+    commit_advanced: bool,
+    /// When to report pending progress that hasn't advanced `commit`.
     forward_at: Option<Instant>,
 }
 
@@ -46,47 +40,51 @@ struct Member {
     address: Address,
     matched: LogIndex,
     applied: LogIndex,
-    /// Authentication tag from the member's acknowledgement of the log index `matched`. The
-    /// aggregator forwards it to the nodes, as proof that the member has really acknowledged that
-    /// index.
+    /// Proves to the other nodes that this member really acknowledged `matched`.
     tag: u64,
-    /// Acknowledgement of entries beyond the known end of the leader's log, and its arrival time.
-    early: Option<(AppendAck, Instant)>,
+    early: Option<EarlyAck>,
 }
 
-/// Reason why the aggregator does not count a member's acknowledgement of log entries towards the
-/// commit index.
+/// An acknowledgement beyond the known end of the leader's log.
+#[derive(Clone, Copy, Debug)]
+struct EarlyAck {
+    ack: AppendAck,
+    received: Instant,
+}
+
+pub(super) struct PendingCommit {
+    pub(super) to: To,
+    pub(super) message: AggCommit,
+}
+
+/// Why an acknowledgement wasn't counted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Refused {
     NotArmed,
     OtherArm,
     OtherTerm,
     OtherEpoch,
-    Stranger,
+    UnknownSender,
     OtherProcess,
-    /// The acknowledgement arrived before its Append and is kept for a short time.
+    /// Held briefly, in case its Append follows.
     Early,
 }
 
 impl Arming {
-    /// Creates the state for a leader's `arm` request, with no acknowledgements yet. `multicast` is
-    /// the group's multicast address, if it has one.
     pub(super) fn new(id: u64, envelope: &Envelope, arm: &Arm, multicast: Option<Address>) -> Self {
-        let each = |members: &mut dyn Iterator<Item = &ArmMember>| {
-            To::Each(members.map(|of| of.address).collect())
-        };
-        let (to, others) = match multicast.filter(|_| !arm.unicast) {
-            Some(address) => (To::One(address), None),
-            None => {
-                let others = each(
-                    &mut arm
-                        .members
-                        .iter()
-                        .filter(|member| member.id != envelope.from),
-                );
-                (each(&mut arm.members.iter()), Some(others))
+        let (to, others) = match multicast {
+            Some(address) if !arm.unicast => (To::One(address), None),
+            _ => {
+                let followers = arm
+                    .members
+                    .iter()
+                    .filter(|member| member.id != envelope.from);
+                let followers = followers.map(|member| member.address).collect();
+                let everyone = arm.members.iter().map(|member| member.address).collect();
+                (To::Each(everyone), Some(To::Each(followers)))
             }
         };
+
         let members = arm.members.iter().map(|member| Member {
             id: member.id,
             voter: member.voter,
@@ -97,6 +95,7 @@ impl Arming {
             tag: 0,
             early: None,
         });
+
         Self {
             id,
             cluster: envelope.cluster,
@@ -110,50 +109,48 @@ impl Arming {
             members: members.collect(),
             last: 0,
             commit: 0,
-            risen: false,
+            commit_advanced: false,
             forward_at: None,
         }
     }
 
-    /// Returns whether a message comes from the leader that has armed (activated) the aggregator,
-    /// in the same term.
+    /// Returns whether a message was sent by this arming's leader, in the same term.
     pub(super) fn is_leader(&self, from: Address, envelope: &Envelope) -> bool {
-        let is_it = |member: &Member| member.id == self.leader && member.is(from, envelope);
-        envelope.term == self.term && self.members.iter().any(is_it)
+        let is_sending_leader =
+            |member: &Member| member.id == self.leader && member.is_sender(from, envelope);
+        envelope.term == self.term && self.members.iter().any(is_sending_leader)
     }
 
-    /// Returns whether a member has this address.
     pub(super) fn is_member_at(&self, address: Address) -> bool {
         self.members.iter().any(|member| member.address == address)
     }
 
-    /// Records the leader's last log index and persisted index, taken from the header of an Append.
-    /// Then recomputes the commit index. The Append must come from the leader that has set up the
-    /// aggregator for this term and membership.
-    pub(super) fn see_append(
+    /// The caller must have checked [`is_leader`](Self::is_leader).
+    pub(super) fn handle_append(
         &mut self,
         now: Instant,
         head: &AppendHead,
         config: &AggregatorConfig,
     ) {
-        // The leader has all entries that it has persisted. This Append may not contain the last of
-        // them.
+        // The leader may have persisted entries beyond this Append.
         self.last = self.last.max(head.last()).max(head.persisted);
-        let leader = self.leader;
-        let persisted = head.persisted;
-        if let Some(member) = self.members.iter_mut().find(|member| member.id == leader)
-            && persisted > member.matched
+
+        // No report is scheduled for this, because the leader already knows its own progress.
+        if let Some(leader) = self
+            .members
+            .iter_mut()
+            .find(|member| member.id == self.leader)
+            && head.persisted > leader.matched
         {
-            (member.matched, member.tag) = (persisted, 0);
-            // This needs no message by itself, because only the leader would learn something, and
-            // it knows its own log.
+            leader.matched = head.persisted;
+            leader.tag = 0;
         }
-        self.take_early(now, config);
-        self.recount();
+
+        self.apply_early_acks(now, config);
+        self.update_commit();
     }
 
-    /// Processes an acknowledgement of a member.
-    pub(super) fn acknowledge(
+    pub(super) fn handle_ack(
         &mut self,
         now: Instant,
         from: Address,
@@ -167,17 +164,18 @@ impl Arming {
         if guard!("aggregator-ack-of-other-term", envelope.term != self.term) {
             return Err(Refused::OtherTerm);
         }
+
         let Some(member) = self
             .members
             .iter_mut()
             .find(|member| member.id == envelope.from)
         else {
-            return Err(Refused::Stranger);
+            return Err(Refused::UnknownSender);
         };
         if guard!("aggregator-ack-from-other-address", member.address != from)
             && !mutated!(AggregatorCountsStrangers)
         {
-            return Err(Refused::Stranger);
+            return Err(Refused::UnknownSender);
         }
         if guard!(
             "aggregator-ack-of-other-process",
@@ -189,94 +187,89 @@ impl Arming {
         if guard!("aggregator-ack-of-other-epoch", ack.epoch != self.epoch) {
             return Err(Refused::OtherEpoch);
         }
+
         if member.id == self.leader {
-            // The leader's acknowledgement also shows the end of its log.
+            // The leader's own acknowledgement proves that its log reaches this far.
             self.last = self.last.max(ack.matched);
         }
         if guard!(
             "aggregator-ack-beyond-log",
             ack.matched.max(ack.applied) > self.last
         ) {
-            member.early = Some((ack, now));
+            member.early = Some(EarlyAck { ack, received: now });
             return Err(Refused::Early);
         }
-        if member.take(&ack) {
+
+        if member.record_ack(&ack) {
             self.forward_at.get_or_insert(now + config.forward_after);
         }
-        self.recount();
+        self.update_commit();
         Ok(())
     }
 
-    /// Returns the AggCommit that is due now, if any, and its receivers. This message announces the
-    /// commit index and the members' progress. It goes to all members if the commit index has
-    /// risen, and otherwise only to the leader.
-    pub(super) fn take_due(
+    /// Returns the next AggCommit to send. A new commit index goes to every member, other progress
+    /// only to the leader.
+    pub(super) fn poll_commit(
         &mut self,
         now: Instant,
         counters: &mut Counters,
-    ) -> Option<(To, AggCommit)> {
-        let to = if self.risen {
+    ) -> Option<PendingCommit> {
+        let to = if self.commit_advanced {
             counters.commits_announced += 1;
             self.to.clone()
         } else if self.forward_at.is_some_and(|at| now >= at) {
             counters.changes_forwarded += 1;
-            let leader = self.members.iter().find(|member| member.id == self.leader);
-            leader.map_or_else(|| self.to.clone(), |leader| To::One(leader.address))
+            match self.members.iter().find(|member| member.id == self.leader) {
+                Some(leader) => To::One(leader.address),
+                None => self.to.clone(),
+            }
         } else {
             return None;
         };
-        self.risen = false;
+        self.commit_advanced = false;
         self.forward_at = None;
-        let figures = |member: &Member| Figures {
+
+        let members = self.members.iter().map(|member| Figures {
             id: member.id,
             matched: member.matched,
             applied: member.applied,
             tag: member.tag,
+        });
+        let message = AggCommit {
+            arm: self.id,
+            epoch: self.epoch,
+            commit: self.commit,
+            members: members.collect(),
         };
-        let members = self.members.iter().map(figures).collect();
-        Some((
-            to,
-            AggCommit {
-                arm: self.id,
-                epoch: self.epoch,
-                commit: self.commit,
-                members,
-            },
-        ))
+        Some(PendingCommit { to, message })
     }
 
-    /// Returns the earliest time at which the aggregator must forward a message, or drop an
-    /// acknowledgement whose Append has not arrived.
-    pub(super) fn next_due(&self, config: &AggregatorConfig) -> Option<Instant> {
-        let early = self.members.iter().filter_map(|member| member.early);
-        early
-            .map(|(_, since)| since + config.early_max)
+    pub(super) fn next_timeout(&self, config: &AggregatorConfig) -> Option<Instant> {
+        self.members
+            .iter()
+            .filter_map(|member| member.early)
+            .map(|early| early.received + config.early_max)
             .chain(self.forward_at)
             .min()
     }
 
-    /// Drops the acknowledgements that reached the aggregator before the leader's Append that they
-    /// acknowledge, if that Append has not followed in time.
-    pub(super) fn forget_early(
+    pub(super) fn expire_early_acks(
         &mut self,
         now: Instant,
         config: &AggregatorConfig,
         counters: &mut Counters,
     ) {
         for member in &mut self.members {
-            if member
-                .early
-                .take_if(|(_, since)| now.since(*since) >= config.early_max)
-                .is_some()
+            if let Some(early) = &member.early
+                && now.since(early.received) >= config.early_max
             {
+                member.early = None;
                 counters.acks_ignored_without_append += 1;
             }
         }
     }
 
-    /// Checks two invariants. No member has acknowledged or applied an index beyond the end of the
-    /// leader's log. The commit index is the highest index of the leader's term that a majority of
-    /// the voters has acknowledged, or else 0.
+    /// Checks that no member is ahead of the leader's log, and recomputes the commit index naively.
     pub(super) fn check(&self) -> Result<(), String> {
         let ahead = self
             .members
@@ -287,14 +280,16 @@ impl Arming {
             "{ahead:?} is beyond the leader's last index {}",
             self.last
         );
+
         let voters = || {
             self.members
                 .iter()
                 .filter(|member| member.voter)
                 .map(|member| member.matched)
         };
-        let has_majority =
-            |index: &LogIndex| 2 * voters().filter(|has| has >= index).count() > voters().count();
+        let has_majority = |index: &LogIndex| {
+            2 * voters().filter(|matched| matched >= index).count() > voters().count()
+        };
         let commit = voters()
             .filter(|index| *index >= self.first && has_majority(index))
             .max()
@@ -307,57 +302,57 @@ impl Arming {
         Ok(())
     }
 
-    fn take_early(&mut self, now: Instant, config: &AggregatorConfig) {
+    /// Counts the early acknowledgements that the leader's log now covers.
+    fn apply_early_acks(&mut self, now: Instant, config: &AggregatorConfig) {
         let last = self.last;
+        let is_ready = |EarlyAck { ack, received }: &mut EarlyAck| {
+            ack.matched.max(ack.applied) <= last && now.since(*received) < config.early_max
+        };
+
         for member in &mut self.members {
-            let in_time = |(ack, since): &mut (AppendAck, Instant)| {
-                ack.matched.max(ack.applied) <= last && now.since(*since) < config.early_max
-            };
-            if let Some((ack, _)) = member.early.take_if(in_time)
-                && member.take(&ack)
+            if let Some(early) = member.early.take_if(is_ready)
+                && member.record_ack(&early.ack)
             {
                 self.forward_at.get_or_insert(now + config.forward_after);
             }
         }
     }
 
-    /// Updates the commit index from the voters' acknowledgements.
-    fn recount(&mut self) {
-        let counts = |member: &&Member| member.voter;
-        // An array on the stack avoids an allocation.
-        let mut matched = [0; crate::message::MEMBERS_MAX];
+    fn update_commit(&mut self) {
+        // Sort on the stack to avoid allocating.
+        let mut matched = [0; MEMBERS_MAX];
         let mut voters = 0;
-        for member in self.members.iter().filter(counts) {
+        for member in self.members.iter().filter(|member| member.voter) {
             matched[voters] = member.matched;
             voters += 1;
         }
         let matched = &mut matched[..voters];
         matched.sort_unstable_by(|a, b| b.cmp(a));
+
         let Some(&majority) = matched.get(voters / 2) else {
             return;
         };
         if majority > self.commit && !guard!("aggregator-commit-before-term", majority < self.first)
         {
             self.commit = majority;
-            self.risen = true;
+            self.commit_advanced = true;
         }
     }
 }
 
 impl Member {
-    /// Returns whether a message comes from this member.
-    fn is(&self, from: Address, envelope: &Envelope) -> bool {
+    fn is_sender(&self, from: Address, envelope: &Envelope) -> bool {
         self.id == envelope.from && self.address == from && self.boot_id == envelope.boot_id
     }
 
-    /// Updates this member's match index and applied index from its acknowledgement. Returns
-    /// whether either has advanced.
-    fn take(&mut self, ack: &AppendAck) -> bool {
-        let is_new = ack.matched > self.matched || ack.applied > self.applied;
+    /// Returns whether `matched` or `applied` advanced.
+    fn record_ack(&mut self, ack: &AppendAck) -> bool {
+        let advanced = ack.matched > self.matched || ack.applied > self.applied;
         if ack.matched >= self.matched {
-            (self.matched, self.tag) = (ack.matched, ack.tag);
+            self.matched = ack.matched;
+            self.tag = ack.tag;
         }
         self.applied = self.applied.max(ack.applied);
-        is_new
+        advanced
     }
 }

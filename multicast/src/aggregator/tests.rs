@@ -1,4 +1,4 @@
-//! Reactions of the aggregator to single messages.
+//! Message-by-message tests of the aggregator.
 
 use std::net::Ipv4Addr;
 
@@ -16,6 +16,7 @@ fn a_new_commit_index_is_announced_immediately_with_all_acknowledgements() {
     let mut harness = Harness::armed(3);
     harness.append(20, 20);
     assert_eq!(harness.next_commit(), None, "only the leader has the entry");
+
     harness.ack(2, 20, 15);
     let sent = harness
         .next_commit()
@@ -46,6 +47,7 @@ fn other_changes_are_forwarded_later_in_one_message() {
             .commit,
         20
     );
+
     harness.ack(4, 20, 12);
     harness.advance(60);
     harness.ack(5, 20, 13);
@@ -58,6 +60,7 @@ fn other_changes_are_forwarded_later_in_one_message() {
         .expect("the time since the first change has passed");
     assert_eq!(sent.commit, 20);
     assert_eq!((sent.members[3].applied, sent.members[4].applied), (12, 13));
+
     harness.advance(1_000);
     assert_eq!(harness.next_commit(), None, "there are no changes since");
     harness.ack(5, 20, 13);
@@ -106,7 +109,8 @@ fn the_leader_counts_with_its_persisted_index() {
             .commit,
         15
     );
-    // The leader's disk has finished, and no Append is due.
+
+    // The leader's disk catches up while there's no Append to send.
     harness.ack(1, 20, 0);
     assert_eq!(
         harness
@@ -127,6 +131,7 @@ fn learners_are_forwarded_but_not_counted() {
     harness.advance(100);
     let sent = harness.next_commit().expect("the time has passed");
     assert_eq!((sent.commit, sent.members[2].matched), (0, 20));
+
     harness.ack(2, 20, 0);
     assert_eq!(
         harness
@@ -147,6 +152,7 @@ fn indexes_before_the_term_are_never_announced() {
         None,
         "the majority has only entries of an earlier term"
     );
+
     harness.ack(1, FIRST, 0);
     assert_eq!(
         harness
@@ -161,7 +167,7 @@ fn indexes_before_the_term_are_never_announced() {
 fn acknowledgements_that_do_not_match_the_arming_are_only_counted() {
     let mut harness = Harness::armed(3);
     harness.append(20, 20);
-    let good = harness.good_ack(2, 20);
+    let good = harness.good_ack(20);
     let arm = harness.arm;
     let from = address(2);
     let envelope = envelope(2);
@@ -257,12 +263,14 @@ fn acknowledgements_that_do_not_match_the_arming_are_only_counted() {
             ),
         ),
     ];
+
     for (reason, (from, envelope, ack)) in wrong {
         let before = harness.count(reason);
         harness.receive(from, &envelope, kind::APPEND_ACK, |to| ack.emit(to));
         assert_eq!(harness.count(reason), before + 1, "{reason}");
         assert_eq!(harness.next_commit(), None, "{reason}");
     }
+
     harness.ack(2, 20, 0);
     assert!(
         harness.next_commit().is_some(),
@@ -278,7 +286,7 @@ fn another_incarnation_is_another_member() {
         from: MemberId::new(NodeId(2), Incarnation(2)),
         ..envelope(2)
     };
-    let ack = harness.good_ack(2, 20);
+    let ack = harness.good_ack(20);
     harness.receive(address(2), &again, kind::APPEND_ACK, |to| ack.emit(to));
     assert_eq!(
         (
@@ -297,6 +305,7 @@ fn an_early_acknowledgement_waits_for_its_append() {
         (harness.next_commit(), harness.count("acks_early")),
         (None, 1)
     );
+
     harness.advance(999);
     harness.append(20, 20);
     assert_eq!(
@@ -306,6 +315,7 @@ fn an_early_acknowledgement_waits_for_its_append() {
             .commit,
         20
     );
+
     harness.ack(2, 30, 0);
     harness.advance(1_000);
     assert_eq!(
@@ -315,7 +325,8 @@ fn an_early_acknowledgement_waits_for_its_append() {
     );
     harness.append(30, 30);
     assert_eq!(harness.next_commit(), None);
-    // An expired acknowledgement does not count, even if it was not removed yet.
+
+    // An expired acknowledgement doesn't count, even before it's removed.
     harness.ack(2, 40, 0);
     harness.now += Duration::from_millis(1);
     harness.append(40, 40);
@@ -340,10 +351,12 @@ fn appends_with_another_arm_id_or_sender_are_ignored() {
         arm: harness.arm ^ 1,
         ..head
     };
+
     harness.receive(address(1), &envelope(1), kind::APPEND, |to| plain.emit(to));
     harness.receive(address(1), &envelope(1), kind::APPEND, |to| other.emit(to));
     harness.receive(address(2), &envelope(2), kind::APPEND, |to| head.emit(to));
     harness.receive(address(2), &envelope(1), kind::APPEND, |to| head.emit(to));
+
     let seen = [
         "appends_ignored_not_armed",
         "appends_ignored_other_arm",
@@ -360,6 +373,7 @@ fn a_new_arming_has_no_acknowledgements() {
     harness.append(20, 20);
     harness.ack(2, 20, 0);
     assert!(harness.next_commit().is_some());
+
     let before = harness.arm;
     harness.arm_with(2, |_| {});
     assert_ne!(harness.arm, before);
@@ -369,6 +383,7 @@ fn a_new_arming_has_no_acknowledgements() {
         None,
         "acknowledgements of the previous arming do not count"
     );
+
     harness.ack(3, 21, 0);
     let sent = harness
         .next_commit()
@@ -386,6 +401,7 @@ fn a_repeated_arm_gets_the_same_answer_and_a_late_one_none() {
         (first, 1),
         "a copy of the request"
     );
+
     harness.arm_with(2, |_| {});
     let second = harness.arm;
     harness.send_arm(1, TERM, 1, |_| {});
@@ -396,6 +412,7 @@ fn a_repeated_arm_gets_the_same_answer_and_a_late_one_none() {
         (None, 3)
     );
     assert_eq!(harness.core.arm_id(GROUP), Some(second));
+
     harness.send_arm(2, TERM + 1, 1, |_| {});
     assert!(
         harness.next_armed().is_some(),
@@ -417,6 +434,7 @@ fn only_known_voters_may_arm() {
         ),
         (None, 4)
     );
+
     // Node 9 is not in the configuration.
     harness.send_arm(9, TERM, 1, |members| members.push(armed_member(9)));
     assert_eq!(
@@ -426,6 +444,7 @@ fn only_known_voters_may_arm() {
         ),
         (None, 1)
     );
+
     // A known leader may add it to the members.
     harness.send_arm(1, TERM, 1, |members| members.push(armed_member(9)));
     assert!(harness.next_armed().is_some());
@@ -433,31 +452,32 @@ fn only_known_voters_may_arm() {
     assert!(harness.next_armed().is_some());
 }
 
-/// Schedule: all nodes were replaced while the aggregator was down, or a group in memory was
-/// restarted and its terms begin at 1.
+/// This happens if all nodes are replaced while the aggregator is down, or if an in-memory group
+/// restarts from term 1.
 #[test]
 fn unknown_leaders_may_arm_after_a_silence() {
     let silence = 1_000_000;
-    let stranger = |harness: &mut Harness, term| {
+    let outsider = |harness: &mut Harness, term| {
         harness.send_arm(9, term, 1, |members| *members = vec![armed_member(9)]);
         harness.next_armed().is_some()
     };
     let mut harness = Harness::new(3);
-    assert!(!stranger(&mut harness, TERM));
+    assert!(!outsider(&mut harness, TERM));
     harness.advance(silence - 1);
-    assert!(!stranger(&mut harness, TERM));
+    assert!(!outsider(&mut harness, TERM));
     harness.advance(1);
-    assert!(stranger(&mut harness, TERM), "no other leader was heard");
+    assert!(outsider(&mut harness, TERM), "no other leader was heard");
 
     let mut harness = Harness::armed(3);
     for _ in 0..5 {
         harness.advance(silence / 2);
-        // A heartbeat of the leader.
+        // A heartbeat from the leader.
         harness.receive(address(1), &envelope(1), 3, |_| {});
-        assert!(!stranger(&mut harness, TERM + 1));
+        assert!(!outsider(&mut harness, TERM + 1));
         harness.send_arm(2, 1, 1, |_| {});
         assert_eq!(harness.next_armed(), None, "the term is lower");
     }
+
     harness.advance(silence);
     harness.send_arm(2, 1, 1, |_| {});
     assert!(
@@ -490,6 +510,7 @@ fn groups_are_independent() {
     harness.group = other;
     harness.arm_with(1, |_| {});
     assert_ne!(harness.arm, first);
+
     harness.append(20, 20);
     harness.ack(2, 20, 0);
     let (to, envelope, sent) = harness
@@ -522,7 +543,8 @@ fn without_multicast_every_member_gets_a_copy() {
     harness.arm_with(1, |_| {});
     harness.append(20, 20);
     harness.ack(3, 20, 0);
-    // First the aggregator forwards the leader's Append unchanged to the other members.
+
+    // The leader's Append is relayed first, unchanged.
     let Output::Send { to, packet } = harness.core.poll_output(harness.now) else {
         panic!("the Append must be forwarded")
     };
@@ -534,7 +556,8 @@ fn without_multicast_every_member_gets_a_copy() {
         .next_output()
         .expect("two of three have acknowledged");
     assert_eq!(to.addresses(), [address(1), address(2), address(3)]);
-    // Appends without this arm id, or from another sender, are not forwarded.
+
+    // Appends without the current arm id aren't relayed.
     let arm = std::mem::replace(&mut harness.arm, 0);
     harness.append(21, 21);
     harness.arm = arm ^ 1;
@@ -585,8 +608,10 @@ fn malformed_and_unneeded_messages_are_counted() {
         .core
         .handle_packet(harness.now, address(1), &[0xCC; 40]);
     assert_eq!(harness.count("packets_malformed"), 2);
+
     harness.receive(address(1), &envelope(1), kind::ARM, |_| {});
     assert_eq!(harness.count("messages_ignored_malformed"), 1);
+
     // A heartbeat.
     harness.receive(address(1), &envelope(1), 3, |_| {});
     assert_eq!(harness.count("messages_ignored_not_needed"), 1);
@@ -649,7 +674,7 @@ pub(super) fn datagram(envelope: &Envelope, kind: u8, write: impl FnOnce(&mut Wr
         .remove(0)
 }
 
-/// An aggregator, and nodes that send the given messages.
+/// Drives an aggregator with messages from simulated nodes.
 pub(super) struct Harness {
     pub(super) core: Aggregator,
     pub(super) now: Instant,
@@ -676,7 +701,7 @@ impl Harness {
         }
     }
 
-    /// Returns an aggregator that was armed by node 1.
+    /// Returns an aggregator armed by node 1.
     pub(super) fn armed(nodes: u16) -> Self {
         let mut harness = Self::new(nodes);
         harness.arm_with(1, |_| {});
@@ -760,7 +785,7 @@ impl Harness {
         self.receive(address(1), &envelope(1), kind::APPEND, |to| head.emit(to));
     }
 
-    fn good_ack(&self, _node: u16, matched: u64) -> AppendAck {
+    fn good_ack(&self, matched: u64) -> AppendAck {
         AppendAck {
             matched,
             arm: self.arm,
@@ -772,7 +797,7 @@ impl Harness {
     pub(super) fn ack(&mut self, node: u16, matched: u64, applied: u64) {
         let ack = AppendAck {
             applied,
-            ..self.good_ack(node, matched)
+            ..self.good_ack(matched)
         };
         self.receive(address(node), &envelope(node), kind::APPEND_ACK, |to| {
             ack.emit(to)

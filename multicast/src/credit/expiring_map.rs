@@ -1,5 +1,3 @@
-//! Bounded map whose entries expire in the order of insertion.
-
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::time::Duration;
@@ -7,17 +5,18 @@ use std::time::Duration;
 use ahash::RandomState;
 use r2p2::{Handle, Instant, OrderedSlab};
 
-/// Bounded map in which every entry expires after the same time. All operations take constant time.
-/// The map allocates memory only while it grows beyond its previous maximum.
+/// A bounded map whose entries share one TTL, and so expire in insertion order.
 ///
-/// Keys may come from untrusted clients, so a secret seed randomises their hashes. The seed affects
-/// only the speed, because the map is never iterated in hash order.
+/// Operations take constant time, and only allocate when the map grows past its previous peak.
+///
+/// Keys may come from untrusted clients, so hashes are seeded with a secret. This doesn't affect
+/// determinism, because nothing iterates in hash order.
 #[derive(Debug)]
 pub(crate) struct ExpiringMap<K, V> {
     ttl: Duration,
     limit: usize,
     handles: HashMap<K, Handle, RandomState>,
-    /// The entries, from the oldest to the newest.
+    /// Oldest first.
     entries: OrderedSlab<Entry<K, V>>,
 }
 
@@ -25,11 +24,11 @@ pub(crate) struct ExpiringMap<K, V> {
 struct Entry<K, V> {
     key: K,
     value: V,
-    end: Instant,
+    expires_at: Instant,
 }
 
 impl<K: Copy + Eq + Hash, V> ExpiringMap<K, V> {
-    /// Creates a map for at most `limit` entries (1 to 2^32 - 1), which expire after `ttl`.
+    /// `limit` is clamped to `1..=u32::MAX`.
     pub(crate) fn new(ttl: Duration, limit: usize, seed: u64) -> Self {
         Self {
             ttl,
@@ -44,82 +43,80 @@ impl<K: Copy + Eq + Hash, V> ExpiringMap<K, V> {
         }
     }
 
-    /// Returns the number of entries.
     pub(crate) fn len(&self) -> usize {
         self.handles.len()
     }
 
-    /// Returns whether the map is empty.
     pub(crate) fn is_empty(&self) -> bool {
         self.handles.is_empty()
     }
 
-    /// Returns whether the map has reached its limit.
     pub(crate) fn is_full(&self) -> bool {
         self.len() >= self.limit
     }
 
-    /// Returns the value of `key`.
     pub(crate) fn get(&self, key: &K) -> Option<&V> {
-        Some(&self.entries.get(*self.handles.get(key)?).value)
+        let handle = *self.handles.get(key)?;
+        Some(&self.entries.get(handle).value)
     }
 
-    /// Returns the value of `key` for modification.
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        Some(&mut self.entries.get_mut(*self.handles.get(key)?).value)
+        let handle = *self.handles.get(key)?;
+        Some(&mut self.entries.get_mut(handle).value)
     }
 
-    /// Inserts an entry, and returns the previous value of `key`. The entry expires `ttl` after
-    /// `now`. If the map is full and `key` is new, the value is returned as an error.
+    /// Returns the previous value, or hands `value` back if the map is full and `key` is new.
     pub(crate) fn insert(&mut self, now: Instant, key: K, value: V) -> Result<Option<V>, V> {
-        let before = self.remove(&key);
+        let previous = self.remove(&key);
         if self.is_full() {
             return Err(value);
         }
-        // If time ran backwards, entries would still expire in the order of insertion.
-        let end = self
-            .entries
-            .back()
-            .map_or(Instant::ZERO, |newest| self.entries.get(newest).end)
-            .max(now + self.ttl);
-        self.handles
-            .insert(key, self.entries.push_back(Entry { key, value, end }));
-        Ok(before)
+
+        // Keep expiry times ordered even if the clock runs backwards.
+        let mut expires_at = now + self.ttl;
+        if let Some(newest) = self.entries.back() {
+            expires_at = expires_at.max(self.entries.get(newest).expires_at);
+        }
+
+        let handle = self.entries.push_back(Entry {
+            key,
+            value,
+            expires_at,
+        });
+        self.handles.insert(key, handle);
+        Ok(previous)
     }
 
-    /// Removes an entry and returns its value.
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
-        Some(self.entries.remove(self.handles.remove(key)?).value)
+        let handle = self.handles.remove(key)?;
+        Some(self.entries.remove(handle).value)
     }
 
-    /// Returns the key, value and expiry time of each entry, oldest first.
+    /// Yields each entry with its expiry time, oldest first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V, Instant)> {
         self.entries
             .iter()
-            .map(|entry| (&entry.key, &entry.value, entry.end))
+            .map(|entry| (&entry.key, &entry.value, entry.expires_at))
     }
 
-    /// Returns the oldest entry.
     pub(crate) fn oldest(&self) -> Option<(K, &V)> {
         let entry = self.entries.get(self.entries.front()?);
         Some((entry.key, &entry.value))
     }
 
-    /// Removes and returns the oldest entry.
     pub(crate) fn pop_oldest(&mut self) -> Option<(K, V)> {
         let (key, _) = self.oldest()?;
         Some((key, self.remove(&key)?))
     }
 
-    /// Removes and returns the oldest entry if it has expired.
-    pub(crate) fn pop_ended(&mut self, now: Instant) -> Option<(K, V)> {
-        self.next_end()
-            .filter(|end| *end <= now)
-            .and_then(|_| self.pop_oldest())
+    pub(crate) fn pop_expired(&mut self, now: Instant) -> Option<(K, V)> {
+        if self.next_expiry()? > now {
+            return None;
+        }
+        self.pop_oldest()
     }
 
-    /// Returns when the oldest entry expires.
-    pub(crate) fn next_end(&self) -> Option<Instant> {
-        Some(self.entries.get(self.entries.front()?).end)
+    pub(crate) fn next_expiry(&self) -> Option<Instant> {
+        Some(self.entries.get(self.entries.front()?).expires_at)
     }
 }

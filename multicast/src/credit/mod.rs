@@ -1,10 +1,8 @@
-//! Credits for requests that a gateway or router has forwarded and that are not answered yet
-//! (docs/internals/protocol/flow-control.md).
+//! Credits, which limit the requests in flight behind a gateway or router.
 //!
-//! Each RPC id holds at most one credit, which has a deadline. The number of used credits is
-//! therefore the number of RPC ids in the table, and FEEDBACK cannot corrupt it. FEEDBACK for an id
-//! without a credit, or from an address that may not return it, is only counted. If FEEDBACK is
-//! lost, the credit returns at its deadline.
+//! Credits are tracked per RPC id rather than as a count, so duplicate or forged FEEDBACK can't
+//! corrupt the total. If FEEDBACK is lost, the credit is reclaimed at its deadline. See
+//! docs/internals/protocol/flow-control.md.
 
 mod expiring_map;
 mod ledger;

@@ -1,4 +1,4 @@
-//! The number of credits stays correct in every situation.
+//! Tests of credit accounting.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -42,8 +42,8 @@ fn credit_count_at_the_limit_and_one_past_it() {
         credits.charge(at(0), rpc(0), ()),
         "the new credit replaces the old one"
     );
-    assert_eq!(credits.out(), 3);
-    assert!(credits.give_back(&rpc(1)).is_some() && credits.give_back(&rpc(1)).is_none());
+    assert_eq!(credits.in_use(), 3);
+    assert!(credits.release(&rpc(1)).is_some() && credits.release(&rpc(1)).is_none());
     assert!(credits.charge(at(0), rpc(3), ()));
 }
 
@@ -59,7 +59,10 @@ fn deadline_at_the_limit_and_just_before_it() {
         Some(rpc(0))
     );
     assert_eq!(credits.pop_expired(at(100)), None);
-    assert_eq!((credits.counters().credits_expired, credits.out()), (1, 1));
+    assert_eq!(
+        (credits.counters().credits_expired, credits.in_use()),
+        (1, 1)
+    );
 }
 
 #[test]
@@ -69,20 +72,25 @@ fn feedback_of_both_formats_returns_each_credit_once() {
         rid: number,
         client: rpc(0).client,
     };
-    (0..3).for_each(|number| assert!(credits.charge(at(0), rpc(number), ())));
+    for number in 0..3 {
+        assert!(credits.charge(at(0), rpc(number), ()));
+    }
+
     let plain = write_feedback(&feedback(0));
     assert_eq!(feed(&mut credits, &plain, false), 0);
     assert_eq!([1, 0].map(|_| feed(&mut credits, &plain, true)), [1, 0]);
+
     let mut outbox = Outbox::new(1);
-    [1, 2, 8]
-        .into_iter()
-        .for_each(|number| outbox.answered(feedback(number)));
+    for number in [1, 2, 8] {
+        outbox.answered(feedback(number));
+    }
     let mut packets = Vec::new();
     outbox.flush(&mut |packet| packets.push(packet));
     assert_eq!(
         [0, 1].map(|_| feed(&mut credits, &packets[0], true)),
         [2, 0]
     );
+
     let counters = *credits.counters();
     assert_eq!(
         (
@@ -92,18 +100,18 @@ fn feedback_of_both_formats_returns_each_credit_once() {
         ),
         (3, 2, 1)
     );
-    // The client reuses the rid. A late copy of the old FEEDBACK must have no effect.
+
+    // Once the rid is reused, a late copy of the old FEEDBACK must have no effect.
     credits.charge(at(1), rpc(1), ());
     assert_eq!(feed(&mut credits, &packets[0], true), 0);
-    assert_eq!(credits.out(), 1);
+    assert_eq!(credits.in_use(), 1);
 }
 
-/// One step of a random schedule.
 #[derive(Clone, Debug)]
 enum Step {
     Charge(u16),
     Reply(u16),
-    /// Delivers an earlier packet, from an address that may return the credits or not.
+    /// Delivers an earlier packet. `may` says whether its sender may release the credits.
     Deliver {
         index: usize,
         may: bool,
@@ -115,7 +123,8 @@ fn any_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         4 => (0..40u16).prop_map(Step::Charge),
         4 => (0..40u16).prop_map(Step::Reply),
-        4 => (any::<usize>(), prop::bool::weighted(0.9)).prop_map(|(index, may)| Step::Deliver { index, may }),
+        4 => (any::<usize>(), prop::bool::weighted(0.9))
+            .prop_map(|(index, may)| Step::Deliver { index, may }),
         1 => (0..60u64).prop_map(Step::Pass),
     ]
 }
@@ -123,16 +132,18 @@ fn any_step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(256, 32)))]
 
-    /// Packets may be lost, repeated, late, or from a wrong address. The credits in use are always
-    /// those that were given out, minus those that were returned or expired. After a deadline
-    /// without new requests none is in use.
+    /// Credits balance even if packets are lost, duplicated, late or from the wrong address, and
+    /// all of them come back within one deadline.
     #[test]
-    fn credits_are_neither_lost_nor_returned_twice(steps in prop::collection::vec(any_step(), 0..300)) {
+    fn credits_are_neither_lost_nor_returned_twice(
+        steps in prop::collection::vec(any_step(), 0..300),
+    ) {
         let mut credits: Credits<()> = Credits::new(DEADLINE, 20, 5);
         let mut outbox = Outbox::new(9);
         let mut sent: Vec<Bytes> = Vec::new();
         let mut model: BTreeMap<RpcId, Instant> = BTreeMap::new();
         let mut now = at(0);
+
         for step in steps {
             match step {
                 Step::Charge(number) => {
@@ -148,7 +159,7 @@ proptest! {
                 }
                 Step::Deliver { index, may } if !sent.is_empty() => {
                     let packet = Packet::new_checked(&sent[index % sent.len()][..]).unwrap();
-                                    let mut returned = Vec::new();
+                    let mut returned = Vec::new();
                     credits.feedback(WORKER, &packet, |()| may, &mut |rpc, _| returned.push(rpc));
                     prop_assert!(may || returned.is_empty());
                     for rpc in returned {
@@ -164,18 +175,21 @@ proptest! {
                     }
                 }
             }
-            prop_assert_eq!(credits.out(), model.len());
-            prop_assert!(credits.out() <= 20);
+            prop_assert_eq!(credits.in_use(), model.len());
+            prop_assert!(credits.in_use() <= 20);
         }
+
         while credits.pop_expired(now + DEADLINE).is_some() {}
-        prop_assert_eq!(credits.out(), 0);
+        prop_assert_eq!(credits.in_use(), 0);
         let counters = credits.counters();
-        prop_assert_eq!(counters.credits_charged, counters.credits_returned + counters.credits_expired);
+        let released = counters.credits_returned + counters.credits_expired;
+        prop_assert_eq!(counters.credits_charged, released);
     }
 
-    /// The map behaves like a list of entries with expiry times.
     #[test]
-    fn expiring_map_matches_a_simple_model(steps in prop::collection::vec((0..12u8, 0..4u8, 0..20u64), 0..300)) {
+    fn expiring_map_matches_a_simple_model(
+        steps in prop::collection::vec((0..12u8, 0..4u8, 0..20u64), 0..300),
+    ) {
         let mut map = ExpiringMap::new(Duration::from_millis(50), 8, 3);
         let mut model: Vec<(u8, u64, Instant)> = Vec::new();
         let mut now = at(0);
@@ -183,20 +197,27 @@ proptest! {
             now += Duration::from_millis(ms);
             match what {
                 0 => {
-                    let known = model.iter().position(|entry| entry.0 == key).map(|at| model.remove(at));
-                    let expected = if model.len() < 8 { Ok(known.map(|entry| entry.1)) } else { Err(value) };
+                    let position = model.iter().position(|entry| entry.0 == key);
+                    let known = position.map(|at| model.remove(at));
+                    let expected = if model.len() < 8 {
+                        Ok(known.map(|entry| entry.1))
+                    } else {
+                        Err(value)
+                    };
                     prop_assert_eq!(map.insert(now, key, value), expected);
                     if expected.is_ok() {
                         model.push((key, value, now + Duration::from_millis(50)));
                     }
                 }
                 1 => {
-                    let known = model.iter().position(|entry| entry.0 == key).map(|at| model.remove(at).1);
+                    let position = model.iter().position(|entry| entry.0 == key);
+                    let known = position.map(|at| model.remove(at).1);
                     prop_assert_eq!(map.remove(&key), known);
                 }
                 2 => {
-                    let ended = model.first().is_some_and(|entry| entry.2 <= now).then(|| model.remove(0));
-                    prop_assert_eq!(map.pop_ended(now), ended.map(|entry| (entry.0, entry.1)));
+                    let is_expired = model.first().is_some_and(|entry| entry.2 <= now);
+                    let ended = if is_expired { Some(model.remove(0)) } else { None };
+                    prop_assert_eq!(map.pop_expired(now), ended.map(|entry| (entry.0, entry.1)));
                 }
                 _ => {
                     let oldest = (!model.is_empty()).then(|| model.remove(0));
@@ -204,8 +225,9 @@ proptest! {
                 }
             }
             prop_assert_eq!(map.len(), model.len());
-            prop_assert_eq!(map.next_end(), model.first().map(|entry| entry.2));
-            prop_assert_eq!(map.get(&key).copied(), model.iter().find(|entry| entry.0 == key).map(|entry| entry.1));
+            prop_assert_eq!(map.next_expiry(), model.first().map(|entry| entry.2));
+            let expected = model.iter().find(|entry| entry.0 == key).map(|entry| entry.1);
+            prop_assert_eq!(map.get(&key).copied(), expected);
         }
     }
 }

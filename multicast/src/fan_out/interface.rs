@@ -1,4 +1,4 @@
-//! Network interfaces of this host, and their names in a configuration.
+//! Network interface lookup.
 
 use std::convert::Infallible;
 use std::ffi::{CStr, CString};
@@ -12,22 +12,21 @@ use socket2::InterfaceIndexOrAddress;
 
 use crate::fan_out::route::Route;
 
-/// Network interface in a configuration: `loopback`, one of its IP addresses, or its name.
+/// A network interface as configured: `loopback`, an IP address or a name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Interface {
-    /// The loopback interface. All members are processes on this host.
+    /// The loopback interface, for groups on a single host.
     Loopback,
     /// The interface with this address.
     Address(IpAddr),
     /// The interface with this name, such as `eth0`.
     Named(String),
-    /// The interface through which the given address is routed, or loopback while there is no
-    /// route.
+    /// The interface that routes to this address, or loopback if there is no route.
     Toward(Address),
 }
 
 impl Interface {
-    /// Finds the interface among those of this host.
+    /// Looks up the interface on this host.
     ///
     /// # Errors
     /// If it does not exist, is down, or has no IP address.
@@ -37,15 +36,17 @@ impl Interface {
 
     fn find(&self, mut interfaces: Vec<LocalInterface>) -> Result<LocalInterface, InterfaceError> {
         if let Self::Toward(host) = self {
-            let routed = Route::to(*host)
-                .ok()
-                .and_then(|route| Self::Address(route.source).find(interfaces.clone()).ok());
-            return routed.map_or_else(|| Self::Loopback.find(interfaces), Ok);
+            if let Ok(route) = Route::to(*host)
+                && let Ok(routed) = Self::Address(route.source).find(interfaces.clone())
+            {
+                return Ok(routed);
+            }
+            return Self::Loopback.find(interfaces);
         }
+
         let position = interfaces.iter().position(|interface| match self {
             Self::Loopback | Self::Toward(_) => interface.loopback,
-            // The loopback interface has all addresses of 127.0.0.0/8, although the system lists
-            // only some.
+            // Loopback owns all of 127.0.0.0/8, although the OS lists only some of it.
             Self::Address(address) => {
                 interface.addresses.contains(address)
                     || (interface.loopback && address.is_loopback())
@@ -58,6 +59,7 @@ impl Interface {
                 existing: describe(&interfaces),
             });
         };
+
         let mut found = interfaces.swap_remove(position);
         if !found.up {
             return Err(InterfaceError::Down { name: found.name });
@@ -66,6 +68,7 @@ impl Interface {
             found.addresses.retain(|other| other != address);
             found.addresses.insert(0, *address);
         }
+
         if found.addresses.is_empty() {
             return Err(InterfaceError::NoAddress { name: found.name });
         }
@@ -96,15 +99,15 @@ impl FromStr for Interface {
     }
 }
 
-/// Network interface of this host.
+/// A network interface on this host.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LocalInterface {
-    /// Name, such as `eth0`.
+    /// Its name, such as `eth0`.
     pub name: String,
-    /// Number of the interface in the kernel.
+    /// Its kernel index.
     pub index: u32,
-    /// IP addresses, except link-local IPv6 addresses. [`Interface::resolve`] returns at least one,
-    /// with the preferred address first.
+    /// Its addresses, excluding link-local IPv6. [`Interface::resolve`] returns at least one, with
+    /// the preferred one first.
     pub addresses: Vec<IpAddr>,
     /// Whether this is the loopback interface.
     pub loopback: bool,
@@ -113,15 +116,11 @@ pub struct LocalInterface {
 }
 
 impl LocalInterface {
-    /// Returns the index or address by which a socket identifies this interface when it joins or
-    /// leaves an IPv4 group.
+    /// Identifies this interface when joining or leaving an IPv4 group.
     pub(crate) fn for_ipv4_groups(&self) -> InterfaceIndexOrAddress {
-        let first = self.addresses.iter().find_map(|ip| {
-            if let IpAddr::V4(ip) = ip {
-                Some(*ip)
-            } else {
-                None
-            }
+        let first = self.addresses.iter().find_map(|ip| match ip {
+            IpAddr::V4(ip) => Some(*ip),
+            IpAddr::V6(_) => None,
         });
         hovercraft_platform::network::multicast_interface(
             self.index,
@@ -129,7 +128,7 @@ impl LocalInterface {
         )
     }
 
-    /// Returns the first address of the same family as `other`, or else the unspecified one.
+    /// Returns the first address in the same family as `other`, or the unspecified address.
     pub(crate) fn address_like(&self, other: IpAddr) -> IpAddr {
         let any = if other.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
@@ -144,7 +143,7 @@ impl LocalInterface {
     }
 }
 
-/// Reason why an interface cannot be used.
+/// Why an interface is unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum InterfaceError {
     /// This host has no such interface.
@@ -152,7 +151,7 @@ pub enum InterfaceError {
         "this host has no network interface \"{wanted}\"; choose one of its interfaces: {existing}"
     )]
     Unknown {
-        /// Interface in the configuration.
+        /// The configured interface.
         wanted: Interface,
         /// Names and addresses of the existing interfaces.
         existing: String,
@@ -163,7 +162,7 @@ pub enum InterfaceError {
          another"
     )]
     Down {
-        /// Name of the interface.
+        /// The interface's name.
         name: String,
     },
     /// The interface has no IP address.
@@ -172,42 +171,37 @@ pub enum InterfaceError {
          or choose another"
     )]
     NoAddress {
-        /// Name of the interface.
+        /// The interface's name.
         name: String,
     },
-    /// The system could not list the interfaces.
+    /// Listing the interfaces failed.
     #[error("cannot list the network interfaces: {0}")]
     List(#[source] io::Error),
 }
 
-/// Returns all network interfaces of this host, in the system's order.
+/// Lists this host's network interfaces, in the OS's order.
 ///
 /// # Errors
-/// If the system cannot list them.
+/// If `getifaddrs` fails.
 pub fn interfaces() -> io::Result<Vec<LocalInterface>> {
     let mut interfaces: Vec<LocalInterface> = Vec::new();
-    for Entry {
-        name,
-        flags,
-        address,
-    } in entries()?
-    {
-        // The system returns one entry for each interface and address of any family.
-        let known = interfaces
-            .iter()
-            .position(|interface| interface.name == name);
-        let position = known.unwrap_or_else(|| {
-            interfaces.push(LocalInterface {
-                index: index(&name),
-                name,
-                addresses: Vec::new(),
-                loopback: flags & libc::IFF_LOOPBACK != 0,
-                up: flags & libc::IFF_UP != 0,
-            });
-            interfaces.len() - 1
+
+    // The OS returns a separate entry for each address of an interface, in any family.
+    for entry in entries()? {
+        if let Some(known) = interfaces.iter_mut().find(|known| known.name == entry.name) {
+            known.addresses.extend(entry.address);
+            continue;
+        }
+
+        interfaces.push(LocalInterface {
+            index: index(&entry.name),
+            name: entry.name,
+            addresses: entry.address.into_iter().collect(),
+            loopback: entry.flags & libc::IFF_LOOPBACK != 0,
+            up: entry.flags & libc::IFF_UP != 0,
         });
-        interfaces[position].addresses.extend(address);
     }
+
     Ok(interfaces)
 }
 
@@ -215,19 +209,19 @@ fn describe(interfaces: &[LocalInterface]) -> String {
     if interfaces.is_empty() {
         return "none".to_owned();
     }
-    let describe = |LocalInterface {
-                        name,
-                        addresses,
-                        up,
-                        ..
-                    }: &LocalInterface| {
-        let mut details: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-        if !up {
+
+    let describe = |interface: &LocalInterface| {
+        let mut details: Vec<String> = interface
+            .addresses
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        if !interface.up {
             details.push("down".to_owned());
         } else if details.is_empty() {
             details.push("no IP address".to_owned());
         }
-        format!("{name} ({})", details.join(", "))
+        format!("{} ({})", interface.name, details.join(", "))
     };
     interfaces
         .iter()
@@ -244,22 +238,24 @@ struct Entry {
 
 fn entries() -> io::Result<Vec<Entry>> {
     let mut list: *mut libc::ifaddrs = std::ptr::null_mut();
-    // SAFETY: the argument points to a variable for the start of the list.
+    // SAFETY: `list` is valid for writes.
     if unsafe { libc::getifaddrs(&raw mut list) } != 0 {
         return Err(io::Error::last_os_error());
     }
+
     let mut entries = Vec::new();
     let mut next = list.cast_const();
-    // SAFETY: the system returned a linked list whose last `ifa_next` is null. It stays valid until
-    // it is freed below, and no reference into it is kept.
+    // SAFETY: the list is null-terminated and stays valid until it's freed below. No reference into
+    // it escapes.
     while let Some(entry) = unsafe { next.as_ref() } {
         next = entry.ifa_next;
-        // SAFETY: the system sets the name to a string that ends with a zero byte.
+        // SAFETY: `ifa_name` is NUL-terminated.
         let name = unsafe { CStr::from_ptr(entry.ifa_name) }
             .to_string_lossy()
             .into_owned();
-        // SAFETY: an address is null or points to a socket address whose family determines its
-        // type: `sockaddr_in` for `AF_INET`, and `sockaddr_in6` for `AF_INET6`.
+
+        // SAFETY: `ifa_addr` is null or points to the type given by its family: `sockaddr_in` for
+        // `AF_INET`, `sockaddr_in6` for `AF_INET6`.
         let address = unsafe {
             match entry.ifa_addr.as_ref() {
                 Some(address) if libc::c_int::from(address.sa_family) == libc::AF_INET => {
@@ -269,29 +265,34 @@ fn entries() -> io::Result<Vec<Entry>> {
                 Some(address) if libc::c_int::from(address.sa_family) == libc::AF_INET6 => {
                     let address = entry.ifa_addr.cast::<libc::sockaddr_in6>().read_unaligned();
                     let ip = Ipv6Addr::from(address.sin6_addr.s6_addr);
-                    (!ip.is_unicast_link_local()).then_some(ip.into())
+                    if ip.is_unicast_link_local() {
+                        None
+                    } else {
+                        Some(ip.into())
+                    }
                 }
                 _ => None,
             }
         };
+
         entries.push(Entry {
             name,
             flags: entry.ifa_flags.cast_signed(),
             address,
         });
     }
-    // SAFETY: `getifaddrs` returned the list, and it is freed once.
+
+    // SAFETY: `list` came from `getifaddrs` and is freed only once.
     unsafe { libc::freeifaddrs(list) };
     Ok(entries)
 }
 
-/// Returns the number of an interface in the kernel, or 0, which is never used, if the interface no
-/// longer exists.
+/// Returns the interface's kernel index, or 0 (never a valid index) if it no longer exists.
 fn index(name: &str) -> u32 {
     let Ok(name) = CString::new(name) else {
         return 0;
     };
-    // SAFETY: the string ends with a zero byte.
+    // SAFETY: `name` is NUL-terminated.
     unsafe { libc::if_nametoindex(name.as_ptr()) }
 }
 
@@ -328,6 +329,7 @@ mod tests {
                 .expect("the name exists"),
             loopback
         );
+
         let by_address = Interface::Address(IpAddr::from([127, 0, 0, 9]))
             .resolve()
             .expect("every address of 127.0.0.0/8 is local");
@@ -344,6 +346,7 @@ mod tests {
             (found.index, found.addresses[0]),
             (3, IpAddr::from([192, 0, 2, 1]))
         );
+
         let second = IpAddr::from([192, 0, 2, 2]);
         let found = Interface::Address(second)
             .find(host())
@@ -366,12 +369,14 @@ mod tests {
             "this host has no network interface \"eth9\"; choose one of its interfaces: lo \
              (127.0.0.1), eth0 (down), eth1 (192.0.2.1, 192.0.2.2), tun0 (no IP address)"
         );
+
         let unknown = Interface::Address(IpAddr::from([198, 51, 100, 1])).find(host());
         assert!(matches!(unknown, Err(InterfaceError::Unknown { .. })));
         let down = Interface::Named("eth0".to_owned()).find(host());
         assert!(matches!(down, Err(InterfaceError::Down { .. })));
         let without = Interface::Named("tun0".to_owned()).find(host());
         assert!(matches!(without, Err(InterfaceError::NoAddress { .. })));
+
         let error = Interface::Loopback
             .find(Vec::new())
             .expect_err("the host has no interfaces");

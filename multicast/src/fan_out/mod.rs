@@ -1,7 +1,7 @@
 //! Sockets for sending one datagram to all nodes of a group.
 //!
-//! A [`Group`] is either an IP multicast address, for which the network makes the copies, or a list
-//! of addresses, for which the sender makes them. Code that uses a group treats both kinds alike:
+//! A [`Group`] is either an IP multicast address, where the network makes the copies, or a list of
+//! addresses, where the sender does. Both are used the same way:
 //!
 //! ```
 //! use std::net::Ipv4Addr;
@@ -24,7 +24,7 @@
 //! assert_eq!(group.receivers(), [address]);
 //! ```
 //!
-//! This crate only configures sockets, except that [`probe`] also sends and receives.
+//! Apart from [`probe`], this module only configures sockets.
 
 mod attachment;
 mod group;

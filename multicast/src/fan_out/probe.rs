@@ -1,7 +1,5 @@
-//! Test whether IP multicast works on this host.
-
 use std::io;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::UdpSocket;
 use std::time::Duration;
 
 use r2p2::Address;
@@ -9,25 +7,27 @@ use r2p2_udp::Clock;
 
 use crate::fan_out::group::{Group, JoinError, SenderError, TTL_DEFAULT, join_multicast};
 
-/// Default time limit of a probe. Where multicast works, a probe takes microseconds.
+/// The default probe timeout. A successful probe takes only microseconds.
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// Number of datagrams that a probe sends, because one may be lost.
+/// A single datagram might be lost.
 const ATTEMPTS: u32 = 3;
 
-/// Tests whether datagrams to the group arrive on this host. The probe joins the group on a
-/// separate port, sends a datagram and waits until it arrives, for at most `timeout` in total.
-/// Members receive nothing. For a unicast group it only checks the addresses.
+/// Checks that multicast works on this host, waiting at most `timeout`.
 ///
-/// The result does not cover *other* hosts: a switch between them may drop multicast.
+/// The probe sends a datagram to itself on a separate port, so members receive nothing. Unicast
+/// groups are only validated.
+///
+/// Success says nothing about *other* hosts, since a switch in between may drop multicast.
 ///
 /// # Errors
-/// [`ProbeError`] with the cause and a remedy. The caller can continue with a unicast group.
+/// If multicast doesn't work. The caller can fall back to a unicast group.
 pub fn probe(group: &Group, timeout: Duration) -> Result<(), ProbeError> {
     group.validate().map_err(JoinError::from)?;
     let Group::Multicast { address, interface } = group else {
         return Ok(());
     };
+
     let resolved = interface.resolve().map_err(JoinError::from)?;
     let receiving = join_multicast(Address::new(address.ip(), 0), &resolved)?;
     let sending = group.sender_socket(TTL_DEFAULT)?;
@@ -36,38 +36,42 @@ pub fn probe(group: &Group, timeout: Duration) -> Result<(), ProbeError> {
         interface: resolved.name.clone(),
         source,
     };
-    if echoes(&sending, &receiving, timeout).map_err(failed)? {
-        tracing::debug!(%group, "multicast works");
-        Ok(())
-    } else {
-        Err(ProbeError::Lost {
+
+    if !echoes(&sending, &receiving, timeout).map_err(failed)? {
+        return Err(ProbeError::Lost {
             address: *address,
             interface: resolved.name.clone(),
             timeout,
-        })
+        });
     }
+
+    tracing::debug!(%group, "multicast works");
+    Ok(())
 }
 
 /// Returns whether a datagram from `sending` arrives at `receiving`.
 fn echoes(sending: &UdpSocket, receiving: &UdpSocket, timeout: Duration) -> io::Result<bool> {
-    // Other programs may send to the group, so source and content are compared.
     let from = sending.local_addr()?;
     let to = receiving.local_addr()?;
     let content = format!("multicast probe {} {from}", std::process::id());
+
     let mut buffer = [0; 128];
     let clock = Clock::new();
     let start = clock.now();
     for attempt in 1..=ATTEMPTS {
         sending.send_to(content.as_bytes(), to)?;
         let deadline = start + timeout * attempt / ATTEMPTS;
+
         loop {
             let left = deadline.since(clock.now());
             if left.is_zero() {
                 break;
             }
+
             receiving.set_read_timeout(Some(left))?;
             match receiving.recv_from(&mut buffer) {
-                Ok((len, source)) if is_ours(&buffer[..len], source, content.as_bytes(), from) => {
+                // Other processes may be sending to the group too.
+                Ok((len, source)) if source == from && &buffer[..len] == content.as_bytes() => {
                     return Ok(true);
                 }
                 Ok(_) => {}
@@ -80,17 +84,13 @@ fn echoes(sending: &UdpSocket, receiving: &UdpSocket, timeout: Duration) -> io::
     Ok(false)
 }
 
-fn is_ours(bytes: &[u8], source: SocketAddr, content: &[u8], from: SocketAddr) -> bool {
-    source == from && bytes == content
-}
-
-/// Reason why multicast does not work on this host.
+/// Why multicast doesn't work on this host.
 #[derive(Debug, thiserror::Error)]
 pub enum ProbeError {
-    /// The group cannot be joined.
+    /// Joining the group failed.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// No socket can send to the group.
+    /// Setting up the sending socket failed.
     #[error(transparent)]
     Sender(#[from] SenderError),
     /// Sending or receiving failed.
@@ -100,11 +100,11 @@ pub enum ProbeError {
          fan_out = \"unicast\""
     )]
     Failed {
-        /// Address of the group.
+        /// The group's address.
         address: Address,
-        /// Name of the interface.
+        /// The interface's name.
         interface: String,
-        /// Error of the system.
+        /// The OS error.
         source: io::Error,
     },
     /// The datagram did not arrive.
@@ -114,11 +114,11 @@ pub enum ProbeError {
          disable it with fan_out = \"unicast\""
     )]
     Lost {
-        /// Address of the group.
+        /// The group's address.
         address: Address,
-        /// Name of the interface.
+        /// The interface's name.
         interface: String,
-        /// Time limit of the probe.
+        /// How long the probe waited.
         timeout: Duration,
     },
 }
@@ -170,18 +170,18 @@ mod tests {
         let bind = || UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback can be bound");
         let sending = bind();
         let receiving = bind();
-        let stranger = bind();
+        let other = bind();
         let to = receiving.local_addr().expect("the socket is bound");
         for noise in [&b""[..], b"hello", &[b'x'; 1000]] {
-            stranger
+            other
                 .send_to(noise, to)
                 .expect("loopback accepts datagrams");
         }
         assert!(echoes(&sending, &receiving, Duration::from_secs(60)).expect("loopback is usable"));
 
-        // This socket receives only from `stranger`.
+        // This socket receives only from `other`.
         let deaf = bind();
-        deaf.connect(stranger.local_addr().expect("the socket is bound"))
+        deaf.connect(other.local_addr().expect("the socket is bound"))
             .expect("the address is valid");
         assert!(!echoes(&sending, &deaf, Duration::from_millis(3)).expect("loopback is usable"));
     }

@@ -1,5 +1,3 @@
-//! Configuration of the gateway.
-
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,37 +7,30 @@ use r2p2::Address;
 /// Configuration of a [`Gateway`](super::Gateway).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GatewayConfig {
-    /// Addresses to which the gateway sends a request that is meant for all nodes: a multicast
-    /// address, or one address per node. Per-node addresses are used only until the nodes report
-    /// different ones.
+    /// Where to forward requests: a multicast address, or one address per node until the nodes
+    /// report their own.
     pub receivers: Arc<[Address]>,
-    /// Addresses from which nodes send FEEDBACK (reports of answered requests). The gateway learns
-    /// further addresses from the nodes' membership reports, and ignores other senders.
+    /// Addresses to accept FEEDBACK from, in addition to those learned from membership reports.
     pub nodes: BTreeSet<Address>,
-    /// Limit on the admitted requests without a reply (at least 1).
+    /// Maximum number of requests in flight (at least 1).
     pub in_flight_max: usize,
-    /// Target delay of a reply. If set, the gateway admits only as many requests as the group can
-    /// answer within this time, at its latest reply rate. It must be well above the delay without
-    /// load.
+    /// If set, admits only as many requests as the group can currently answer within this time.
+    /// Must be well above the unloaded latency.
     pub delay_target: Option<Duration>,
-    /// Time after which an unanswered request no longer counts as in flight, and its credit is
-    /// released (at least 1 ms).
+    /// How long an unanswered request holds its credit (at least 1 ms).
     pub credit_deadline: Duration,
-    /// Time for which the gateway remembers an admitted operation (at least `credit_deadline`), so
-    /// that its retransmissions pass without a new admission. A request without a session is
-    /// remembered only while it is in flight.
+    /// How long retransmissions of an admitted operation bypass admission (at least
+    /// `credit_deadline`). Sessionless requests are only remembered while in flight.
     pub remember: Duration,
-    /// Maximum number of admitted operations that the gateway remembers. Beyond it the oldest is
-    /// forgotten, and a retransmission of that operation must be admitted again.
+    /// Maximum number of admitted operations to remember. The oldest is evicted first.
     pub remembered_max: usize,
-    /// Size of the window for detecting duplicate FEEDBACK items, as a number of items per node.
-    /// With each item, a node tells the gateway that it has answered a request.
+    /// How many recent FEEDBACK items per node are checked for duplicates.
     pub feedback_window: u64,
 }
 
 impl Default for GatewayConfig {
-    /// Returns the defaults, with an empty list of nodes. Up to 1024 requests may be in flight,
-    /// each for at most 1 s. Up to 262 144 admitted operations are remembered, each for 10 s.
+    /// No nodes, 1,024 requests in flight for up to 1 s, and 262,144 operations remembered for 10
+    /// s.
     fn default() -> Self {
         Self {
             receivers: [].into(),
@@ -55,7 +46,7 @@ impl Default for GatewayConfig {
 }
 
 impl GatewayConfig {
-    /// Returns the configuration with every value in its documented range.
+    /// Clamps each value to its documented range.
     pub(super) fn sanitized(mut self) -> Self {
         self.in_flight_max = self.in_flight_max.max(1);
         self.credit_deadline = self.credit_deadline.max(Duration::from_millis(1));

@@ -1,13 +1,11 @@
-//! Addresses of the nodes behind a gateway.
+//! Tracks the nodes behind a gateway.
 //!
-//! Reports about members are accepted only from known addresses: the nodes of the configuration,
-//! and those that they have reported. A later epoch replaces an earlier one. An earlier epoch is
-//! ignored, because a node that lags behind reports members that have left. It is accepted only if
-//! the later epoch was not confirmed for [`SILENCE`]: then the group has ended, and a new one uses
-//! its addresses. A report of another cluster counts like one with an earlier epoch.
+//! Membership reports are only trusted from configured nodes and from those they have reported.
+//! Earlier epochs are ignored, because a lagging node still lists members that have left, and so
+//! are other clusters.
 //!
-//! After the same silence a node at an unknown address is heard too, because all nodes may have
-//! moved.
+//! These rules are relaxed after [`SILENCE`], since a new group may have taken over the addresses,
+//! or all nodes may have moved.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,47 +17,38 @@ use r2p2::{Address, Instant};
 use super::GatewayConfig;
 use super::reach::Reach;
 
-/// Maximum number of node addresses that the gateway remembers besides the configured ones. Beyond
-/// it the least recently reported address is forgotten.
-const LEARNT_MAX: usize = 64;
-/// Time without a confirming report from a node after which the gateway treats the membership that
-/// it knows as outdated. Nodes report their members four times within it.
+/// Limits the addresses learned from reports. The least recently reported is evicted first.
+const LEARNED_MAX: usize = 64;
+/// How long a membership is trusted without confirmation: four report intervals.
 const SILENCE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Directory {
-    /// Addresses of the nodes that the gateway's configuration lists. Unlike addresses learnt
-    /// later, they are never forgotten.
+    /// Never evicted.
     configured: BTreeSet<Address>,
-    /// Addresses of nodes that are not in the configuration, and were learnt from membership
-    /// reports. The most recently reported one is last.
-    learnt: VecDeque<Address>,
-    /// Destinations of requests to all nodes.
+    /// Other reported addresses, most recent last.
+    learned: VecDeque<Address>,
+    /// Where requests are forwarded.
     receivers: Arc<[Address]>,
-    /// The multicast address among `receivers`, if there is one.
     multicast: Option<Address>,
-    /// The members of the group, according to the latest report from a node.
     members: Vec<NodeAddresses>,
-    /// For each member, by its request address, whether the gateway's multicast reaches it.
+    /// Keyed by each member's request address.
     reach: BTreeMap<Address, Reach>,
-    /// Id of the cluster; 0 while it is not known.
+    /// 0 while unknown.
     cluster: u64,
     epoch: u64,
-    /// Latest time at which a node's membership report confirmed the cluster id and the membership
-    /// epoch that the gateway has stored.
+    /// When a report last confirmed `cluster` and `epoch`.
     confirmed: Instant,
 }
 
-/// Effect of a node's membership report on the gateway's directory.
+/// The effect of a membership report.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Update {
-    /// The report lists the members that the gateway already knows, so nothing changes.
     Unchanged,
-    /// The report is ignored, because it has an earlier membership epoch or names another cluster.
+    /// Ignored because of an earlier epoch or another cluster.
     Outdated,
-    /// The members have changed.
     Changed {
-        /// Addresses of former nodes that the gateway has now removed from its directory.
+        /// Addresses evicted from the directory.
         forgotten: Vec<Address>,
     },
 }
@@ -68,13 +57,13 @@ impl Directory {
     pub(super) fn new(config: &GatewayConfig) -> Self {
         Self {
             configured: config.nodes.clone(),
-            learnt: VecDeque::new(),
+            learned: VecDeque::new(),
             receivers: config.receivers.clone(),
             multicast: config
                 .receivers
                 .iter()
                 .copied()
-                .find(|at| at.ip().is_multicast()),
+                .find(|address| address.ip().is_multicast()),
             members: Vec::new(),
             reach: BTreeMap::new(),
             cluster: 0,
@@ -87,8 +76,7 @@ impl Directory {
         self.epoch
     }
 
-    /// Returns whether the nodes behind the gateway belong to `cluster`. Also `true` while their
-    /// cluster id is unknown.
+    /// Any cluster matches until ours is known.
     pub(super) fn serves(&self, cluster: u64) -> bool {
         self.cluster == 0 || self.cluster == cluster
     }
@@ -97,14 +85,12 @@ impl Directory {
         self.receivers.clone()
     }
 
-    /// Returns whether a node has or had this address.
+    /// Includes former members.
     pub(super) fn is_node(&self, address: Address) -> bool {
-        self.configured.contains(&address) || self.learnt.contains(&address)
+        self.configured.contains(&address) || self.learned.contains(&address)
     }
 
-    /// Returns whether to accept a membership report from the unknown address `from`, because all
-    /// nodes may have moved. The known nodes must have been silent for `SILENCE`, and the report
-    /// must name this cluster and list `from`.
+    /// Returns whether to trust a report from an unknown address, because all nodes may have moved.
     pub(super) fn has_moved(&self, now: Instant, from: Address, nodes: &Nodes) -> bool {
         now.since(self.confirmed) >= SILENCE
             && nodes.cluster != 0
@@ -112,51 +98,51 @@ impl Directory {
             && nodes.nodes.iter().any(|node| node.requests == from)
     }
 
-    /// Compares the number of packets that `node` has received by multicast with the number that
-    /// the gateway has sent. Starts or stops unicast copies for that node accordingly.
-    pub(super) fn compare(&mut self, node: Address, received: u64, sent: u64) {
+    /// Starts or stops unicast copies to `node`, depending on whether it's receiving our multicast.
+    pub(super) fn update_reach(&mut self, node: Address, received: u64, sent: u64) {
         if self.multicast.is_none() || !self.members.iter().any(|member| member.requests == node) {
             return;
         }
+
         let reach = self.reach.entry(node).or_default();
-        if reach.report(received, sent) {
-            if reach.needs_copies {
-                tracing::warn!(%node, "multicast of the gateway does not reach a node, which gets copies instead");
-            } else {
-                tracing::info!(%node, "multicast of the gateway reaches a node again");
-            }
-            self.choose_receivers();
+        if !reach.report(received, sent) {
+            return;
         }
+
+        if reach.needs_copies {
+            tracing::warn!(%node, "multicast does not reach this node; falling back to unicast");
+        } else {
+            tracing::info!(%node, "multicast reaches this node again");
+        }
+        self.choose_receivers();
     }
 
-    /// Returns the nodes to which the gateway sends a unicast copy of each request, because
-    /// multicast does not reach them.
+    /// Returns the nodes that multicast doesn't reach.
     pub(super) fn unreached(&self) -> impl Iterator<Item = Address> {
         self.reach
             .iter()
             .filter(|(_, reach)| reach.needs_copies)
-            .map(|(at, _)| *at)
+            .map(|(address, _)| *address)
     }
 
-    /// Checks two invariants for each cluster member. The gateway must accept the member's FEEDBACK
-    /// packets (reports of answered requests), and must forward client requests to it.
+    /// Checks that every member can send us FEEDBACK and is sent requests.
     pub(super) fn check(&self) -> Result<(), String> {
-        for NodeAddresses {
-            requests,
-            group_requests,
-        } in &self.members
-        {
+        for member in &self.members {
+            let requests = member.requests;
             invariant!(
-                self.is_node(*requests),
-                "the member at {requests} is no known node"
+                self.is_node(requests),
+                "the member at {requests} is not a known node"
             );
+
             let needs_copies = self
                 .reach
-                .get(requests)
+                .get(&requests)
                 .is_some_and(|reach| reach.needs_copies);
-            let receiver = self.multicast.map_or(*group_requests, |group| {
-                if needs_copies { *requests } else { group }
-            });
+            let receiver = match self.multicast {
+                None => member.group_requests,
+                Some(_) if needs_copies => requests,
+                Some(group) => group,
+            };
             invariant!(
                 self.receivers.contains(&receiver),
                 "the member at {requests} gets no requests"
@@ -176,36 +162,37 @@ impl Directory {
         };
     }
 
-    /// Processes a report of the members from a known address.
+    /// Applies a membership report from a trusted sender.
     pub(super) fn update(&mut self, now: Instant, nodes: &Nodes) -> Update {
-        let is_other = self.cluster != 0 && nodes.cluster != 0 && nodes.cluster != self.cluster;
-        if (is_other || nodes.epoch < self.epoch) && now.since(self.confirmed) < SILENCE {
+        let is_other_cluster = nodes.cluster != 0 && !self.serves(nodes.cluster);
+        let is_stale = nodes.epoch < self.epoch;
+        if (is_other_cluster || is_stale) && now.since(self.confirmed) < SILENCE {
             return Update::Outdated;
         }
+
         self.confirmed = now;
         if nodes.cluster != 0 {
             self.cluster = nodes.cluster;
         }
-        if nodes.epoch == self.epoch && !is_other && nodes.nodes == self.members {
+        if nodes.epoch == self.epoch && !is_other_cluster && nodes.nodes == self.members {
             return Update::Unchanged;
         }
+
         self.epoch = nodes.epoch;
-        for node in nodes
-            .nodes
-            .iter()
-            .map(|node| node.requests)
-            .filter(|node| !self.configured.contains(node))
-        {
-            self.learnt.retain(|known| *known != node);
-            self.learnt.push_back(node);
+        for node in &nodes.nodes {
+            if !self.configured.contains(&node.requests) {
+                self.learned.retain(|known| *known != node.requests);
+                self.learned.push_back(node.requests);
+            }
         }
         self.members.clone_from(&nodes.nodes);
         self.reach
-            .retain(|at, _| nodes.nodes.iter().any(|node| node.requests == *at));
+            .retain(|address, _| nodes.nodes.iter().any(|node| node.requests == *address));
         self.choose_receivers();
-        let excess = self.learnt.len().saturating_sub(LEARNT_MAX);
+
+        let excess = self.learned.len().saturating_sub(LEARNED_MAX);
         Update::Changed {
-            forgotten: self.learnt.drain(..excess).collect(),
+            forgotten: self.learned.drain(..excess).collect(),
         }
     }
 }
@@ -256,6 +243,7 @@ mod tests {
             [1, 2, 3].iter().all(|node| directory.is_node(at(*node, 1))),
             "former members are still accepted"
         );
+
         assert_eq!(
             directory.update(LATER, &named(4, [2, 3])),
             Update::Unchanged
@@ -292,6 +280,7 @@ mod tests {
                 ..named(2, [1])
             },
         );
+
         let other = Nodes {
             cluster: 8,
             ..named(9, [2])
@@ -303,6 +292,7 @@ mod tests {
             "this node does not know its cluster"
         );
         assert!(directory.serves(7) && !directory.serves(8));
+
         assert!(matches!(
             directory.update(LATER + SILENCE, &other),
             Update::Changed { .. }
@@ -321,12 +311,13 @@ mod tests {
     #[test]
     fn addresses_at_the_limit_and_one_past_it() {
         let mut directory = directory(&[at(1, 2)]);
-        for node in 1..=LEARNT_MAX as u8 {
+        for node in 1..=LEARNED_MAX as u8 {
             assert_eq!(
                 directory.update(LATER, &named(node.into(), [node + 2])),
                 Update::Changed { forgotten: vec![] }
             );
         }
+
         assert_eq!(
             directory.update(LATER, &named(1000, [100])),
             Update::Changed {

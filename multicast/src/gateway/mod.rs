@@ -1,46 +1,40 @@
-//! The gateway admits requests to a group, so that overload is refused before it reaches the nodes
-//! (docs/internals/protocol/flow-control.md). It also sends requests to all nodes for clients that
-//! cannot do so themselves.
+//! Admission control in front of a group, so that overload never reaches the nodes.
 //!
-//! Clients with sessions slow down by themselves. The gateway protects a group from clients that do
-//! not, such as the C implementation, and from floods.
+//! Clients with sessions back off by themselves. The gateway protects against those that don't,
+//! such as the C implementation, and against floods. It also fans out requests for clients that
+//! can't. See docs/internals/protocol/flow-control.md.
 //!
-//! Clients send their requests to a [`Gateway`] as to a single server. It forwards admitted
-//! requests to all nodes, with the client's address in the extension *forwarded*. Nodes identify
-//! the request by that address and answer the client directly, so replies do not pass through the
-//! gateway. It answers a request that it does not admit with DROP, and nodes never receive it.
+//! To clients, a [`Gateway`] looks like a single server. Admitted requests go to all nodes with the
+//! client's address in the *forwarded* extension, so replies bypass the gateway. The rest are
+//! answered with DROP.
 //!
 //! # Admission
-//! Each request needs a *credit* ([`crate::credit`]), and the number of credits is limited. A
-//! credit returns when a node reports by FEEDBACK that it has answered or refused the request. If
-//! the replier has died or its FEEDBACK is lost, the credit returns at a deadline.
+//! Each request needs a [credit](crate::credit), which is released when a node reports by FEEDBACK
+//! that it has answered or refused the request, or otherwise at a deadline.
 //!
-//! The gateway remembers admitted operations for as long as clients may retransmit them. A
-//! retransmission passes without another credit, even if no new request is admitted: the group
-//! knows the operation, and usually replies from its cache. A request without a session is
-//! remembered only while it holds a credit, because its client may reuse the rid afterwards. The
-//! packets of a multi-packet message are all admitted or all refused, in whatever order they
-//! arrive.
+//! Admitted operations are remembered for as long as clients may retransmit them. Retransmissions
+//! pass even at the limit, since the group usually answers them from its cache. A sessionless
+//! request is only remembered while it holds a credit, because its rid may be reused afterwards.
+//! The packets of a message are admitted or refused together, in whatever order they arrive.
 //!
-//! A session update needs no credit either. Otherwise overload would end the sessions of idle
-//! clients. The leader keeps one update for each session, and orders up to 256 in one entry. Beyond
-//! 4096 updates in 100 ms, of which each client key has a share, they are treated like other
-//! requests.
+//! Session updates need no credit, or overload would expire the sessions of idle clients. They're
+//! cheap, as the leader keeps one per session and orders up to 256 in an entry. Beyond 4,096 per
+//! 100 ms, shared among client keys, they're treated like other requests.
 //!
 //! # Limit
-//! The limit is [`GatewayConfig::in_flight_max`]. With [`GatewayConfig::delay_target`] it is also
-//! the number of requests that the group can answer within that time, according to its latest rate
-//! of replies. Requests that would be answered too late are refused immediately.
+//! At most [`GatewayConfig::in_flight_max`] requests are in flight. [`GatewayConfig::delay_target`]
+//! lowers that to what the group can currently answer in time, so requests that would be late are
+//! refused immediately.
 //!
 //! # Nodes
-//! Initially the gateway uses the nodes of its configuration. Nodes report the members of their
-//! group every 250 ms and after each change. The gateway accepts such reports from every address
-//! that it knows as a node, and uses the latest one. So all nodes can be replaced one by one.
+//! The gateway starts with the configured nodes, then follows the membership reports that nodes
+//! send every 250 ms and after each change. It trusts reports from any node it knows, so all nodes
+//! can be replaced one by one.
 //!
 //! # Meaning of a DROP
-//! The gateway drops only requests that it has not admitted. A dropped request without a session
-//! was therefore certainly not executed, if its client sent one copy and the gateway has neither
-//! restarted nor forgotten the operation. With a session, DROP means *not accepted now*.
+//! A dropped sessionless request was certainly not executed, provided that it was sent only once
+//! and the gateway has neither restarted nor forgotten the operation. With a session, DROP means
+//! *not accepted now*.
 
 mod config;
 mod counters;
@@ -55,7 +49,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use r2p2::reassembly::COPY_AGE_MAX;
-use r2p2::wire::{Header, MessageType, Nodes, Packet, ParseError, Policy};
+use r2p2::wire::{Extensions, Header, MessageType, Nodes, Packet, ParseError, Policy};
 use r2p2::{Address, Forwarder, Instant, Shares};
 
 use crate::credit::{Credits, ExpiringMap, RpcId};
@@ -67,93 +61,143 @@ pub use counters::{GatewayCounters, GatewayGauges};
 use directory::{Directory, Update};
 use pace::Pace;
 
-/// Maximum number of refused multi-packet messages that the gateway remembers, so that it refuses
-/// their remaining packets too. Beyond it the oldest is forgotten, and its next packet needs
-/// admission again.
+/// Limits the refused multi-packet messages that we remember. Once one is evicted, its next packet
+/// goes through admission again.
 const REFUSED_MAX: usize = 4096;
-/// Maximum number of session updates, such as keep-alives, that bypass admission control within
-/// [`UPDATES_WINDOW`]. SACKs have a separate budget of the same size.
+/// Session updates that may bypass admission per [`UPDATES_WINDOW`]. SACKs get a separate budget of
+/// the same size.
 const UPDATES_MAX: usize = 4096;
 const UPDATES_WINDOW: Duration = Duration::from_millis(100);
-/// Maximum length of a session update's body, including the authentication tag, in bytes.
+/// In bytes, including the authentication tag.
 const UPDATE_LEN_MAX: usize = 9 + 16;
-/// Maximum length of a client's selective acknowledgement (SACK) in bytes, including the
-/// authentication tag. A SACK is always longer than a session update such as a keep-alive, so the
-/// length tells them apart.
+/// In bytes, including the tag. SACKs are always longer than session updates, which is how we tell
+/// them apart.
 const SACK_LEN_MAX: usize = r2p2::wire::Sack::LEN_MAX + 16;
 const _: () = assert!(UPDATE_LEN_MAX < r2p2::wire::Sack::LEN_MIN);
-/// Time by which the gateway delays the handling of its timeouts, so that it can process several of
-/// them together.
+/// Delays timeouts so that several are handled together.
 const SLACK: Duration = Duration::from_millis(1);
 
-/// State machine, without I/O, of a gateway: a proxy in front of the cluster that protects the
-/// nodes from overload. It admits or refuses client requests, and forwards the admitted ones to all
-/// nodes. See the module.
+/// The gateway's sans-I/O state machine. See the [module documentation](self).
 #[derive(Debug)]
 pub struct Gateway {
     config: GatewayConfig,
     directory: Directory,
-    credits: Credits<Owned>,
-    /// Number of admitted requests in flight, counted separately for each authentication key that
-    /// clients use.
+    credits: Credits<OperationId>,
+    /// Requests in flight per client key.
     shares: Shares,
-    /// Rate-limiting state: the start of the current time window, and two sets of message counts
-    /// for that window, each kept per client credential. The first set counts session updates such
-    /// as keep-alives. The second counts selective acknowledgements (SACKs).
-    updates: (Instant, [Shares; 2]),
-    /// The operations that the gateway has recently admitted, so that it recognises their further
-    /// packets and retransmissions.
-    admitted: ExpiringMap<Owned, Admitted>,
-    /// Recently refused multi-packet messages.
-    refused: ExpiringMap<Owned, ()>,
+    updates: UpdateBudget,
+    /// Lets further packets and retransmissions of these operations through.
+    admitted: ExpiringMap<OperationId, Admitted>,
+    /// Multi-packet messages whose remaining packets must be dropped too.
+    refused: ExpiringMap<OperationId, ()>,
     pace: Option<Pace>,
     forwarder: Forwarder,
+    /// Packets sent to the nodes, for comparison with the number that they report.
+    packets_sent: u64,
     outputs: VecDeque<Output>,
     counters: GatewayCounters,
 }
 
-/// The id of a client's authentication key, and the id of an operation of that client. The key id
-/// is needed because a client with another key may use the same session id.
-type Owned = (u32, Operation);
+/// Identifies an operation across retransmissions.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+struct OperationId {
+    /// Clients with different keys may use the same session id.
+    key: u32,
+    operation: Operation,
+}
 
-/// Identity of a client's operation, the same for all its retransmissions.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+impl OperationId {
+    fn new(rpc: RpcId, extensions: &Extensions) -> Self {
+        let operation = match extensions.session {
+            Some(session) if session.client != 0 => Operation::Session {
+                client: session.client,
+                seq: session.seq,
+            },
+            Some(opening) => Operation::Opening {
+                client: rpc.client,
+                nonce: opening.seq,
+            },
+            None => Operation::Sessionless(rpc),
+        };
+        Self {
+            key: extensions.key.map_or(0, |key| key.number),
+            operation,
+        }
+    }
+
+    fn is_sessionless(&self) -> bool {
+        matches!(self.operation, Operation::Sessionless(_))
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Operation {
     Session {
         client: u64,
         seq: u64,
     },
-    /// Request for a new session.
+    /// A request to open a session.
     Opening {
         client: Address,
         nonce: u64,
     },
-    /// Request without a session.
-    Plain(RpcId),
+    Sessionless(RpcId),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Admitted {
-    /// Whether a node has reported the operation as answered, so that it no longer counts against
-    /// the gateway's limit on requests in flight.
+    /// Whether a node has reported a reply.
     answered: bool,
 }
 
+/// Packets that have bypassed admission in the current [`UPDATES_WINDOW`], per client key.
+#[derive(Debug, Default)]
+struct UpdateBudget {
+    window_start: Instant,
+    updates: Shares,
+    sacks: Shares,
+}
+
+impl UpdateBudget {
+    /// Charges a session update or SACK of `len` bytes to `key`, or returns `false` if it's over
+    /// budget.
+    fn try_charge(&mut self, now: Instant, key: u32, len: usize) -> bool {
+        if now.since(self.window_start) >= UPDATES_WINDOW {
+            *self = Self {
+                window_start: now,
+                ..Self::default()
+            };
+        }
+
+        let shares = if len > UPDATE_LEN_MAX {
+            &mut self.sacks
+        } else {
+            &mut self.updates
+        };
+        if !shares.admits(key, 1, UPDATES_MAX) {
+            return false;
+        }
+        shares.add(key, 1);
+        true
+    }
+}
+
 impl Gateway {
-    /// Creates a gateway without admitted requests. `seed` randomises the hashes of addresses.
+    /// Creates a gateway. `seed` randomizes its hashes.
     pub fn new(config: GatewayConfig, seed: u64) -> Self {
         let config = config.sanitized();
         Self {
             credits: Credits::new(config.credit_deadline, config.in_flight_max, seed)
                 .with_feedback_window(config.feedback_window),
             shares: Shares::default(),
-            updates: Default::default(),
+            updates: UpdateBudget::default(),
             admitted: ExpiringMap::new(config.remember, config.remembered_max, seed),
             refused: ExpiringMap::new(COPY_AGE_MAX, REFUSED_MAX, seed),
             pace: config
                 .delay_target
                 .map(|target| Pace::new(target, config.in_flight_max)),
             forwarder: Forwarder::new(),
+            packets_sent: 0,
             outputs: VecDeque::new(),
             counters: GatewayCounters::default(),
             directory: Directory::new(&config),
@@ -161,15 +205,14 @@ impl Gateway {
         }
     }
 
-    /// Returns the epoch (version number) of the membership that the gateway knows, or 0 while it
-    /// uses the configured nodes.
+    /// Returns the latest known membership epoch, or 0 while using the configured nodes.
     pub fn epoch(&self) -> u64 {
         self.directory.epoch()
     }
 
-    /// Returns the number of admitted requests without a reply.
+    /// Returns the number of requests in flight.
     pub fn in_flight(&self) -> usize {
-        self.credits.out()
+        self.credits.in_use()
     }
 
     /// Returns the current limit on requests in flight.
@@ -179,58 +222,60 @@ impl Gateway {
             .map_or(self.config.in_flight_max, Pace::limit)
     }
 
-    /// Returns the gateway's counters, except those of credits (the slots that limit the requests
-    /// in flight).
+    /// Returns all counters except those for [credits](Self::credits).
     pub const fn gateway_counters(&self) -> &GatewayCounters {
         &self.counters
     }
 
-    /// Returns the effective configuration, in which values that were too small have been raised.
+    /// Returns the effective configuration, after clamping.
     pub const fn config(&self) -> &GatewayConfig {
         &self.config
     }
 
-    /// Returns the counters of the gateway's credits. A credit is the right of one request to be in
-    /// flight behind the gateway.
+    /// Returns the credit counters.
     pub const fn credits(&self) -> &crate::credit::CreditsCounters {
         self.credits.counters()
     }
 
-    /// Returns whether this request holds a credit, which means that it counts as in flight.
+    /// Returns whether `rpc` is in flight.
     pub fn has_credit(&self, rpc: &RpcId) -> bool {
         self.credits.get(rpc).is_some()
     }
 
-    /// Checks the invariants of the gateway, for tests and simulations.
+    /// Checks internal invariants, for tests and simulations.
     ///
     /// # Errors
-    /// A description of the first invariant that does not hold, which is a bug in the gateway.
+    /// Describes the first violation, which is a bug.
     pub fn check(&self) -> Result<(), String> {
         let credits = || self.credits.iter().map(|(_, held)| held);
-        let timeout = self.next_timeout();
         invariant!(
-            self.shares.are(credits().map(|held| (held.owner.0, 1))),
+            self.shares.are(credits().map(|held| (held.owner.key, 1))),
             "the shares differ from the credits"
         );
-        let deadlines = credits().map(|held| held.since + self.config.credit_deadline);
-        let mut ends = deadlines.chain(self.refused.iter().map(|(.., end)| end));
+
+        let timeout = self.next_timeout();
+        let mut deadlines = credits()
+            .map(|held| held.since + self.config.credit_deadline)
+            .chain(self.refused.iter().map(|(.., expires_at)| expires_at));
         invariant!(
-            ends.all(|end| timeout <= end + SLACK),
-            "a credit or a refusal ends before {timeout:?}"
+            deadlines.all(|deadline| timeout <= deadline + SLACK),
+            "a credit or refusal expires before the timeout at {timeout:?}"
         );
+
         self.directory.check()
     }
 
     fn next_timeout(&self) -> Instant {
-        let ends = [
+        let deadlines = [
             self.credits.next_expiry(),
-            self.admitted.next_end(),
-            self.refused.next_end(),
+            self.admitted.next_expiry(),
+            self.refused.next_expiry(),
         ];
-        ends.into_iter()
+        deadlines
+            .into_iter()
             .flatten()
             .min()
-            .map_or(Instant::FAR_FUTURE, |end| end + SLACK)
+            .map_or(Instant::FAR_FUTURE, |deadline| deadline + SLACK)
     }
 }
 
@@ -241,8 +286,12 @@ impl Role for Gateway {
         self.counters.packets_received += 1;
         let packet = match Packet::new_checked(bytes) {
             Ok(packet) => packet,
-            Err(error) => return self.reject(error),
+            Err(error) => {
+                self.reject(error);
+                return;
+            }
         };
+
         match packet.kind() {
             MessageType::Request => match Header::parse(&packet) {
                 Ok(header) => self.handle_request(now, from, &packet, &header),
@@ -261,10 +310,10 @@ impl Role for Gateway {
 
     fn handle_timeout(&mut self, now: Instant) {
         self.expire(now);
-        while self.refused.pop_ended(now).is_some() {}
+        while self.refused.pop_expired(now).is_some() {}
         verify!(
             self.next_timeout() > now,
-            "a timeout handles all that is due"
+            "no deadline is overdue after a timeout"
         );
     }
 
@@ -275,13 +324,12 @@ impl Role for Gateway {
     }
 
     fn counters(&self) -> Vec<(String, u64)> {
-        let credits = self
-            .credits
-            .counters()
+        self.counters
             .iter()
-            .chain(self.credits.inbox_counters().iter());
-        let all = self.counters.iter().chain(credits);
-        all.map(|(name, value)| (name.to_owned(), value)).collect()
+            .chain(self.credits.counters().iter())
+            .chain(self.credits.inbox_counters().iter())
+            .map(|(name, value)| (name.to_owned(), value))
+            .collect()
     }
 
     fn gauges(&self) -> Vec<(String, u64)> {
@@ -299,7 +347,7 @@ impl Role for Gateway {
     }
 }
 
-/// Admission control: which requests are forwarded, and which are refused.
+/// Admission control.
 impl Gateway {
     fn handle_request(
         &mut self,
@@ -319,156 +367,148 @@ impl Gateway {
             self.counters.packets_refused_unusable_source += 1;
             return;
         }
-        if header
-            .extensions
-            .cluster
-            .is_some_and(|cluster| !self.directory.serves(cluster))
+        if let Some(cluster) = header.extensions.cluster
+            && !self.directory.serves(cluster)
         {
             guard!("gateway-other-cluster");
             self.counters.packets_refused_other_cluster += 1;
             return;
         }
-        // After a pause, requests come before the timeout. A copy must not pass on a credit that is
-        // overdue, because that credit would admit a second request a moment later.
+
+        // After a pause, requests are handled before the timeout. Without this, a duplicate could
+        // pass on an overdue credit that then admits a second request.
         self.expire(now - SLACK);
+        if !self.admit_packet(now, from, header, packet.payload().len()) {
+            return;
+        }
+
+        let Some(packet) = self.forwarder.forward(packet, header, from) else {
+            self.counters.packets_refused_not_forwardable += 1;
+            return;
+        };
+        self.counters.packets_forwarded += 1;
+        self.packets_sent += 1;
+        self.outputs.push_back(Output::Send {
+            to: To::Each(self.directory.receivers()),
+            packet,
+        });
+    }
+
+    /// Returns whether to forward a request packet with `len` bytes of payload.
+    fn admit_packet(&mut self, now: Instant, from: Address, header: &Header, len: usize) -> bool {
         let rpc = RpcId {
             client: from,
             rid: header.rid,
         };
-        let operation = match header.extensions.session {
-            Some(session) if session.client != 0 => Operation::Session {
-                client: session.client,
-                seq: session.seq,
-            },
-            Some(opening) => Operation::Opening {
-                client: from,
-                nonce: opening.seq,
-            },
-            None => Operation::Plain(rpc),
-        };
-        let operation = (header.extensions.key.map_or(0, |key| key.number), operation);
-        let known = self
-            .admitted
-            .get(&operation)
-            .copied()
-            .filter(|_| !mutated!(GatewayForgetsAdmitted));
-        let is_update =
-            matches!(operation.1, Operation::Session { seq: 0, .. }) && header.first && header.last;
-        let len = packet.payload().len();
-        if is_update
-            && len <= SACK_LEN_MAX
-            && self.admit_update(now, operation.0, len > UPDATE_LEN_MAX)
-        {
-            self.counters.packets_of_session_updates += 1;
-        } else if is_update && len > UPDATE_LEN_MAX {
-            // No node answers a SACK, so its credit would not return.
-            self.counters.sacks_dropped += 1;
-            return;
-        } else if let Some(Admitted { answered }) = known {
-            self.counters.packets_of_known_requests += 1;
-            // The credit returned at its deadline, so the group may not know the operation yet and
-            // will execute it now.
-            if !answered
-                && self.credits.get(&rpc).is_none()
-                && self.shares.admits(operation.0, 1, self.limit())
-            {
-                self.counters.credits_charged_again += u64::from(self.charge(now, rpc, operation));
+        let id = OperationId::new(rpc, &header.extensions);
+
+        let is_update = matches!(id.operation, Operation::Session { seq: 0, .. });
+        if is_update && header.first && header.last {
+            if len <= SACK_LEN_MAX && self.updates.try_charge(now, id.key, len) {
+                self.counters.packets_of_session_updates += 1;
+                return true;
             }
-        } else if self.refused.get(&operation).is_some() && !mutated!(GatewayTearsMessages) {
+            if len > UPDATE_LEN_MAX {
+                // Nodes don't answer SACKs, so a credit wouldn't be returned.
+                self.counters.sacks_dropped += 1;
+                return false;
+            }
+        }
+
+        if let Some(&Admitted { answered }) = self.admitted.get(&id)
+            && !mutated!(GatewayForgetsAdmitted)
+        {
+            self.counters.packets_of_known_requests += 1;
+            // If the credit expired unanswered, the group may be seeing the operation for the first
+            // time.
+            let needs_credit = !answered && self.credits.get(&rpc).is_none();
+            if needs_credit
+                && self.shares.admits(id.key, 1, self.limit())
+                && self.charge(now, rpc, id)
+            {
+                self.counters.credits_charged_again += 1;
+            }
+            return true;
+        }
+
+        if self.refused.get(&id).is_some() && !mutated!(GatewayTearsMessages) {
             guard!("gateway-rest-of-refused-request");
             self.counters.packets_after_refusal += 1;
-            return;
-        } else if !self.admit(now, rpc, operation) {
-            self.counters.requests_refused += 1;
-            // No packet follows one that waits for an ACK, but a new request with its id may.
-            let is_last_packet = header.first && header.last || header.wants_ack();
-            if !is_last_packet {
-                if self.refused.is_full() {
-                    self.refused.pop_oldest();
-                }
-                _ = self.refused.insert(now, operation, ());
-            }
-            let packet = self.forwarder.write_drop(header.rid, &header.extensions);
-            self.outputs.push_back(Output::Send {
-                to: To::One(from),
-                packet,
-            });
-            return;
-        }
-        match self.forwarder.forward(packet, header, from) {
-            Some(packet) => {
-                self.counters.packets_forwarded += 1;
-                self.outputs.push_back(Output::Send {
-                    to: To::Each(self.directory.receivers()),
-                    packet,
-                });
-            }
-            None => self.counters.packets_refused_not_forwardable += 1,
-        }
-    }
-
-    /// Stops counting requests as in flight if they are still unanswered at their deadline, which
-    /// makes room for new requests. Also removes old entries from the record of admitted
-    /// operations.
-    fn expire(&mut self, now: Instant) {
-        while let Some((_, held)) = self.credits.pop_expired(now) {
-            self.shares.remove(held.owner.0, 1);
-            if let Operation::Plain(_) = held.owner.1 {
-                self.admitted.remove(&held.owner);
-            }
-        }
-        while self.admitted.pop_ended(now).is_some() {}
-    }
-
-    /// Applies a rate limit to a session update such as a keep-alive, or to a selective
-    /// acknowledgement if `is_sack` is set. The packet counts against the share of the client
-    /// credential `key`. Returns whether the packet is within the limit, and so bypasses admission
-    /// control.
-    fn admit_update(&mut self, now: Instant, key: u32, is_sack: bool) -> bool {
-        if now.since(self.updates.0) >= UPDATES_WINDOW {
-            self.updates = (now, Default::default());
-        }
-        let shares = &mut self.updates.1[usize::from(is_sack)];
-        let is_free = shares.admits(key, 1, UPDATES_MAX);
-        shares.add(key, usize::from(is_free));
-        is_free
-    }
-
-    /// Admits a request: gives it a credit (a slot among the requests in flight) and remembers its
-    /// operation. Returns `false` if no credit is available.
-    fn admit(&mut self, now: Instant, rpc: RpcId, operation: Owned) -> bool {
-        // A credit of the same RPC id belongs to an earlier operation, for which the client no
-        // longer waits.
-        let replaced = self.credits.get(&rpc).map(|held| held.owner.0);
-        let takes_over = replaced.is_some();
-        let limit = self.limit();
-        let is_full = !self
-            .shares
-            .admits(operation.0, usize::from(!takes_over), limit);
-        if let Some(pace) = &mut self.pace {
-            pace.wanted(now, is_full);
-        }
-        if is_full || !self.charge(now, rpc, operation) {
             return false;
         }
-        if let Some(key) = replaced {
+
+        if !self.admit_operation(now, rpc, id) {
+            self.refuse(now, from, header, id);
+            return false;
+        }
+        true
+    }
+
+    /// Charges a credit to a new operation and remembers it, or returns `false` if none is
+    /// available.
+    fn admit_operation(&mut self, now: Instant, rpc: RpcId, id: OperationId) -> bool {
+        // If the RPC id already holds a credit, the client has abandoned that operation and we can
+        // take the credit over.
+        let replaced_key = self.credits.get(&rpc).map(|held| held.owner.key);
+        let needed = if replaced_key.is_some() { 0 } else { 1 };
+        let limit = self.limit();
+        let is_full = !self.shares.admits(id.key, needed, limit);
+        if let Some(pace) = &mut self.pace {
+            pace.record_request(now, is_full);
+        }
+        if is_full || !self.charge(now, rpc, id) {
+            return false;
+        }
+
+        if let Some(key) = replaced_key {
             self.shares.remove(key, 1);
         }
         self.counters.requests_admitted += 1;
+
         if self.admitted.is_full() {
             self.counters.operations_forgotten += 1;
             self.admitted.pop_oldest();
         }
-        _ = self
-            .admitted
-            .insert(now, operation, Admitted { answered: false });
+        _ = self.admitted.insert(now, id, Admitted { answered: false });
         true
     }
 
-    fn charge(&mut self, now: Instant, rpc: RpcId, operation: Owned) -> bool {
-        let is_charged = self.credits.charge(now, rpc, operation);
-        self.shares.add(operation.0, usize::from(is_charged));
-        is_charged
+    fn refuse(&mut self, now: Instant, client: Address, header: &Header, id: OperationId) {
+        self.counters.requests_refused += 1;
+
+        // A client waiting for an ACK won't send the rest, but may reuse the id for a new request.
+        let is_last_packet = (header.first && header.last) || header.wants_ack();
+        if !is_last_packet {
+            if self.refused.is_full() {
+                self.refused.pop_oldest();
+            }
+            _ = self.refused.insert(now, id, ());
+        }
+
+        let packet = self.forwarder.write_drop(header.rid, &header.extensions);
+        self.outputs.push_back(Output::Send {
+            to: To::One(client),
+            packet,
+        });
+    }
+
+    fn charge(&mut self, now: Instant, rpc: RpcId, id: OperationId) -> bool {
+        if !self.credits.charge(now, rpc, id) {
+            return false;
+        }
+        self.shares.add(id.key, 1);
+        true
+    }
+
+    /// Reclaims overdue credits and forgets old operations.
+    fn expire(&mut self, now: Instant) {
+        while let Some((_, held)) = self.credits.pop_expired(now) {
+            self.shares.remove(held.owner.key, 1);
+            if held.owner.is_sessionless() {
+                self.admitted.remove(&held.owner);
+            }
+        }
+        while self.admitted.pop_expired(now).is_some() {}
     }
 
     fn handle_feedback(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>) {
@@ -480,37 +520,34 @@ impl Gateway {
             self.counters.feedback_ignored_unknown_sender += 1;
             return;
         }
+
         match nodes {
-            Ok(None) => {}
+            Ok(None) => self.release_credits(now, from, packet),
             Ok(Some(nodes)) => {
                 self.update_nodes(now, &nodes);
-                return self
-                    .directory
-                    .compare(from, nodes.shared, self.counters.packets_forwarded);
+                self.directory
+                    .update_reach(from, nodes.shared, self.packets_sent);
             }
-            Err(error) => return self.reject(error),
+            Err(error) => self.reject(error),
         }
-        let Self {
-            shares,
-            credits,
-            admitted,
-            pace,
-            ..
-        } = self;
-        credits.feedback(from, packet, |_| true, &mut |_, held| {
-            shares.remove(held.owner.0, 1);
-            if let Operation::Plain(_) = held.owner.1 {
-                admitted.remove(&held.owner);
-            } else if let Some(admitted) = admitted.get_mut(&held.owner) {
-                admitted.answered = true;
-            }
-            if let Some(pace) = pace {
-                pace.completed(now);
-            }
-        });
     }
 
-    /// Processes a node's report of the group's members.
+    fn release_credits(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>) {
+        self.credits
+            .feedback(from, packet, |_| true, &mut |_, held| {
+                self.shares.remove(held.owner.key, 1);
+                if held.owner.is_sessionless() {
+                    self.admitted.remove(&held.owner);
+                } else if let Some(admitted) = self.admitted.get_mut(&held.owner) {
+                    admitted.answered = true;
+                }
+
+                if let Some(pace) = &mut self.pace {
+                    pace.record_reply(now);
+                }
+            });
+    }
+
     fn update_nodes(&mut self, now: Instant, nodes: &Nodes) {
         match self.directory.update(now, nodes) {
             Update::Unchanged => {}
@@ -520,10 +557,10 @@ impl Gateway {
                 tracing::info!(
                     epoch = nodes.epoch,
                     nodes = nodes.nodes.len(),
-                    "the members of the group changed"
+                    "group membership changed"
                 );
-                for gone in forgotten {
-                    self.credits.forget_sender(gone);
+                for address in forgotten {
+                    self.credits.forget_sender(address);
                 }
             }
         }

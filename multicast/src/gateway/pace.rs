@@ -1,52 +1,43 @@
-//! Adaptive limit on the requests in flight, for a target delay.
+//! Adapts the in-flight limit to a target delay.
 //!
-//! By Little's law the delay of a reply is the number of requests in flight divided by the rate of
-//! replies. The limit is therefore the rate times the target delay. The rate is the highest of the
-//! last [`WINDOWS`] windows, as in BBR. In a window without refusals the load may have been low, so
-//! it counts only if its rate exceeds the known one.
+//! By Little's law, the limit is the reply rate times the target. As in BBR, the rate is the
+//! maximum over the last [`WINDOWS`] windows. A window without refusals may just have been lightly
+//! loaded, so it can only raise the estimate.
 //!
-//! If the limit is too low, each window has a higher rate than the one before, and the limit rises.
-//! This requires a target above the minimum delay of a reply. If the group gets slower, its earlier
-//! rates are forgotten after [`WINDOWS`] windows.
+//! While the limit is too low, each window beats the last and the limit grows, provided that the
+//! target exceeds the minimum latency. If the group slows down, its old rates age out.
 
 use std::time::Duration;
 
 use r2p2::Instant;
 
-/// Length of one window in which the reply rate is measured.
 const WINDOW: Duration = Duration::from_millis(10);
-/// Number of measurement windows whose reply rates are remembered.
 const WINDOWS: usize = 10;
-/// Lowest value of the adaptive limit on requests in flight, unless the configured maximum is
-/// lower. With 0 no request would ever be answered.
+/// Keeps the limit from reaching 0, where it would stay. A lower `ceiling` takes precedence.
 const FLOOR: usize = 16;
 
-/// Limit on the requests in flight: the measured rate of replies times a target delay.
 #[derive(Debug)]
 pub(super) struct Pace {
     target: Duration,
     ceiling: usize,
-    /// Start of the current interval over which the gateway measures the rate of replies, or `None`
-    /// before the first request.
-    began: Option<Instant>,
+    /// `None` before the first request.
+    window_start: Option<Instant>,
     completed: u64,
-    /// Whether the gateway has refused a request in the current measurement interval, which means
-    /// that the nodes had as many requests in flight as permitted.
+    /// Whether a request was refused in this window.
     saturated: bool,
-    /// Ring buffer of the reply rates, in replies per second, of the last measuring intervals.
+    /// Ring buffer of replies per second.
     rates: [f64; WINDOWS],
     next: usize,
     limit: usize,
 }
 
 impl Pace {
-    /// Creates an adaptive limit on the requests in flight that aims at the reply delay `target`.
-    /// It starts at `ceiling` and never exceeds it.
+    /// The limit starts at `ceiling` and never exceeds it.
     pub(super) fn new(target: Duration, ceiling: usize) -> Self {
         Self {
             target,
             ceiling,
-            began: None,
+            window_start: None,
             completed: 0,
             saturated: false,
             rates: [0.0; WINDOWS],
@@ -55,32 +46,30 @@ impl Pace {
         }
     }
 
-    /// Returns the limit on the requests in flight.
     pub(super) fn limit(&self) -> usize {
         self.limit
     }
 
-    /// Records that a client request arrived at the gateway, and whether admission control refused
-    /// it. A refusal marks the current measurement interval as saturated.
-    pub(super) fn wanted(&mut self, now: Instant, refused: bool) {
+    pub(super) fn record_request(&mut self, now: Instant, refused: bool) {
         self.roll(now);
         self.saturated |= refused;
     }
 
-    /// Records that a request was answered.
-    pub(super) fn completed(&mut self, now: Instant) {
+    pub(super) fn record_reply(&mut self, now: Instant) {
         self.roll(now);
         self.completed += 1;
     }
 
+    /// Closes the current window if it has run its course.
     fn roll(&mut self, now: Instant) {
-        let began = *self.began.get_or_insert(now);
-        let elapsed = now.since(began);
+        let window_start = *self.window_start.get_or_insert(now);
+        let elapsed = now.since(window_start);
         if elapsed < WINDOW {
             return;
         }
+
         let rate = self.completed as f64 / elapsed.as_secs_f64();
-        // A long window replaces as many windows as fit into it.
+        // After a long gap, fill in every window that it covered.
         let windows = (elapsed.as_nanos() / WINDOW.as_nanos()).min(WINDOWS as u128) as usize;
         if self.saturated || rate > self.highest() {
             for _ in 0..windows {
@@ -90,7 +79,10 @@ impl Pace {
             let limit = self.highest() * self.target.as_secs_f64();
             self.limit = (limit as usize).clamp(FLOOR.min(self.ceiling), self.ceiling);
         }
-        (self.began, self.completed, self.saturated) = (Some(now), 0, false);
+
+        self.window_start = Some(now);
+        self.completed = 0;
+        self.saturated = false;
     }
 
     fn highest(&self) -> f64 {
@@ -104,9 +96,8 @@ mod tests {
 
     use super::*;
 
-    /// Simulates a server that answers one request every `service`, and none earlier than after
-    /// `least`. A request arrives every `interval` for `duration`. Returns the replies per second
-    /// and the longest delay in the second half.
+    /// Simulates a server that takes `service` per request, with a latency of at least `least`, and
+    /// a request every `interval`. Returns the reply rate and worst delay over the second half.
     fn run(
         pace: &mut Pace,
         start: Duration,
@@ -121,17 +112,19 @@ mod tests {
         let mut in_flight: VecDeque<(Instant, Instant)> = VecDeque::new();
         let mut answered = 0;
         let mut longest = Duration::ZERO;
+
         while now < begin + duration {
             while let Some(&(sent, done)) = in_flight.front().filter(|(_, done)| *done <= now) {
                 in_flight.pop_front();
-                pace.completed(done);
+                pace.record_reply(done);
                 if done >= begin + duration / 2 {
                     answered += 1;
                     longest = longest.max(done.since(sent));
                 }
             }
+
             let refused = in_flight.len() >= pace.limit();
-            pace.wanted(now, refused);
+            pace.record_request(now, refused);
             if !refused {
                 free_at = free_at.max(now) + service;
                 in_flight.push_back((now, free_at.max(now + least)));
@@ -147,7 +140,7 @@ mod tests {
     fn refusing_overload_keeps_the_delay_near_its_target() {
         let target = Duration::from_millis(5);
         let mut pace = Pace::new(target, 100_000);
-        // The server can answer 100 000 requests per second, and 300 000 arrive.
+        // About 300,000 requests per second, for a server that can handle 100,000.
         let (rate, longest) = run(
             &mut pace,
             Duration::ZERO,
@@ -178,6 +171,7 @@ mod tests {
             "{rate} {}",
             pace.limit()
         );
+
         let (rate, _) = run(
             &mut pace,
             second,
@@ -187,6 +181,7 @@ mod tests {
             second,
         );
         assert!(rate > 98_000.0, "{rate}");
+
         let (rate, longest) = run(
             &mut pace,
             2 * second,
@@ -213,10 +208,11 @@ mod tests {
             Duration::from_millis(100),
         );
         assert_eq!(pace.limit(), 8);
-        // The group answers no request.
+
+        // The group never answers.
         let mut pace = Pace::new(Duration::from_millis(5), 1000);
         for ms in 0..300 {
-            pace.wanted(Instant::ZERO + Duration::from_millis(ms), true);
+            pace.record_request(Instant::ZERO + Duration::from_millis(ms), true);
         }
         assert_eq!(pace.limit(), FLOOR);
     }

@@ -1,40 +1,35 @@
-//! Notices nodes that the gateway's multicast does not reach
-//! (docs/internals/protocol/networks.md#networks-without-multicast).
+//! Detects nodes that the gateway's multicast doesn't reach.
 //!
-//! The gateway has no key for requests, so it cannot probe. Instead each node reports how many of
-//! the gateway's packets have arrived by multicast.
+//! The gateway has no request key to probe with, so it relies on nodes reporting how many of its
+//! packets arrived by multicast. See
+//! docs/internals/protocol/networks.md#networks-without-multicast.
 
-/// Tracks whether the gateway's multicast reaches one node.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Reach {
-    /// Number of packets that have arrived by multicast, according to the node's last report.
+    /// The node's last reported count.
     received: u64,
-    /// Number of packets that the gateway had sent when the node last reported a new count of
-    /// received multicast packets. `None` before the node's first report.
+    /// Our own count when `received` last changed. `None` before the first report.
     sent: Option<u64>,
-    /// Whether the node's last report showed an unchanged `received` count, although the gateway
-    /// had sent more packets. If the next report shows the same count again, the gateway concludes
-    /// that its multicast does not reach the node.
-    is_due: bool,
+    /// Set once `received` stalls despite new packets. They may still be in flight, so it takes
+    /// another such report to fall back to unicast.
+    is_stalled: bool,
     pub(super) needs_copies: bool,
 }
 
 impl Reach {
-    /// Handles a node's report that `received` packets of this gateway have reached it by
-    /// multicast. `sent` is the number of packets that the gateway has sent. Returns whether
-    /// `needs_copies`, the node's need for unicast copies, has changed.
+    /// Handles a node's report, and returns whether `needs_copies` changed.
     pub(super) fn report(&mut self, received: u64, sent: u64) -> bool {
         let before = self.needs_copies;
         if received != self.received || self.sent.is_none() {
             *self = Self {
                 received,
                 sent: Some(sent),
-                is_due: false,
+                is_stalled: false,
                 needs_copies: false,
             };
         } else {
-            self.needs_copies = self.is_due;
-            self.is_due = self.sent != Some(sent);
+            self.needs_copies = self.is_stalled;
+            self.is_stalled = self.sent != Some(sent);
         }
         self.needs_copies != before
     }

@@ -1,4 +1,4 @@
-//! Admission and refusal of requests, and the number of credits.
+//! Tests of admission and credit accounting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -16,7 +16,7 @@ use super::*;
 
 const NODE: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 1), 7400);
 const OTHER_NODE: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 2), 7400);
-const STRANGER: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 3), 7400);
+const OUTSIDER: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 3), 7400);
 const GROUP: Address = Address::v4(Ipv4Addr::new(239, 0, 0, 1), 7000);
 const DEADLINE: Duration = Duration::from_millis(100);
 const REMEMBER: Duration = Duration::from_secs(1);
@@ -46,7 +46,7 @@ fn gateway() -> Gateway {
     Gateway::new(config(), 1)
 }
 
-/// Names an operation by its number, from 0. Seq 0 would be a session update.
+/// `number` counts from 0, and is offset because seq 0 is a session update.
 fn session(client: u64, number: u64) -> Option<Session> {
     Some(Session {
         client,
@@ -70,7 +70,7 @@ fn request(rid: u16, session: Option<Session>, len: usize) -> Vec<Bytes> {
     head.packets(&vec![7; len], 1472).unwrap()
 }
 
-/// Effect of a packet.
+/// What the gateway did with a packet.
 #[derive(PartialEq, Eq, Debug)]
 enum Fate {
     Passed,
@@ -78,7 +78,7 @@ enum Fate {
     Ignored,
 }
 
-fn hand_in(gateway: &mut Gateway, now: Instant, from: Address, packet: &[u8]) -> Fate {
+fn deliver(gateway: &mut Gateway, now: Instant, from: Address, packet: &[u8]) -> Fate {
     gateway.handle_packet(now, from, packet);
     let output = gateway.poll_output(now);
     let Output::Send { to, packet: sent } = output else {
@@ -88,6 +88,7 @@ fn hand_in(gateway: &mut Gateway, now: Instant, from: Address, packet: &[u8]) ->
         matches!(gateway.poll_output(now), Output::Timeout(_)),
         "each packet causes at most one output"
     );
+
     let before = Packet::new_checked(packet).unwrap();
     let after = Packet::new_checked(&sent[..]).unwrap();
     if after.kind() == MessageType::Drop {
@@ -97,6 +98,7 @@ fn hand_in(gateway: &mut Gateway, now: Instant, from: Address, packet: &[u8]) ->
         );
         return Fate::Dropped;
     }
+
     assert_eq!(to.addresses(), gateway.config().receivers.as_ref());
     let before = (Header::parse(&before).unwrap(), before.payload());
     let after = (Header::parse(&after).unwrap(), after.payload());
@@ -125,7 +127,7 @@ fn hand_in(gateway: &mut Gateway, now: Instant, from: Address, packet: &[u8]) ->
 }
 
 fn one(gateway: &mut Gateway, now: Instant, number: u8, rid: u16) -> Fate {
-    hand_in(gateway, now, client(number), &request(rid, None, 5)[0])
+    deliver(gateway, now, client(number), &request(rid, None, 5)[0])
 }
 
 fn feedback(number: u8, rid: u16) -> Feedback {
@@ -176,12 +178,14 @@ fn requests_in_flight_at_the_limit_and_one_past_it() {
         assert_eq!(one(&mut gateway, at(0), 1, rid), Fate::Passed);
     }
     assert_eq!(one(&mut gateway, at(0), 1, 3), Fate::Dropped);
+
     assert_eq!(
-        hand_in(&mut gateway, at(1), NODE, &write_feedback(&feedback(1, 0))),
+        deliver(&mut gateway, at(1), NODE, &write_feedback(&feedback(1, 0))),
         Fate::Ignored
     );
     assert_eq!(one(&mut gateway, at(1), 1, 3), Fate::Passed);
     assert_eq!(one(&mut gateway, at(1), 1, 4), Fate::Dropped);
+
     let counters = gateway.gateway_counters();
     assert_eq!(
         (
@@ -199,6 +203,7 @@ fn credits_of_unanswered_requests_return_at_the_deadline() {
     for rid in 0..3 {
         assert_eq!(one(&mut gateway, at(0), 1, rid), Fate::Passed);
     }
+
     assert!(matches!(gateway.poll_output(at(0)), Output::Timeout(due) if due == at(100) + SLACK));
     gateway.handle_timeout(at(99));
     assert_eq!(one(&mut gateway, at(99), 1, 3), Fate::Dropped);
@@ -207,8 +212,9 @@ fn credits_of_unanswered_requests_return_at_the_deadline() {
         (gateway.in_flight(), one(&mut gateway, at(100), 1, 3)),
         (0, Fate::Passed)
     );
-    // A late reply must not return another credit.
-    hand_in(
+
+    // A late reply must not release another credit.
+    deliver(
         &mut gateway,
         at(101),
         NODE,
@@ -242,17 +248,18 @@ fn retransmissions_of_admitted_requests_need_no_credit() {
         .collect();
     for packet in &packets[..3] {
         assert_eq!(
-            hand_in(&mut gateway, at(0), client(1), packet),
+            deliver(&mut gateway, at(0), client(1), packet),
             Fate::Passed
         );
     }
     assert_eq!(
-        hand_in(&mut gateway, at(0), client(1), &packets[3]),
+        deliver(&mut gateway, at(0), client(1), &packets[3]),
         Fate::Dropped
     );
+
     for packet in &packets[..3] {
         assert_eq!(
-            hand_in(&mut gateway, at(1), client(1), packet),
+            deliver(&mut gateway, at(1), client(1), packet),
             Fate::Passed
         );
     }
@@ -263,26 +270,27 @@ fn retransmissions_of_admitted_requests_need_no_credit() {
         ),
         (3, 3)
     );
-    // The request was answered, and its reply was lost. The group has the reply in its cache.
-    hand_in(&mut gateway, at(2), NODE, &write_feedback(&feedback(1, 0)));
+
+    // The reply was lost, but the group has it cached.
+    deliver(&mut gateway, at(2), NODE, &write_feedback(&feedback(1, 0)));
     assert_eq!(
-        hand_in(&mut gateway, at(2), client(1), &packets[3]),
+        deliver(&mut gateway, at(2), client(1), &packets[3]),
         Fate::Passed
     );
     assert_eq!(
-        hand_in(&mut gateway, at(2), client(1), &packets[0]),
+        deliver(&mut gateway, at(2), client(1), &packets[0]),
         Fate::Passed
     );
     assert_eq!(gateway.in_flight(), 3);
-    // The request was not answered in time. The group will execute it now, so it takes a credit if
-    // one is available.
+
+    // This one went unanswered, so the group will execute it now and it needs a new credit.
     gateway.handle_timeout(at(150));
     assert_eq!(
-        hand_in(&mut gateway, at(150), client(1), &packets[1]),
+        deliver(&mut gateway, at(150), client(1), &packets[1]),
         Fate::Passed
     );
     assert_eq!(
-        hand_in(&mut gateway, at(150), client(1), &packets[0]),
+        deliver(&mut gateway, at(150), client(1), &packets[0]),
         Fate::Passed
     );
     assert_eq!(
@@ -292,11 +300,14 @@ fn retransmissions_of_admitted_requests_need_no_credit() {
         ),
         (1, 1)
     );
-    // After the gateway has forgotten the operation, it is treated as a new one.
+
+    // Once forgotten, the operation is treated as new.
     gateway.handle_timeout(at(1002));
-    (10..13).for_each(|rid| assert_eq!(one(&mut gateway, at(1002), 2, rid), Fate::Passed));
+    for rid in 10..13 {
+        assert_eq!(one(&mut gateway, at(1002), 2, rid), Fate::Passed);
+    }
     assert_eq!(
-        hand_in(&mut gateway, at(1003), client(1), &packets[0]),
+        deliver(&mut gateway, at(1003), client(1), &packets[0]),
         Fate::Dropped
     );
 }
@@ -311,8 +322,11 @@ fn a_reused_rid_without_a_session_is_a_new_request() {
         "a copy of the request"
     );
     assert_eq!(gateway.in_flight(), 1);
-    hand_in(&mut gateway, at(1), NODE, &write_feedback(&feedback(1, 7)));
-    (0..3).for_each(|rid| assert_eq!(one(&mut gateway, at(1), 2, rid), Fate::Passed));
+
+    deliver(&mut gateway, at(1), NODE, &write_feedback(&feedback(1, 7)));
+    for rid in 0..3 {
+        assert_eq!(one(&mut gateway, at(1), 2, rid), Fate::Passed);
+    }
     assert_eq!(one(&mut gateway, at(1), 1, 7), Fate::Dropped);
 }
 
@@ -328,33 +342,36 @@ fn all_packets_of_a_message_are_admitted_or_refused() {
         }
         for packet in &packets {
             assert_eq!(
-                hand_in(&mut gateway, at(0), client(1), packet),
+                deliver(&mut gateway, at(0), client(1), packet),
                 Fate::Passed
             );
         }
     }
     assert_eq!(gateway.in_flight(), 2);
     assert_eq!(one(&mut gateway, at(0), 2, 1), Fate::Passed);
+
     let refused = request(7, session(9, 7), 4000);
     assert_eq!(
-        hand_in(&mut gateway, at(0), client(1), &refused[0]),
+        deliver(&mut gateway, at(0), client(1), &refused[0]),
         Fate::Dropped
     );
-    // A credit becomes free after the refusal. It helps only the retransmission of the message.
-    hand_in(&mut gateway, at(0), NODE, &write_feedback(&feedback(2, 1)));
+
+    // A credit freed after the refusal only helps once the message is retransmitted.
+    deliver(&mut gateway, at(0), NODE, &write_feedback(&feedback(2, 1)));
     assert_eq!(
-        hand_in(&mut gateway, at(0), client(1), &refused[1]),
+        deliver(&mut gateway, at(0), client(1), &refused[1]),
         Fate::Ignored
     );
     assert_eq!(
-        hand_in(&mut gateway, at(0), client(1), &refused[2]),
+        deliver(&mut gateway, at(0), client(1), &refused[2]),
         Fate::Ignored
     );
+
     let later = at(0) + COPY_AGE_MAX;
     gateway.handle_timeout(later);
     for packet in &refused {
         assert_eq!(
-            hand_in(&mut gateway, later, client(1), packet),
+            deliver(&mut gateway, later, client(1), packet),
             Fate::Passed
         );
     }
@@ -370,19 +387,21 @@ fn refused_messages_at_the_limit_and_one_past_it() {
         1,
     );
     assert_eq!(one(&mut gateway, at(0), 2, 1), Fate::Passed);
+
     let message = |seq: u64| request(seq as u16, session(9, seq), 2000);
     for seq in 0..REFUSED_MAX as u64 {
         assert_eq!(
-            hand_in(&mut gateway, at(0), client(1), &message(seq)[0]),
+            deliver(&mut gateway, at(0), client(1), &message(seq)[0]),
             Fate::Dropped
         );
     }
     assert_eq!(
-        hand_in(&mut gateway, at(0), client(1), &message(0)[1]),
+        deliver(&mut gateway, at(0), client(1), &message(0)[1]),
         Fate::Ignored
     );
+
     assert_eq!(
-        hand_in(
+        deliver(
             &mut gateway,
             at(0),
             client(1),
@@ -391,7 +410,7 @@ fn refused_messages_at_the_limit_and_one_past_it() {
         Fate::Dropped
     );
     assert_eq!(
-        hand_in(&mut gateway, at(0), client(1), &message(0)[1]),
+        deliver(&mut gateway, at(0), client(1), &message(0)[1]),
         Fate::Dropped,
         "the oldest refused message was forgotten"
     );
@@ -407,12 +426,14 @@ fn session_updates_at_the_limit_and_one_past_it() {
         1,
     );
     assert_eq!(one(&mut gateway, at(0), 2, 1), Fate::Passed);
+
     let session = Some(Session {
         client: 9,
         seq: 0,
         first_unacked: 0,
     });
-    let mut update = |now, len| hand_in(&mut gateway, now, client(1), &request(1, session, len)[0]);
+    let mut update = |now, len| deliver(&mut gateway, now, client(1), &request(1, session, len)[0]);
+
     assert_eq!(update(at(0), SACK_LEN_MAX + 1), Fate::Ignored);
     assert!((0..UPDATES_MAX).all(|_| update(at(0), SACK_LEN_MAX) == Fate::Passed));
     assert_eq!(
@@ -420,6 +441,7 @@ fn session_updates_at_the_limit_and_one_past_it() {
         Fate::Ignored,
         "a SACK takes no credit, and gets no DROP"
     );
+
     assert!((0..UPDATES_MAX).all(|_| update(at(0), UPDATE_LEN_MAX) == Fate::Passed));
     assert_eq!(update(at(0), 9), Fate::Dropped);
     assert_eq!(update(at(0) + UPDATES_WINDOW, 9), Fate::Passed);
@@ -436,7 +458,7 @@ fn remembered_operations_at_the_limit_and_one_past_it() {
     );
     let pass = |gateway: &mut Gateway, seq: u64| {
         assert_eq!(
-            hand_in(
+            deliver(
                 gateway,
                 at(0),
                 client(1),
@@ -444,23 +466,28 @@ fn remembered_operations_at_the_limit_and_one_past_it() {
             ),
             Fate::Passed
         );
-        hand_in(
+        deliver(
             gateway,
             at(0),
             NODE,
             &write_feedback(&feedback(1, seq as u16)),
         );
     };
-    (0..3).for_each(|seq| pass(&mut gateway, seq));
+
+    for seq in 0..3 {
+        pass(&mut gateway, seq);
+    }
     assert_eq!(gateway.gateway_counters().operations_forgotten, 0);
     pass(&mut gateway, 3);
     assert_eq!(gateway.gateway_counters().operations_forgotten, 1);
+
     pass(&mut gateway, 1);
     assert_eq!(
         gateway.gateway_counters().requests_admitted,
         4,
         "the operation is remembered"
     );
+
     pass(&mut gateway, 0);
     assert_eq!(
         gateway.gateway_counters().requests_admitted,
@@ -480,42 +507,46 @@ fn unsuitable_packets_are_counted_and_ignored() {
     };
     let packet = |head: &MessageHead| head.packets(b"", 1472).unwrap().remove(0);
     assert_eq!(
-        hand_in(&mut gateway, at(0), client(1), &packet(&head)),
+        deliver(&mut gateway, at(0), client(1), &packet(&head)),
         Fate::Ignored
     );
+
     head.policy = Policy::Replicated;
     let nowhere = Address::new(client(1).ip(), 0);
     assert_eq!(
-        hand_in(&mut gateway, at(0), nowhere, &packet(&head)),
+        deliver(&mut gateway, at(0), nowhere, &packet(&head)),
         Fate::Ignored
     );
+
     head.kind = MessageType::Response;
     assert_eq!(
-        hand_in(&mut gateway, at(0), client(1), &packet(&head)),
+        deliver(&mut gateway, at(0), client(1), &packet(&head)),
         Fate::Ignored
     );
     assert_eq!(
-        hand_in(
+        deliver(
             &mut gateway,
             at(0),
-            STRANGER,
+            OUTSIDER,
             &write_feedback(&feedback(1, 1))
         ),
         Fate::Ignored
     );
     assert_eq!(
-        hand_in(&mut gateway, at(0), client(1), b"noise noise noise"),
+        deliver(&mut gateway, at(0), client(1), b"noise noise noise"),
         Fate::Ignored
     );
+
     head.kind = MessageType::Request;
     head.extensions.forwarded = Some(Forwarded {
         client: client(1),
         hop: 1,
     });
     assert_eq!(
-        hand_in(&mut gateway, at(0), client(1), &packet(&head)),
+        deliver(&mut gateway, at(0), client(1), &packet(&head)),
         Fate::Ignored
     );
+
     let counters = gateway.gateway_counters();
     assert_eq!(
         [
@@ -543,7 +574,7 @@ fn a_request_for_another_cluster_is_ignored() {
         requests: NODE,
         group_requests: NODE,
     };
-    hand_in(
+    deliver(
         &mut gateway,
         at(0),
         NODE,
@@ -564,7 +595,7 @@ fn a_request_for_another_cluster_is_ignored() {
         };
         let packets = head.packets(b"write", 1472).unwrap();
         assert_eq!(
-            hand_in(&mut gateway, at(0), client(1), &packets[0]),
+            deliver(&mut gateway, at(0), client(1), &packets[0]),
             fate,
             "cluster {cluster}"
         );
@@ -599,35 +630,40 @@ fn the_gateway_follows_changes_of_the_members() {
         };
         to.addresses().to_vec()
     };
-    // The sender of this report is unknown.
-    hand_in(&mut gateway, at(0), STRANGER, &named(9, &[STRANGER]));
+
+    // Reports from unknown senders are ignored.
+    deliver(&mut gateway, at(0), OUTSIDER, &named(9, &[OUTSIDER]));
     assert_eq!(receivers(&mut gateway, 1), [NODE, OTHER_NODE]);
-    hand_in(
+
+    deliver(
         &mut gateway,
         at(0),
         NODE,
-        &named(2, &[OTHER_NODE, STRANGER]),
+        &named(2, &[OTHER_NODE, OUTSIDER]),
     );
     assert_eq!(
         (receivers(&mut gateway, 2), gateway.epoch()),
-        (vec![OTHER_NODE, STRANGER], 2)
+        (vec![OTHER_NODE, OUTSIDER], 2)
     );
-    hand_in(
+
+    deliver(
         &mut gateway,
         at(0),
-        STRANGER,
+        OUTSIDER,
         &write_feedback(&feedback(1, 1)),
     );
     assert_eq!(gateway.in_flight(), 1, "the sender is a member now");
-    // This sender became a member with the previous report.
-    hand_in(&mut gateway, at(0), STRANGER, &named(3, &[STRANGER]));
-    hand_in(
+
+    // The previous report made this sender a member.
+    deliver(&mut gateway, at(0), OUTSIDER, &named(3, &[OUTSIDER]));
+    deliver(
         &mut gateway,
         at(0),
         NODE,
-        &named(2, &[OTHER_NODE, STRANGER]),
+        &named(2, &[OTHER_NODE, OUTSIDER]),
     );
-    assert_eq!(receivers(&mut gateway, 3), [STRANGER]);
+    assert_eq!(receivers(&mut gateway, 3), [OUTSIDER]);
+
     let counters = gateway.gateway_counters();
     assert_eq!(
         (
@@ -639,10 +675,9 @@ fn the_gateway_follows_changes_of_the_members() {
     );
 }
 
-/// One step of a random schedule.
 #[derive(Clone, Debug)]
 enum Step {
-    /// A client sends a request, new or again.
+    /// A client sends or retransmits a request.
     Request {
         client: u8,
         seq: u8,
@@ -657,9 +692,9 @@ enum Step {
     /// An earlier FEEDBACK packet arrives, from its node or from another address.
     Deliver {
         which: usize,
-        stranger: bool,
+        outsider: bool,
     },
-    /// A FEEDBACK arrives that no node has sent.
+    /// Forged FEEDBACK arrives.
     Invent {
         client: u8,
         rid: u16,
@@ -673,8 +708,10 @@ fn any_step() -> impl Strategy<Value = Step> {
         6 => (0..3u8, 0..30u8, prop::bool::weighted(0.2), prop::bool::weighted(0.3))
             .prop_map(|(client, seq, long, plain)| Step::Request { client, seq, long, plain }),
         4 => (any::<usize>(), 0..2usize).prop_map(|(which, node)| Step::Reply { which, node }),
-        4 => (any::<usize>(), prop::bool::weighted(0.1)).prop_map(|(which, stranger)| Step::Deliver { which, stranger }),
-        1 => (0..3u8, 0..30u16, 0..3usize).prop_map(|(client, rid, from)| Step::Invent { client, rid, from }),
+        4 => (any::<usize>(), prop::bool::weighted(0.1))
+            .prop_map(|(which, outsider)| Step::Deliver { which, outsider }),
+        1 => (0..3u8, 0..30u16, 0..3usize)
+            .prop_map(|(client, rid, from)| Step::Invent { client, rid, from }),
         1 => (0..80u64).prop_map(Step::Pass),
     ]
 }
@@ -682,11 +719,12 @@ fn any_step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(400, 32)))]
 
-    /// FEEDBACK may be lost, repeated, late or forged. The requests in flight never exceed the
-    /// limit, admitted requests pass again, messages are admitted completely or not at all, and
-    /// finally all credits have returned.
+    /// Even with lost, duplicated, late or forged FEEDBACK, the limit holds, messages are admitted
+    /// whole or not at all, and every credit comes back.
     #[test]
-    fn credits_are_neither_lost_nor_returned_twice(steps in prop::collection::vec(any_step(), 0..300)) {
+    fn credits_are_neither_lost_nor_returned_twice(
+        steps in prop::collection::vec(any_step(), 0..300),
+    ) {
         let mut gateway = gateway();
         let mut outboxes = [Outbox::new(1), Outbox::new(2)];
         let nodes = [NODE, OTHER_NODE];
@@ -695,15 +733,18 @@ proptest! {
         // RPC ids that may hold a credit.
         let mut out: BTreeMap<RpcId, Instant> = BTreeMap::new();
         let mut now = at(0);
+
         for step in steps {
             match step {
                 Step::Request { client: number, seq, long, plain } => {
                     let rid = u16::from(seq);
-                    let session = if plain { None } else { session(100 + u64::from(number), seq.into()) };
+                    let id = 100 + u64::from(number);
+                    let session = if plain { None } else { session(id, seq.into()) };
                     let packets = request(rid, session, if long { 2000 } else { 5 });
                     let fates: BTreeSet<bool> = packets
                         .iter()
-                        .map(|packet| hand_in(&mut gateway, now, client(number), packet) == Fate::Passed)
+                        .map(|packet| deliver(&mut gateway, now, client(number), packet))
+                        .map(|fate| fate == Fate::Passed)
                         .collect();
                     prop_assert_eq!(fates.len(), 1, "all packets of a message have the same fate");
                     if fates.contains(&true) {
@@ -717,16 +758,17 @@ proptest! {
                     outboxes[node].answered(Feedback { rid: rpc.rid, client: rpc.client });
                     outboxes[node].flush(&mut |packet| sent.push((node, packet)));
                 }
-                Step::Deliver { which, stranger } if !sent.is_empty() => {
+                Step::Deliver { which, outsider } if !sent.is_empty() => {
                     let (node, packet) = sent[which % sent.len()].clone();
                     let before = gateway.in_flight();
-                    hand_in(&mut gateway, now, if stranger { STRANGER } else { nodes[node] }, &packet);
-                    prop_assert!(!stranger || gateway.in_flight() == before);
+                    let from = if outsider { OUTSIDER } else { nodes[node] };
+                    deliver(&mut gateway, now, from, &packet);
+                    prop_assert!(!outsider || gateway.in_flight() == before);
                 }
                 Step::Invent { client: number, rid, from } => {
-                    let from = [NODE, STRANGER, client(number)][from];
+                    let from = [NODE, OUTSIDER, client(number)][from];
                     let before = gateway.in_flight();
-                    hand_in(&mut gateway, now, from, &write_feedback(&feedback(number, rid)));
+                    deliver(&mut gateway, now, from, &write_feedback(&feedback(number, rid)));
                     prop_assert!(gateway.in_flight() + usize::from(from == NODE) >= before);
                 }
                 Step::Reply { .. } | Step::Deliver { .. } => {}
@@ -738,22 +780,30 @@ proptest! {
             prop_assert!(gateway.in_flight() <= LIMIT);
             prop_assert!(gateway.in_flight() <= out.len());
             let credits = gateway.credits();
-            prop_assert_eq!(credits.credits_charged, credits.credits_returned + credits.credits_expired + gateway.in_flight() as u64);
+            let released = credits.credits_returned + credits.credits_expired;
+            prop_assert_eq!(credits.credits_charged, released + gateway.in_flight() as u64);
         }
+
         gateway.handle_timeout(now + DEADLINE);
         prop_assert_eq!(gateway.in_flight(), 0);
         gateway.handle_timeout(now + REMEMBER);
-        prop_assert!(matches!(gateway.poll_output(now), Output::Timeout(Instant::FAR_FUTURE)), "no state is left");
+        let output = gateway.poll_output(now);
+        prop_assert!(matches!(output, Output::Timeout(Instant::FAR_FUTURE)), "no state is left");
     }
 
     #[test]
-    fn arbitrary_packets_do_not_panic(packets in prop::collection::vec((0..4usize, prop::collection::vec(any::<u8>(), 0..60)), 0..50)) {
+    fn arbitrary_packets_do_not_panic(
+        packets in prop::collection::vec(
+            (0..4usize, prop::collection::vec(any::<u8>(), 0..60)),
+            0..50,
+        ),
+    ) {
         let mut gateway = gateway();
         for (from, mut bytes) in packets {
             if let Some(first) = bytes.first_mut() {
                 *first = 0xcc;
             }
-            gateway.handle_packet(at(0), [NODE, OTHER_NODE, STRANGER, client(1)][from], &bytes);
+            gateway.handle_packet(at(0), [NODE, OTHER_NODE, OUTSIDER, client(1)][from], &bytes);
             while let Output::Send { .. } = gateway.poll_output(at(0)) {}
         }
         prop_assert!(gateway.in_flight() <= LIMIT);

@@ -1,124 +1,132 @@
-//! AppendAck: acknowledgement of a member.
-
 use super::{MessageError, Reader, Writer};
 use crate::Format;
 use crate::id::{LogIndex, Term};
 
-/// A follower's reply to the leader's Append or Heartbeat. If `arm` is not 0, the message goes to
-/// the aggregator instead, a process that merges acknowledgements. The leader acknowledges to the
-/// aggregator too.
+// Lengths in bytes.
+const FIXED_LEN: usize = 54;
+const WAITS_LEN: usize = 2 * 4;
+const REJECT_LEN: usize = 3 * 8;
+
+// The first byte is 0, 1 for a Heartbeat reply or 2 for a reply to its unicast copy, plus this
+// flag.
+const HAS_DISK_SIZE: u8 = 1 << 3;
+
+// The second byte holds these flags, with the format above them.
+const HAS_REJECT: u8 = 1 << 0;
+const HAS_ARRIVED: u8 = 1 << 1;
+const FORMAT_SHIFT: u8 = 2;
+
+/// A follower's reply to an Append or Heartbeat.
+///
+/// If `arm` is nonzero it goes to the aggregator, which the leader sends its own acknowledgements
+/// to as well.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AppendAck {
-    /// Highest log index for which the follower has accepted an Append in this term, which
-    /// docs/reference/glossary.md calls verified(term). If the sender is the leader, this is the
-    /// highest index that it has persisted.
+    /// The highest index for which the follower has accepted an Append in this term, *verified(T)*
+    /// in docs/reference/glossary.md. The leader sends its persisted index.
     pub matched: LogIndex,
     /// Highest applied index.
     pub applied: LogIndex,
     /// Highest index known to be committed.
     pub commit: LogIndex,
-    /// Id of the leader's current activation of the aggregator, the process that merges
-    /// acknowledgements. It is copied from the Append, and is 0 if no aggregator is used.
+    /// The arm id from the Append, or 0 if there is no aggregator.
     ///
-    /// An acknowledgement with a nonzero id goes to the aggregator instead of the leader. Such an
-    /// acknowledgement never answers a heartbeat or rejects an Append.
+    /// An armed acknowledgement never answers a Heartbeat or rejects an Append.
     pub arm: u64,
-    /// Version number of the latest membership in the sender's log, committed or not. The
-    /// aggregator, which merges acknowledgements, counts this one only towards that membership. The
-    /// field is 0 if the message goes directly to the leader (`arm` is 0).
+    /// The latest membership epoch in the sender's log, committed or not. The acknowledgement only
+    /// counts towards that membership. 0 unless armed.
     pub epoch: u64,
-    /// Authentication tag that proves to other members that the sender has acknowledged the log up
-    /// to `matched`. The aggregator, which merges acknowledgements, passes the tag on but cannot
-    /// forge it. The tag is 0 in a message to the leader (`arm` is 0), and in a cluster without
-    /// authentication.
+    /// Proves to other members that the sender acknowledged `matched`; the aggregator can relay it
+    /// but not forge it. 0 unless armed and authenticated.
     pub tag: u64,
-    /// The sender's time of day, in nanoseconds since 1970. The lowest bit is set if the sender's
-    /// clock has jumped and the sender refuses to follow that jump. 0 in a message to the
-    /// aggregator (`arm` is not 0).
+    /// The sender's wall clock, in nanoseconds since 1970. The lowest bit is set if it's refusing
+    /// to follow a clock jump. 0 if armed.
     pub clock: u64,
-    /// Version of the service in the sender's program; 0 if the message does not state it.
+    /// The service version in the sender's build, or 0 if not given.
     pub version: u32,
-    /// The newest format version for messages and files that the sender's program supports. This
-    /// field is valid only if `fingerprint` is not 0.
+    /// The newest format the sender supports. Only valid if `fingerprint` is nonzero.
     pub format: Format,
-    /// Hash of the name, version and type schemas of the sender's service. It is 0 while the sender
-    /// does not agree to a change of the service's version. It is also 0 in a message to the
-    /// aggregator (`arm` is not 0).
+    /// A hash of the service's name, version and schemas. 0 if armed, or while the sender doesn't
+    /// agree to a version change.
     pub fingerprint: u64,
-    /// Whether this message answers a Heartbeat. If so, the leader may retransmit a lost probe, an
-    /// Append that tests where the follower's log matches its own.
+    /// Whether this answers a Heartbeat, which lets the leader retransmit a lost probe.
     pub heartbeat: bool,
-    /// Whether this message answers the unicast copy of a Heartbeat. It is set only if the follower
-    /// has received no multicast Heartbeat since its previous reply.
+    /// Whether this answers a Heartbeat's unicast copy, with no multicast Heartbeat received since
+    /// the last reply.
     pub of_copy: bool,
-    /// Mean time for which entries have lately waited for the sender's disk, in microseconds. Only
-    /// the reply to a Heartbeat carries it.
+    /// Recent mean wait of entries for the disk, in microseconds. Heartbeat replies only.
     pub disk_wait_us: u32,
-    /// Mean time for which entries have lately waited for the sender's service, in microseconds.
-    /// Only the reply to a Heartbeat carries it.
+    /// Recent mean wait of entries for the service, in microseconds. Heartbeat replies only.
     pub service_wait_us: u32,
-    /// Size of the sender's file system in bytes, for the default quota. Only a durable node's
-    /// reply to a Heartbeat carries it.
+    /// File system size in bytes, for the default quota. Heartbeat replies from durable nodes only.
     pub disk_size: Option<u64>,
-    /// Confirms receipt of an Append that the leader sent to help this follower catch up. The value
-    /// is that Append's last log index, or 0 if none has arrived since the previous
-    /// acknowledgement. The follower may not have appended the entries yet. Always 0 in a message
-    /// to the aggregator, the process that merges acknowledgements.
+    /// The last index of a catch-up Append received since the previous acknowledgement, though
+    /// perhaps not yet appended. 0 if there was none, or if armed.
     pub arrived: LogIndex,
-    /// Set if the Append did not match the follower's log, or if entries before it are missing.
+    /// Set if the Append conflicts with the follower's log or would leave a gap.
     pub reject: Option<Reject>,
 }
 
-/// Position at which an Append did not match.
+/// Where an Append failed to match.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Reject {
     /// The `prev` index of the rejected Append.
     pub index: LogIndex,
-    /// Index at which the follower's log may match the leader's, as a hint for where to retry after
-    /// the rejected Append.
+    /// An index at which the logs may match, for the leader to retry from.
     pub hint: LogIndex,
-    /// Term of the entry at the index `hint` in the follower's log.
+    /// The follower's term at `hint`.
     pub hint_term: Term,
 }
 
 impl AppendAck {
-    /// Length in bytes of this acknowledgement's encoded fields, including the optional ones that
-    /// are present.
+    /// Returns the encoded length in bytes.
     #[inline]
     pub fn encoded_len(&self) -> usize {
-        let optional = [
-            (self.heartbeat, 8),
-            (self.reject.is_some(), 24),
-            (self.arrived > 0, 8),
-            (self.disk_size.is_some(), 8),
-        ];
-        54 + optional
-            .iter()
-            .map(|(is_present, len)| usize::from(*is_present) * len)
-            .sum::<usize>()
+        let mut len = FIXED_LEN;
+        if self.heartbeat {
+            len += WAITS_LEN;
+        }
+        if self.reject.is_some() {
+            len += REJECT_LEN;
+        }
+        if self.arrived > 0 {
+            len += size_of::<LogIndex>();
+        }
+        if self.disk_size.is_some() {
+            len += size_of::<u64>();
+        }
+        len
     }
 
     /// Writes the fields.
     pub fn emit(&self, to: &mut Writer) {
-        let heartbeat = u8::from(self.heartbeat) + u8::from(self.of_copy);
-        to.u8(heartbeat + 8 * u8::from(self.disk_size.is_some()));
-        to.u8(u8::from(self.reject.is_some())
-            + 2 * u8::from(self.arrived > 0)
-            + 4 * (self.format.number() - 1));
+        let mut reply_kind = u8::from(self.heartbeat) + u8::from(self.of_copy);
+        if self.disk_size.is_some() {
+            reply_kind |= HAS_DISK_SIZE;
+        }
+        to.u8(reply_kind);
+
+        let mut flags = (self.format.number() - 1) << FORMAT_SHIFT;
+        if self.reject.is_some() {
+            flags |= HAS_REJECT;
+        }
+        if self.arrived > 0 {
+            flags |= HAS_ARRIVED;
+        }
+        to.u8(flags);
+
         for number in [self.matched, self.applied, self.commit, self.arm] {
             to.u64(number);
         }
         to.u32(self.version);
-        to.u64(if self.arm != 0 {
-            self.epoch
+        if self.arm != 0 {
+            to.u64(self.epoch);
+            to.u64(self.tag);
         } else {
-            self.clock
-        });
-        to.u64(if self.arm != 0 {
-            self.tag
-        } else {
-            self.fingerprint
-        });
+            to.u64(self.clock);
+            to.u64(self.fingerprint);
+        }
+
         if self.heartbeat {
             to.u32(self.disk_wait_us);
             to.u32(self.service_wait_us);
@@ -136,49 +144,49 @@ impl AppendAck {
         }
     }
 
-    /// Parses the fields of an `AppendAck` message from `from`.
+    /// Parses the fields.
     ///
     /// # Errors
-    /// [`MessageError`] if a field is missing or invalid.
+    /// If a field is missing or invalid.
     pub fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let first = from.u8()?;
-        let heartbeat = first & !8;
-        let has_disk_size = first & 8 != 0;
-        if heartbeat > 2 || heartbeat == 0 && has_disk_size {
+        let reply_kind = first & !HAS_DISK_SIZE;
+        let has_disk_size = first & HAS_DISK_SIZE != 0;
+        if reply_kind > 2 || (reply_kind == 0 && has_disk_size) {
             return Err(MessageError::BadValue("heartbeat"));
         }
-        let (heartbeat, of_copy) = (heartbeat > 0, heartbeat == 2);
-        let parts = from.u8()?;
-        let format = Format::new(parts / 4 + 1).expect("six bits name a format");
-        let rejects = parts & 1 != 0;
-        let has_arrived = parts & 2 != 0;
+        let heartbeat = reply_kind > 0;
+        let of_copy = reply_kind == 2;
+
+        let flags = from.u8()?;
+        let format =
+            Format::new((flags >> FORMAT_SHIFT) + 1).expect("any six bits are a valid format");
+        let rejects = flags & HAS_REJECT != 0;
+        let has_arrived = flags & HAS_ARRIVED != 0;
+
         let mut ack = Self {
             matched: from.number()?,
             applied: from.number()?,
             commit: from.number()?,
             arm: from.u64()?,
-            epoch: 0,
-            tag: 0,
-            clock: 0,
             version: from.u32()?,
             format,
-            fingerprint: 0,
             heartbeat,
             of_copy,
-            disk_wait_us: 0,
-            service_wait_us: 0,
-            disk_size: None,
-            arrived: 0,
-            reject: None,
+            ..Self::default()
         };
+
         if ack.arm != 0 {
             if heartbeat || rejects || has_arrived {
                 return Err(MessageError::BadValue("acknowledgement with an arm id"));
             }
-            (ack.epoch, ack.tag) = (from.u64()?, from.u64()?);
+            ack.epoch = from.u64()?;
+            ack.tag = from.u64()?;
         } else {
-            (ack.clock, ack.fingerprint) = (from.u64()?, from.u64()?);
+            ack.clock = from.u64()?;
+            ack.fingerprint = from.u64()?;
         }
+
         if heartbeat {
             ack.disk_wait_us = from.u32()?;
             ack.service_wait_us = from.u32()?;

@@ -1,25 +1,22 @@
-//! The header of an Append, which is the part that the aggregator reads.
-
 use super::{MessageError, Reader, Writer};
 use crate::id::{LogIndex, Term};
 
-/// Length of an Append after the envelope and without its entries, in bytes.
+/// Encoded length of an [`AppendHead`], in bytes.
 pub const APPEND_LEN: usize = 6 * 8 + 4;
 
-/// Fields of an Append before its entries (docs/internals/protocol/normal-case.md#append).
+/// The fields of an Append that precede its entries. See
+/// docs/internals/protocol/normal-case.md#append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AppendHead {
-    /// Index of the entry before the first one in this message.
+    /// Index of the entry preceding this message's first.
     pub prev: LogIndex,
     /// Term of the entry at `prev`.
     pub prev_term: Term,
-    /// Commit index of the leader.
+    /// The leader's commit index.
     pub commit: LogIndex,
-    /// Highest index that the leader itself has persisted as its durability setting demands.
+    /// The highest index that the leader has persisted.
     pub persisted: LogIndex,
-    /// Id that the aggregator (the process that merges acknowledgements) assigned when the leader
-    /// activated it. If the id is 0, followers send their acknowledgements to the leader instead of
-    /// the aggregator.
+    /// The arm id, which directs acknowledgements to the aggregator. If 0, they go to the leader.
     pub arm: u64,
     /// Term of all entries in this message.
     pub entries_term: Term,
@@ -28,7 +25,7 @@ pub struct AppendHead {
 }
 
 impl AppendHead {
-    /// Returns the index of the last entry, or `prev` without entries.
+    /// Returns the last entry's index, or `prev` if there are none.
     pub const fn last(&self) -> LogIndex {
         self.prev + self.count as u64
     }
@@ -51,7 +48,7 @@ impl AppendHead {
     /// Parses the fields up to the first entry.
     ///
     /// # Errors
-    /// [`MessageError`] if a field is missing or invalid.
+    /// If a field is missing or invalid.
     pub fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let head = Self {
             prev: from.number()?,
@@ -62,8 +59,9 @@ impl AppendHead {
             entries_term: from.number()?,
             count: from.u32()?,
         };
-        // Otherwise the `raft` crate would treat an index outside the log as matching
-        // (docs/internals/protocol/raft-crate.md).
+
+        // Otherwise the `raft` crate would treat an index outside the log as matching. See
+        // docs/internals/protocol/raft-crate.md.
         if (head.prev == 0) != (head.prev_term == 0) {
             return Err(MessageError::BadValue("previous term"));
         }

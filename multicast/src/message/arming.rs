@@ -1,100 +1,80 @@
-//! Messages between a leader and its aggregator: Arm, Armed and AggCommit
-//! (docs/internals/protocol/aggregator.md).
+//! Messages between a leader and its aggregator. See docs/internals/protocol/aggregator.md.
 
 use r2p2::Address;
 
 use super::{MessageError, Reader, Writer};
 use crate::id::{Incarnation, LogIndex, MemberId, NodeId};
 
-/// Limit on the members of a group that an aggregator serves.
+/// The largest group that an aggregator can serve.
 pub const MEMBERS_MAX: usize = 16;
 
-/// A leader's request that the aggregator collect the group's acknowledgements from now on. The
-/// envelope has the leader's term.
+/// Asks the aggregator to collect acknowledgements for the term in the envelope.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Arm {
-    /// The leader's number for this request. The reply echoes it, so that the leader does not
-    /// mistake a late reply for the current one.
+    /// Echoed in the reply, so that the leader can recognize late ones.
     pub request: u64,
-    /// Version number (epoch) of the latest membership in the leader's log. That membership is
-    /// committed, and is not a joint configuration.
+    /// The leader's latest membership epoch, which is committed and not joint.
     pub epoch: u64,
-    /// Index of the first entry of the term. The aggregator never announces a lower index.
+    /// The term's first index. The aggregator never announces a lower one.
     pub first: LogIndex,
-    /// Whether the aggregator must send its messages to each member by unicast, because multicast
-    /// does not work.
+    /// Whether to unicast to each member because multicast isn't working.
     pub unicast: bool,
     /// All members, including the leader.
     pub members: Vec<ArmMember>,
 }
 
-/// A member of the group, as the leader describes it in the Arm message that sets up the aggregator
-/// of acknowledgements.
+/// A member as listed in an [`Arm`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ArmMember {
-    /// Identity of the member.
+    /// The member's id.
     pub id: MemberId,
-    /// Whether the member votes. The aggregator forwards the acknowledgements of learners without
-    /// counting them.
+    /// `false` for a learner, whose acknowledgements are forwarded but not counted.
     pub voter: bool,
-    /// The random id that the member drew when it started without data
-    /// (docs/internals/protocol/restart.md). If the leader has not heard from the member, it is 0,
-    /// and the aggregator ignores the member.
+    /// 0 if the leader hasn't heard from the member, in which case the aggregator ignores it.
     pub boot_id: u64,
-    /// Source address of the member's internal messages. Without multicast, the aggregator also
-    /// sends to this address.
+    /// The source of the member's internal messages, and its destination for unicast.
     pub address: Address,
 }
 
-/// The aggregator's reply to an [`Arm`], with which a leader asks it to collect the followers'
-/// acknowledgements.
+/// The aggregator's reply to an [`Arm`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Armed {
-    /// Request number copied from the leader's `Arm` message, which asks the aggregator to collect
-    /// acknowledgements. The leader uses the number to recognize late replies.
+    /// Copied from the [`Arm`].
     pub request: u64,
-    /// Id of this activation of the aggregator. The leader puts it into an Append to make followers
-    /// acknowledge to the aggregator. It is never 0, and never reused.
+    /// The new arm id, for the leader to put in its Appends. Never 0 and never reused.
     pub arm: u64,
 }
 
-/// The aggregator's message with the commit index and the acknowledged indexes of all members. The
-/// envelope has the term.
+/// Announces the commit index and each member's progress for the term in the envelope.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AggCommit {
-    /// The id that the aggregator assigned when the leader set it up. All values in this message
-    /// refer to that setup.
+    /// The arming that these values belong to.
     pub arm: u64,
-    /// Epoch (version number) of the cluster membership to which the indexes in this message refer.
+    /// The membership epoch that they were counted for.
     pub epoch: u64,
-    /// The commit index: the highest log index that a majority of the voters has persisted. It is 0
-    /// until a majority has persisted the first entry of the current term.
+    /// The highest index persisted by a majority of voters, or 0 until that includes the term's
+    /// first entry.
     pub commit: LogIndex,
-    /// For each member of the group, the log indexes that it has acknowledged.
+    /// Each member's progress.
     pub members: Vec<Figures>,
 }
 
-/// Acknowledged indexes of one member.
+/// One member's progress in an [`AggCommit`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Figures {
-    /// Identity of the member.
+    /// The member's id.
     pub id: MemberId,
-    /// Highest acknowledged index. For the leader it is the highest persisted index.
+    /// Highest acknowledged index or, for the leader, highest persisted.
     pub matched: LogIndex,
-    /// Highest log index that the member has applied. For the leader it is 0 until the leader
-    /// reports it.
+    /// Highest applied index. 0 for the leader until it reports one.
     pub applied: LogIndex,
-    /// [Authentication tag](super::AppendAck::tag) that proves that this member has acknowledged
-    /// the log up to `matched`; 0 if its acknowledgement had none.
+    /// The [tag](super::AppendAck::tag) from its acknowledgement of `matched`, or 0 if there was
+    /// none.
     pub tag: u64,
 }
 
-/// Encoded length in bytes of one member in an Arm message, with which a leader sets up the
-/// aggregator.
+// Encoded lengths in bytes.
 const ARM_MEMBER_LEN: usize = 36;
-
-/// Length in bytes of one member's record in an AggCommit, the aggregator's summary of the members'
-/// acknowledgements.
 const FIGURES_LEN: usize = 32;
 
 impl Arm {
@@ -104,6 +84,7 @@ impl Arm {
             to.u64(number);
         }
         to.u8(self.unicast.into());
+
         to.u32(self.members.len() as u32);
         for member in &self.members {
             to.u16(member.id.node().0);
@@ -118,7 +99,7 @@ impl Arm {
     /// Parses the fields.
     ///
     /// # Errors
-    /// [`MessageError`] if a field is missing or invalid, or if a member occurs twice.
+    /// If a field is missing or invalid, or a member is listed twice.
     pub fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let request = from.u64()?;
         let epoch = from.u64()?;
@@ -127,6 +108,7 @@ impl Arm {
             return Err(MessageError::BadValue("first index of the term"));
         }
         let unicast = from.bool()?;
+
         let count = from.count(MEMBERS_MAX, ARM_MEMBER_LEN, "number of members")?;
         let mut members: Vec<ArmMember> = Vec::with_capacity(count);
         for _ in 0..count {
@@ -142,6 +124,7 @@ impl Arm {
             if from.u16()? != 0 {
                 return Err(MessageError::BadValue("reserved field"));
             }
+
             if members.iter().any(|other| other.id.node() == node) {
                 return Err(MessageError::BadValue("member list"));
             }
@@ -152,6 +135,7 @@ impl Arm {
                 address,
             });
         }
+
         Ok(Self {
             request,
             epoch,
@@ -163,16 +147,16 @@ impl Arm {
 }
 
 impl Armed {
-    /// Appends the wire encoding of this message's fields to `to`.
+    /// Writes the fields.
     pub fn emit(&self, to: &mut Writer) {
         to.u64(self.request);
         to.u64(self.arm);
     }
 
-    /// Parses the fields of an `Armed` message, the aggregator's reply to a leader that sets it up.
+    /// Parses the fields.
     ///
     /// # Errors
-    /// [`MessageError`] if a field is missing or invalid.
+    /// If a field is missing or invalid.
     pub fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
         Ok(Self {
             request: from.u64()?,
@@ -182,11 +166,12 @@ impl Armed {
 }
 
 impl AggCommit {
-    /// Encodes the fields of this message into `to`.
+    /// Writes the fields.
     pub fn emit(&self, to: &mut Writer) {
         for number in [self.arm, self.epoch, self.commit] {
             to.u64(number);
         }
+
         to.u32(self.members.len() as u32);
         for figures in &self.members {
             to.u16(figures.id.node().0);
@@ -201,11 +186,12 @@ impl AggCommit {
     /// Parses the fields.
     ///
     /// # Errors
-    /// [`MessageError`] if a field is missing or invalid.
+    /// If a field is missing or invalid.
     pub fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let arm = arm_id(from)?;
         let epoch = from.u64()?;
         let commit = from.number()?;
+
         let count = from.count(MEMBERS_MAX, FIGURES_LEN, "number of members")?;
         let mut members = Vec::with_capacity(count);
         for _ in 0..count {
@@ -221,6 +207,7 @@ impl AggCommit {
                 tag: from.u64()?,
             });
         }
+
         Ok(Self {
             arm,
             epoch,
@@ -232,12 +219,10 @@ impl AggCommit {
 
 fn node(from: &mut Reader<'_>) -> Result<NodeId, MessageError> {
     let node = NodeId(from.u16()?);
-    let good = node != NodeId::NONE && node.0 <= NodeId::MAX;
-    if good {
-        Ok(node)
-    } else {
-        Err(MessageError::BadValue("node id"))
+    if node == NodeId::NONE || node.0 > NodeId::MAX {
+        return Err(MessageError::BadValue("node id"));
     }
+    Ok(node)
 }
 
 fn arm_id(from: &mut Reader<'_>) -> Result<u64, MessageError> {

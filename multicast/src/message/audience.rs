@@ -1,64 +1,70 @@
-//! Decides which messages use the aggregator's key (docs/internals/protocol/aggregator.md). All
-//! other messages use the key of the members, which the aggregator does not have.
+//! Decides which messages use the aggregator's key. The rest use the members' key, which the
+//! aggregator doesn't have. See docs/internals/protocol/aggregator.md.
 
 use r2p2::wire::{Extensions, Header, MessageType, Packet};
 
 use super::{ENVELOPE_LEN, kind};
 
-/// Returns whether a node's outgoing `packet` must be readable by the aggregator, the process that
-/// merges the followers' acknowledgements.
+// Where the arm id is, in bytes after the envelope.
+const APPEND_ARM_OFFSET: usize = 4 * 8;
+const ACK_ARM_OFFSET: usize = 2 + 3 * 8;
+
+/// Returns whether the aggregator must be able to read a node's outgoing `packet`.
 ///
-/// This function is called for every packet between nodes before encryption, so it avoids a full
-/// parse. It looks only at the message kind, and at the field that says whether the aggregator is
-/// in use (the arm id).
+/// This runs for every packet before encryption, so it only peeks at the kind and arm id.
 pub fn is_for_aggregator(packet: &[u8]) -> bool {
     let Ok(view) = Packet::new_checked(packet) else {
         return false;
     };
+
     let body = view.payload();
-    let has_arm = |at: usize| {
-        body.get(ENVELOPE_LEN + at..)
+    let is_armed = |offset: usize| {
+        body.get(ENVELOPE_LEN + offset..)
             .and_then(<[u8]>::first_chunk)
             .is_some_and(|arm| *arm != [0; 8])
     };
-    let is_read = match body.get(1) {
-        Some(&kind::APPEND) => has_arm(4 * 8),
-        Some(&kind::APPEND_ACK) => has_arm(2 + 3 * 8),
-        other => other == Some(&kind::ARM),
+    let is_needed = match body.get(1) {
+        Some(&kind::APPEND) => is_armed(APPEND_ARM_OFFSET),
+        Some(&kind::APPEND_ACK) => is_armed(ACK_ARM_OFFSET),
+        Some(&kind::ARM) => true,
+        _ => false,
     };
-    is_read && view.kind() == MessageType::RaftMessage && view.is_first() && view.is_last()
+
+    is_needed && view.kind() == MessageType::RaftMessage && view.is_first() && view.is_last()
 }
 
-/// Returns whether `packet` is a kind of message that a node may receive from the aggregator, which
-/// merges the followers' acknowledgements. The permitted kinds are its setup reply (Armed), its
-/// commit announcement (AggCommit), and an Append relayed from the leader.
+/// Returns whether a node may accept `packet` from the aggregator: an Armed, an AggCommit or a
+/// relayed Append.
 ///
-/// An Append must carry the header extension *digest*, a keyed hash that only nodes can compute,
-/// and no other extension. Client requests are identified by keyed hashes too. If a session
-/// extension were allowed, such a hash could be passed off as the digest of an Append.
+/// An Append must carry the *digest* extension, which only nodes can compute, and no other. Request
+/// identities are keyed hashes too, so allowing a session extension would let one be passed off as
+/// an Append's digest.
 pub fn may_come_from_aggregator(packet: &[u8]) -> bool {
-    whole_message(packet).is_some_and(|(extensions, body)| match body.get(1) {
+    let Some((extensions, body)) = whole_message(packet) else {
+        return false;
+    };
+
+    match body.get(1) {
         Some(&kind::APPEND) => {
-            extensions.digest.is_some()
-                && Extensions {
-                    digest: None,
-                    ..extensions
-                } == Extensions::default()
+            let others = Extensions {
+                digest: None,
+                ..extensions
+            };
+            extensions.digest.is_some() && others == Extensions::default()
         }
-        other => matches!(other, Some(&(kind::ARMED | kind::AGG_COMMIT))),
-    })
+        Some(&(kind::ARMED | kind::AGG_COMMIT)) => true,
+        _ => false,
+    }
 }
 
-/// Returns the header extensions and the body of the internal message in a datagram. `None` if the
-/// message has several packets or the datagram is malformed.
+/// Returns the extensions and body of `packet` if it's a valid single-packet internal message.
 pub(crate) fn whole_message(packet: &[u8]) -> Option<(Extensions, &[u8])> {
     let view = Packet::new_checked(packet).ok()?;
     let header = Header::parse(&view).ok()?;
-    let is_whole = header.kind == MessageType::RaftMessage && header.first && header.last;
-    is_whole.then(|| {
-        (
-            header.extensions,
-            &packet[packet.len() - view.payload().len()..],
-        )
-    })
+    if header.kind != MessageType::RaftMessage || !header.first || !header.last {
+        return None;
+    }
+
+    let body = &packet[packet.len() - view.payload().len()..];
+    Some((header.extensions, body))
 }

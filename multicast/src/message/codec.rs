@@ -1,28 +1,28 @@
-//! Reader and writer for the fixed layouts.
+//! Big-endian field encoding.
 
 use super::NUMBER_MAX;
 
-/// Reason why bytes are not a valid internal message.
+/// Why an internal message is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MessageError {
-    /// The message ends inside a field.
+    /// The message is cut short.
     #[error("the message ends inside a field")]
     Truncated,
     /// Bytes follow the end of the message.
     #[error("{0} bytes follow the end of the message")]
     TrailingBytes(usize),
-    /// The sender uses another version of the wire format of internal messages than this program.
+    /// The sender uses a different wire version.
     #[error(
         "the sender uses version {theirs} of the internal messages, this node uses {ours}; \
          upgrade the older one"
     )]
     Version {
-        /// Version of the message.
+        /// The message's version.
         theirs: u8,
-        /// Version of the internal message format that this program uses.
+        /// This build's version.
         ours: u8,
     },
-    /// The kind of the message is unknown.
+    /// The message kind is unknown.
     #[error("unknown message kind {0}")]
     UnknownKind(u8),
     /// A field has an invalid value.
@@ -30,17 +30,16 @@ pub enum MessageError {
     BadValue(&'static str),
 }
 
-/// Writer of consecutive fields.
+/// Encodes consecutive fields.
 #[derive(Debug)]
 pub struct Writer(Vec<u8>);
 
 impl Writer {
-    /// Creates a writer whose buffer starts with `room` zero bytes, and has capacity for `len` more
-    /// bytes.
+    /// Creates a writer with `headroom` leading zero bytes and capacity for `len` more.
     #[inline]
-    pub fn behind(room: usize, len: usize) -> Self {
-        let mut bytes = Vec::with_capacity(room + len);
-        bytes.resize(room, 0);
+    pub fn behind(headroom: usize, len: usize) -> Self {
+        let mut bytes = Vec::with_capacity(headroom + len);
+        bytes.resize(headroom, 0);
         Self(bytes)
     }
 
@@ -87,43 +86,43 @@ impl Writer {
     }
 }
 
-/// Reader of consecutive fields. It never reads beyond the end.
+/// Decodes consecutive fields, with bounds checks.
 #[derive(Debug)]
 pub struct Reader<'a> {
     bytes: &'a [u8],
-    at: usize,
+    position: usize,
 }
 
 impl<'a> Reader<'a> {
     /// Creates a reader at the start of `bytes`.
     #[inline]
     pub fn new(bytes: &'a [u8]) -> Self {
-        Self { bytes, at: 0 }
+        Self { bytes, position: 0 }
     }
 
-    /// Returns the number of bytes that were not read yet.
+    /// Returns the number of unread bytes.
     #[inline]
     pub fn remaining(&self) -> usize {
-        self.bytes.len() - self.at
+        self.bytes.len() - self.position
     }
 
     /// Reads the next `len` bytes.
     ///
     /// # Errors
-    /// [`MessageError::Truncated`] if fewer bytes are left. This applies to all methods below.
+    /// [`MessageError::Truncated`] if fewer are left.
     #[inline]
     pub fn slice(&mut self, len: usize) -> Result<&'a [u8], MessageError> {
-        let slice = self.bytes[self.at..]
+        let slice = self.bytes[self.position..]
             .get(..len)
             .ok_or(MessageError::Truncated)?;
-        self.at += len;
+        self.position += len;
         Ok(slice)
     }
 
     /// Reads the next `N` bytes.
     ///
     /// # Errors
-    /// See [`slice`](Self::slice).
+    /// If truncated.
     #[inline]
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], MessageError> {
         let slice = self.slice(N)?;
@@ -133,16 +132,16 @@ impl<'a> Reader<'a> {
     /// Reads one byte.
     ///
     /// # Errors
-    /// See [`slice`](Self::slice).
+    /// If truncated.
     #[inline]
     pub fn u8(&mut self) -> Result<u8, MessageError> {
         Ok(self.array::<1>()?[0])
     }
 
-    /// Reads a flag: one byte with the value 0 or 1.
+    /// Reads a one-byte flag.
     ///
     /// # Errors
-    /// [`MessageError::BadValue`] for other values. See also [`slice`](Self::slice).
+    /// If truncated, or neither 0 nor 1.
     #[inline]
     pub fn bool(&mut self) -> Result<bool, MessageError> {
         match self.u8()? {
@@ -155,7 +154,7 @@ impl<'a> Reader<'a> {
     /// Reads two bytes.
     ///
     /// # Errors
-    /// See [`slice`](Self::slice).
+    /// If truncated.
     #[inline]
     pub fn u16(&mut self) -> Result<u16, MessageError> {
         Ok(u16::from_be_bytes(self.array()?))
@@ -164,7 +163,7 @@ impl<'a> Reader<'a> {
     /// Reads four bytes.
     ///
     /// # Errors
-    /// See [`slice`](Self::slice).
+    /// If truncated.
     #[inline]
     pub fn u32(&mut self) -> Result<u32, MessageError> {
         Ok(u32::from_be_bytes(self.array()?))
@@ -173,7 +172,7 @@ impl<'a> Reader<'a> {
     /// Reads eight bytes.
     ///
     /// # Errors
-    /// See [`slice`](Self::slice).
+    /// If truncated.
     #[inline]
     pub fn u64(&mut self) -> Result<u64, MessageError> {
         Ok(u64::from_be_bytes(self.array()?))
@@ -182,46 +181,44 @@ impl<'a> Reader<'a> {
     /// Reads sixteen bytes.
     ///
     /// # Errors
-    /// See [`slice`](Self::slice).
+    /// If truncated.
     #[inline]
     pub fn u128(&mut self) -> Result<u128, MessageError> {
         Ok(u128::from_be_bytes(self.array()?))
     }
 
-    /// Reads padding: a two-byte length, followed by that number of zero bytes. Returns the length.
+    /// Skips a two-byte length and that many zero bytes, and returns the length.
     ///
     /// # Errors
-    /// [`MessageError::BadValue`] if a padding byte is not zero. See also [`slice`](Self::slice).
+    /// If truncated, or a padding byte is nonzero.
     #[inline]
     pub fn padding(&mut self) -> Result<u16, MessageError> {
         let len = self.u16()?;
-        self.slice(len.into())?
-            .iter()
-            .all(|byte| *byte == 0)
-            .then_some(len)
-            .ok_or(MessageError::BadValue("padding"))
+        let padding = self.slice(len.into())?;
+        if padding.iter().any(|byte| *byte != 0) {
+            return Err(MessageError::BadValue("padding"));
+        }
+        Ok(len)
     }
 
-    /// Reads a term or an index, which must be less than [`NUMBER_MAX`].
+    /// Reads a term or index.
     ///
     /// # Errors
-    /// [`MessageError::BadValue`] for greater values. See also [`slice`](Self::slice).
+    /// If truncated, or not below [`NUMBER_MAX`].
     #[inline]
     pub fn number(&mut self) -> Result<u64, MessageError> {
         let number = self.u64()?;
-        if number < NUMBER_MAX {
-            Ok(number)
-        } else {
-            Err(MessageError::BadValue("term or index"))
+        if number >= NUMBER_MAX {
+            return Err(MessageError::BadValue("term or index"));
         }
+        Ok(number)
     }
 
-    /// Reads and validates the number of items in a list, so that a sender cannot cause a large
-    /// allocation.
+    /// Reads a list's length, validating it so that a sender can't force a large allocation.
     ///
     /// # Errors
-    /// `BadValue(name)` if the number exceeds `max`. `Truncated` if the rest of the message is too
-    /// short for that many items of `item_len_min` bytes.
+    /// `BadValue(name)` if it exceeds `max`, or `Truncated` if that many items of `item_len_min`
+    /// bytes can't follow.
     #[inline]
     pub fn count(
         &mut self,
@@ -242,7 +239,7 @@ impl<'a> Reader<'a> {
     /// Checks that no bytes are left.
     ///
     /// # Errors
-    /// [`MessageError::TrailingBytes`] if there are any.
+    /// [`MessageError::TrailingBytes`] otherwise.
     #[inline]
     pub fn end(&self) -> Result<(), MessageError> {
         match self.remaining() {

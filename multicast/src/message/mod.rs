@@ -1,12 +1,9 @@
-//! Messages between nodes, as far as the aggregator reads or writes them
-//! (docs/internals/protocol/messages.md, docs/internals/protocol/aggregator.md). They have fixed
-//! layouts in network byte order, with 64-bit terms and indexes. Crate `hovercraft-core` has the
-//! messages that only nodes read.
+//! The internal messages that the aggregator reads or writes. The rest are in `hovercraft-core`.
 //!
-//! Every message is one R2P2 message of type RAFT_MSG and starts with an [`Envelope`]. An
-//! aggregator receives [`Arm`], the head of an Append ([`AppendHead`]) and [`AppendAck`], and sends
-//! [`Armed`] and [`AggCommit`]. Parsing never panics, and never allocates more than the length of
-//! the message.
+//! Each is an R2P2 RAFT_MSG that starts with an [`Envelope`], and has a fixed layout in network
+//! byte order. The aggregator receives [`Arm`], [`AppendHead`] and [`AppendAck`], and sends
+//! [`Armed`] and [`AggCommit`]. Parsing never panics or allocates more than the message's length.
+//! See docs/internals/protocol/messages.md.
 
 mod acknowledgement;
 mod append;
@@ -23,65 +20,56 @@ pub use codec::{MessageError, Reader, Writer};
 
 use crate::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId, Term};
 
-/// Version of the layouts of all messages, also of those in `hovercraft-core`. Nodes refuse
-/// messages of other versions.
+/// The wire version of all internal messages, including those in `hovercraft-core`. Nodes reject
+/// other versions.
 ///
-/// A changed layout needs a new version, and a new [`Format`](crate::Format) in which nodes write
-/// it.
+/// Changing a layout requires a new version and a new [`Format`](crate::Format).
 pub const VERSION: u8 = 9;
 
-/// Length in bytes of the envelope, the header of every message between nodes.
+/// Encoded length of an [`Envelope`], in bytes.
 pub const ENVELOPE_LEN: usize = 48;
 
-/// Exclusive upper bound on terms and indexes in messages. Arithmetic on smaller numbers cannot
-/// overflow (docs/internals/protocol/raft-crate.md).
+/// Exclusive bound on terms and indexes, so that arithmetic on them can't overflow. See
+/// docs/internals/protocol/raft-crate.md.
 pub const NUMBER_MAX: u64 = 1 << 62;
 
-/// Numbers of the message kinds that the aggregator reads or writes.
+/// Message kind codes.
 pub mod kind {
-    /// Kind number of an [`Append`](super::AppendHead) message.
+    /// An [`Append`](super::AppendHead).
     pub const APPEND: u8 = 1;
-    /// Kind number of an [`AppendAck`](super::AppendAck) message.
+    /// An [`AppendAck`](super::AppendAck).
     pub const APPEND_ACK: u8 = 2;
-    /// Kind number of an [`Arm`](super::Arm) message, with which a leader activates the aggregator.
+    /// An [`Arm`](super::Arm).
     pub const ARM: u8 = 20;
-    /// Kind number of an [`Armed`](super::Armed) message, with which the aggregator confirms a
-    /// leader's request to use it.
+    /// An [`Armed`](super::Armed).
     pub const ARMED: u8 = 21;
-    /// Kind number of an [`AggCommit`](super::AggCommit) message, with which the aggregator
-    /// announces the commit index.
+    /// An [`AggCommit`](super::AggCommit).
     pub const AGG_COMMIT: u8 = 22;
 }
 
-/// Header of every internal message.
+/// The header of every internal message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Envelope {
-    /// Id of the replication group.
+    /// The sender's group.
     pub group: GroupId,
-    /// Sender. Node 0 with incarnation 0 means an aggregator, which is not a member.
+    /// The sender. An aggregator uses node 0, incarnation 0.
     pub from: MemberId,
-    /// Cluster of the sender, as far as it is known
-    /// (docs/internals/protocol/clusters.md#cluster-id).
+    /// The sender's cluster, as far as it knows.
     pub cluster: ClusterId,
-    /// Random number that the sender drew when it started without data; a durable node keeps it
-    /// across restarts. It distinguishes two processes with the same member id
-    /// (docs/internals/protocol/restart.md).
+    /// A random number generated when the sender started without data, and kept by durable nodes.
+    /// It distinguishes processes with the same member id.
     pub boot_id: u64,
-    /// Raft term of the sender. In a vote request and its reply, it is the term of the election.
-    /// The aggregator, a process that merges the followers' acknowledgements, sends [`Armed`] and
-    /// [`AggCommit`] with the term of the leader that set it up.
+    /// The sender's term. Vote requests and replies use the election's term, and an aggregator uses
+    /// its leader's.
     pub term: Term,
-    /// Number of the last batch of writes that the sender has stored on its disk; 0 if it stores
-    /// nothing.
+    /// Number of the last write batch that the sender stored on disk, or 0 if it stores nothing.
     pub stored: u64,
-    /// Random number that the sending process chose when it started. It changes with every restart,
-    /// unlike `boot_id`, which a node with a disk keeps across restarts.
+    /// A random number that, unlike `boot_id`, changes on every restart.
     pub process: u32,
 }
 
 impl Envelope {
-    /// Creates the envelope (common header) of a message between nodes. It states that the sender
-    /// does not know the cluster id, and has stored nothing on disk.
+    /// Creates an envelope for a sender with no known cluster and nothing on disk.
     pub const fn new(group: GroupId, from: MemberId, boot_id: u64, term: Term) -> Self {
         Self {
             group,
@@ -94,16 +82,14 @@ impl Envelope {
         }
     }
 
-    /// Starts encoding a message of type `kind` with this envelope as its header. Returns a writer
-    /// for the remaining fields.
+    /// Starts a message with this envelope, and returns a writer for the rest.
     pub fn emit(&self, kind: u8) -> Writer {
         let mut to = Writer::behind(0, 128);
         self.write(kind, &mut to);
         to
     }
 
-    /// Writes the header (envelope) with which every message between nodes begins. `kind` is the
-    /// message type.
+    /// Encodes the envelope for a message of the given `kind`.
     pub fn write(&self, kind: u8, to: &mut Writer) {
         to.u8(VERSION);
         to.u8(kind);
@@ -117,12 +103,11 @@ impl Envelope {
         to.u32(self.process);
     }
 
-    /// Parses the envelope, the header of every message between nodes. Returns it together with the
-    /// numeric code of the message type.
+    /// Parses an envelope and the message's kind.
     ///
     /// # Errors
-    /// [`MessageError`] if the bytes are not a valid envelope. For example, the sender's node id
-    /// must be from 1 to [`NodeId::MAX`], or 0 if the sender is an aggregator.
+    /// If it's malformed, including a node id outside `1..=`[`NodeId::MAX`], or other than 0 for an
+    /// aggregator.
     pub fn parse(from: &mut Reader<'_>) -> Result<(Self, u8), MessageError> {
         let version = from.u8()?;
         if version != VERSION {
@@ -131,59 +116,50 @@ impl Envelope {
                 ours: VERSION,
             });
         }
+
         let kind = from.u8()?;
         let node = NodeId(from.u16()?);
         let is_aggregator = matches!(kind, kind::ARMED | kind::AGG_COMMIT);
         if (node == NodeId::NONE) != is_aggregator || node.0 > NodeId::MAX {
             return Err(MessageError::BadValue("node id"));
         }
-        let from_member = MemberId::new(node, Incarnation(from.u32()?));
-        let cluster = ClusterId(from.u64()?);
-        let boot_id = from.u64()?;
-        let term = from.number()?;
-        let stored = from.u64()?;
-        let group = GroupId(from.u32()?);
-        let process = from.u32()?;
-        Ok((
-            Self {
-                group,
-                from: from_member,
-                cluster,
-                boot_id,
-                term,
-                stored,
-                process,
-            },
-            kind,
-        ))
+
+        let envelope = Self {
+            from: MemberId::new(node, Incarnation(from.u32()?)),
+            cluster: ClusterId(from.u64()?),
+            boot_id: from.u64()?,
+            term: from.number()?,
+            stored: from.u64()?,
+            group: GroupId(from.u32()?),
+            process: from.u32()?,
+        };
+        Ok((envelope, kind))
     }
 }
 
-/// A message between nodes, decoded only as far as the aggregator needs it. The aggregator is the
-/// process that merges the followers' acknowledgements.
+/// An internal message, decoded only as far as the aggregator needs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Seen {
-    /// A leader's Append, without its entries.
+    /// An Append, without its entries.
     Append(AppendHead),
-    /// A member's acknowledgement of the leader's Append or Heartbeat.
+    /// An acknowledgement of an Append or Heartbeat.
     AppendAck(AppendAck),
-    /// A leader's request to set up (arm) the aggregator, so that it merges the followers'
-    /// acknowledgements in this term.
+    /// A request to arm the aggregator.
     Arm(Arm),
-    /// Any other message between nodes.
+    /// Any other message.
     Other,
 }
 
 impl Seen {
-    /// Parses the part of a message that an aggregator needs.
+    /// Parses the envelope and the relevant part of a message.
     ///
     /// # Errors
-    /// [`MessageError`] if this part is malformed.
+    /// If either is malformed.
     pub fn parse(bytes: &[u8]) -> Result<(Envelope, Self), MessageError> {
         let mut from = Reader::new(bytes);
         let (envelope, kind) = Envelope::parse(&mut from)?;
         let seen = match kind {
-            // The entries follow. An aggregator does not need them.
+            // Leave the entries unread.
             kind::APPEND => Self::Append(AppendHead::parse(&mut from)?),
             kind::APPEND_ACK => {
                 let ack = AppendAck::parse(&mut from)?;
@@ -197,6 +173,7 @@ impl Seen {
             }
             _ => Self::Other,
         };
+
         if envelope.term == 0 && seen != Self::Other {
             return Err(MessageError::BadValue("term"));
         }

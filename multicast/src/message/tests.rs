@@ -84,6 +84,7 @@ fn member_count_at_the_limit_and_one_past_it() {
         };
         let bytes = emit(kind::ARM, |to| arm.emit(to));
         assert_eq!(Seen::parse(&bytes).is_ok(), good, "{count}");
+
         let members = (1..=count as u16)
             .map(|node| Figures {
                 id: member(node),
@@ -138,6 +139,7 @@ fn index_0_and_arm_id_0_are_invalid() {
         Seen::parse(&bytes),
         Err(MessageError::BadValue("first index of the term"))
     );
+
     let mut to = Writer::behind(0, 0);
     Armed { request: 1, arm: 0 }.emit(&mut to);
     assert_eq!(
@@ -154,7 +156,10 @@ proptest! {
     }
 
     #[test]
-    fn parse_inverts_emit_for_messages_of_the_aggregator(request in any::<u64>(), commit in any_commit()) {
+    fn parse_inverts_emit_for_messages_of_the_aggregator(
+        request in any::<u64>(),
+        commit in any_commit(),
+    ) {
         let mut to = Writer::behind(0, 0);
         let armed = Armed { request, arm: commit.arm };
         armed.emit(&mut to);
@@ -174,7 +179,12 @@ proptest! {
     }
 
     #[test]
-    fn parsing_damaged_messages_does_not_panic(seen in any_seen(), at in any::<prop::sample::Index>(), value in any::<u8>(), cut in any::<prop::sample::Index>()) {
+    fn parsing_damaged_messages_does_not_panic(
+        seen in any_seen(),
+        at in any::<prop::sample::Index>(),
+        value in any::<u8>(),
+        cut in any::<prop::sample::Index>(),
+    ) {
         let mut bytes = emit_seen(&envelope(), &seen);
         let len = bytes.len();
         bytes[at.index(len)] = value;
@@ -228,7 +238,7 @@ fn emit_seen(envelope: &Envelope, seen: &Seen) -> Vec<u8> {
             arm.emit(&mut to);
             to.finish()
         }
-        // The kind of a heartbeat.
+        // A heartbeat.
         Seen::Other => envelope.emit(3).finish(),
     }
 }
@@ -296,6 +306,7 @@ fn any_seen() -> impl Strategy<Value = Seen> {
                 count,
             })
         });
+
     let reject = (number(), number(), number()).prop_map(|(index, hint, hint_term)| Reject {
         index,
         hint,
@@ -339,6 +350,7 @@ fn any_seen() -> impl Strategy<Value = Seen> {
                 reject,
             })
         });
+
     let members = prop::collection::btree_map(
         1..=NodeId::MAX,
         (

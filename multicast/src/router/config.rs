@@ -1,5 +1,3 @@
-//! Configuration of the router.
-
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -11,15 +9,15 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Choice {
-    /// Join the bounded shortest queue: each worker has at most [`RouterConfig::bound`] requests,
-    /// and the others wait in the router.
+    /// Join the bounded shortest queue: each worker gets at most [`RouterConfig::bound`] requests,
+    /// and the rest wait in the router.
     #[default]
     Jbsq,
-    /// Forwards each request immediately to the worker with the fewest unanswered requests.
+    /// Forward immediately to the worker with the fewest requests in flight.
     ShortestQueue,
-    /// Forwards each request immediately, to the servers behind the router in turn.
+    /// Forward immediately to each worker in turn.
     RoundRobin,
-    /// Forwards each request immediately to a random one of the servers behind the router.
+    /// Forward immediately to a random worker.
     Random,
 }
 
@@ -28,42 +26,35 @@ pub enum Choice {
 pub struct RouterConfig {
     /// How the router chooses a worker.
     pub choice: Choice,
-    /// Limit on the unanswered requests of a worker with [`Choice::Jbsq`]. 1 gives the shortest
-    /// waiting times. With more, a worker need not wait on the network for its next request.
+    /// Maximum requests in flight per worker under [`Choice::Jbsq`]. 1 minimizes queueing, while
+    /// more hides the network round trip.
     pub bound: usize,
     /// Addresses that may register as workers. `None` permits all.
     pub permitted: Option<BTreeSet<Address>>,
-    /// Addresses of plain R2P2 servers, which cannot register with the router. If the list is not
-    /// empty, the router forwards requests only to these servers, and never evicts them. They get
-    /// the clients' packets unchanged, with the client as the sender.
+    /// Plain R2P2 servers, which can't register. If there are any, they're the only workers and are
+    /// never evicted. They get packets unchanged, from the client's address.
     pub servers: Vec<Address>,
-    /// Limit on the number of workers, the servers over which the router distributes requests.
+    /// Maximum number of workers.
     pub workers_max: usize,
-    /// Time without a packet after which a worker is evicted.
+    /// How long a worker may be silent before it's evicted.
     pub silence: Duration,
-    /// Time after which an unanswered request no longer counts as in flight, and its credit is
-    /// released; at least 1 ms.
+    /// How long an unanswered request holds its credit (at least 1 ms).
     pub credit_deadline: Duration,
-    /// Maximum total number of unanswered requests at all workers (the servers behind the router).
+    /// Maximum requests in flight across all workers.
     pub in_flight_max: usize,
-    /// Maximum number of requests that wait in the router until a backend server (worker) has room.
-    /// Further requests are refused.
+    /// Maximum requests waiting for a worker. Any more are refused.
     pub waiting_max: usize,
-    /// Maximum total size in bytes of the request packets that wait in the router for a free
-    /// server.
+    /// Maximum total size of waiting requests, in bytes.
     pub waiting_bytes_max: usize,
-    /// Time after which a waiting request is refused.
+    /// How long a request may wait before it's refused.
     pub waiting_age_max: Duration,
-    /// Size of the window for detecting duplicate FEEDBACK items, as a number of items per backend
-    /// server. With each item, a server tells the router that it has answered a request.
+    /// How many recent FEEDBACK items per worker are checked for duplicates.
     pub feedback_window: u64,
 }
 
 impl Default for RouterConfig {
-    /// Returns the defaults. The policy is JBSQ(2): join the shortest queue, with at most 2
-    /// requests per server. Up to 64 servers may register, and each is evicted after 1 s of
-    /// silence. Up to 65536 requests may be unanswered, each for 1 s. Up to 16384 requests of 64
-    /// MiB in total may wait, each for 100 ms.
+    /// JBSQ(2) over up to 64 workers, evicted after 1 s of silence. 65,536 requests may be in
+    /// flight for 1 s, and 16,384 (64 MiB) may wait for 100 ms.
     fn default() -> Self {
         Self {
             choice: Choice::Jbsq,

@@ -1,43 +1,35 @@
-//! The router distributes requests with policy *load-balanced* over servers that are not replicated
-//! (docs/internals/protocol/flow-control.md).
+//! Balances requests with the *load-balanced* policy over unreplicated servers, called workers.
 //!
-//! Clients send their requests to a [`Router`], which performs no I/O. It forwards each request to
-//! one worker, with the client's address in the extension *forwarded*. The worker answers the
-//! client directly, and reports the reply to the router by FEEDBACK. All packets of a request go to
-//! the same worker. The router does not read request bodies.
+//! The [`Router`] forwards all packets of a request to one worker, without reading the body, and
+//! puts the client's address in the *forwarded* extension. The worker replies to the client
+//! directly and notifies the router by FEEDBACK. See docs/internals/protocol/flow-control.md.
 //!
-//! # Choice of the worker
+//! # Choosing a worker
 //!
-//! With [`Choice::Jbsq`] each worker has at most `bound` unanswered requests, and the worker with
-//! the fewest gets the next one. While all workers have `bound` requests, further ones wait in a
-//! single queue *in the router* and go to the first worker that becomes free. So with a `bound` of
-//! 1, no request waits behind a long one while another worker is idle.
-//!
-//! The other choices forward every request immediately: to the worker with the fewest unanswered
-//! requests ([`Choice::ShortestQueue`]), in turn, or at random.
+//! With [`Choice::Jbsq`], each request goes to the least loaded worker, up to `bound` per worker.
+//! The rest wait in a single queue *in the router* for the first worker to free up. With a `bound`
+//! of 1, a request therefore never waits behind a slow one while another worker is idle. The other
+//! choices never wait for a worker.
 //!
 //! # Workers
 //!
-//! A worker registers with a FEEDBACK that has the flag *registers*, from a permitted address. It
-//! is evicted if it sends no FEEDBACK for `silence`. A worker that restarts has another epoch and
-//! no unanswered requests.
+//! A worker registers from a permitted address by sending FEEDBACK with the *registers* flag, and
+//! is evicted after `silence` without any. After a restart it has a new epoch and no requests in
+//! flight.
 //!
-//! Plain R2P2 servers ([`RouterConfig::servers`]) support neither registrations nor the extension
-//! *forwarded*. The configuration lists them, and they get requests unchanged, with the client as
-//! the sender, which needs a raw socket. Such a server would take extensions for a part of the
-//! body, so requests with extensions are refused.
+//! Plain R2P2 servers ([`RouterConfig::servers`]) can't register, and would mistake extensions for
+//! part of the body. Their requests are forwarded unchanged from the client's address, which needs
+//! a raw socket, and requests with extensions are refused.
 //!
 //! # Credits
 //!
-//! Each request holds one credit ([`crate::credit`]). It returns with FEEDBACK of the request's
-//! worker, or at the deadline. With `Jbsq`, a worker that never answers therefore gets at most
-//! `bound` requests per deadline.
+//! Each request holds a [credit](crate::credit) until its worker reports it or the deadline passes.
+//! Under `Jbsq`, an unresponsive worker therefore gets at most `bound` requests per deadline.
 //!
 //! # Contract
 //!
-//! *Mutate, then drain.* After `handle_packet` and `handle_timeout` call [`Router::poll_transmit`]
-//! until it returns `None`. Call `handle_timeout` at the time that [`Router::next_timeout`]
-//! returns.
+//! *Mutate, then drain.* After `handle_packet` or `handle_timeout`, call [`Router::poll_transmit`]
+//! until it returns `None`, and set a timer for [`Router::next_timeout`].
 
 mod config;
 mod counters;
@@ -61,11 +53,10 @@ use crate::{Output, Role, To};
 pub use config::{Choice, RouterConfig};
 pub use counters::{RouterCounters, RouterGauges, WorkerGauges};
 
-use waiting::{Full, Waiting};
-use workers::{WorkerRef, Workers};
+use waiting::{PushError, Waiting};
+use workers::{Registration, WorkerRef, Workers};
 
-/// The router's state machine, without I/O. It load-balances requests across unreplicated servers,
-/// called workers. See the module documentation.
+/// The router's sans-I/O state machine. See the [module documentation](self).
 #[derive(Debug)]
 pub struct Router {
     config: RouterConfig,
@@ -80,24 +71,24 @@ pub struct Router {
 /// A packet to send.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Transmit {
-    /// Source address with which the packet must be sent; `None` for the router's own address.
+    /// The source address to use instead of the router's own.
     pub from: Option<Address>,
-    /// Destination.
+    /// The destination.
     pub to: Address,
-    /// The complete UDP payload.
+    /// The UDP payload.
     pub packet: Bytes,
 }
 
 impl Router {
-    /// Creates a router that initially distributes requests over the servers listed in `config`.
-    /// `seed` seeds its random choices and its hashing of addresses.
+    /// Creates a router. `seed` drives its random choices and hashes.
     pub fn new(mut config: RouterConfig, seed: u64) -> Self {
         config.credit_deadline = config.credit_deadline.max(Duration::from_millis(1));
+
         let mut workers = Workers::new(config.choice, config.bound, config.workers_max, seed);
-        config
-            .servers
-            .iter()
-            .for_each(|server| workers.add_server(*server));
+        for server in &config.servers {
+            workers.add_server(*server);
+        }
+
         Self {
             workers,
             credits: Credits::new(config.credit_deadline, config.in_flight_max, seed)
@@ -115,17 +106,20 @@ impl Router {
         }
     }
 
-    /// Returns when to call [`handle_timeout`](Role::handle_timeout), or `None` if no timeout is
-    /// needed.
+    /// Returns when to next call [`handle_timeout`](Role::handle_timeout).
     pub fn next_timeout(&self) -> Option<Instant> {
-        let silent = self.workers.next_silent(self.config.silence);
-        [self.credits.next_expiry(), silent, self.waiting.next_old()]
-            .into_iter()
-            .flatten()
-            .min()
+        let eviction = self.workers.next_eviction(self.config.silence);
+        [
+            self.credits.next_expiry(),
+            eviction,
+            self.waiting.next_expiry(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
-    /// Returns the oldest packet to send.
+    /// Returns the next packet to send.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
         self.transmits.pop_front()
     }
@@ -135,33 +129,30 @@ impl Router {
         &self.counters
     }
 
-    /// Returns the counters of the router's flow-control credits. Each forwarded request holds one
-    /// credit until it is reported as answered or times out.
+    /// Returns the credit counters.
     pub const fn credits_counters(&self) -> &CreditsCounters {
         self.credits.counters()
     }
 
-    /// Returns the number of forwarded requests without a reply.
+    /// Returns the number of requests in flight.
     pub fn in_flight(&self) -> usize {
-        self.credits.out()
+        self.credits.in_use()
     }
 
-    /// Returns the number of requests that wait in the router until it can forward them to a worker
-    /// (a server behind the router).
+    /// Returns the number of requests waiting for a worker.
     pub fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Returns the address of each backend server (worker), and the number of requests that were
-    /// forwarded to it and are unanswered.
+    /// Returns each worker's address and number of requests in flight.
     pub fn workers(&self) -> impl Iterator<Item = (Address, usize)> {
         self.workers.iter()
     }
 
-    /// Checks the invariants of the router, for tests and simulations.
+    /// Checks internal invariants, for tests and simulations.
     ///
     /// # Errors
-    /// A description of the first invariant that does not hold, which is a bug in the router.
+    /// Describes the first violation, which is a bug.
     pub fn check(&self) -> Result<(), String> {
         let timeout = self.next_timeout().unwrap_or(Instant::FAR_FUTURE);
         for (rpc, held) in self.credits.iter() {
@@ -172,9 +163,10 @@ impl Router {
             let is_at_worker = self.workers.address(held.owner).is_some();
             invariant!(
                 !is_at_worker || !self.waiting.contains(rpc),
-                "{rpc:?} waits, although a worker has it"
+                "{rpc:?} is both queued and at a worker"
             );
         }
+
         let credits_of = |worker| {
             self.credits
                 .iter()
@@ -190,13 +182,16 @@ impl Router {
 impl Role for Router {
     const NAME: &'static str = "router";
 
-    /// Processes a UDP payload from `from`. No input causes a panic.
     fn handle_packet(&mut self, now: Instant, from: Address, bytes: &[u8]) {
         self.counters.packets_received += 1;
         let packet = match Packet::new_checked(bytes) {
             Ok(packet) => packet,
-            Err(error) => return self.reject(error.into()),
+            Err(error) => {
+                self.reject(error.into());
+                return;
+            }
         };
+
         match packet.kind() {
             MessageType::Request => match Header::parse(&packet) {
                 Ok(header) => self.handle_request(now, from, &packet, &header),
@@ -213,53 +208,51 @@ impl Role for Router {
         }
     }
 
-    /// Stops counting requests as in flight if they are unanswered at their deadline. Also evicts
-    /// workers (servers behind the router) that have gone silent, and refuses requests that have
-    /// waited too long.
+    /// Reclaims overdue credits, evicts silent workers and refuses requests that have waited too
+    /// long.
     fn handle_timeout(&mut self, now: Instant) {
         while let Some((_, Held { owner, .. })) = self.credits.pop_expired(now) {
-            self.workers.relieve(owner);
+            self.workers.finish_request(owner);
         }
-        for gone in self.workers.pop_silent(now, self.config.silence) {
-            tracing::info!(worker = %gone, "worker evicted: it did not register again in time");
+
+        for address in self.workers.evict_silent(now, self.config.silence) {
+            tracing::info!(worker = %address, "worker evicted: it did not register again in time");
             self.counters.workers_evicted += 1;
-            self.credits.forget_sender(gone);
+            self.credits.forget_sender(address);
         }
-        self.send_waiting(now);
-        while let Some((rpc, extensions)) = self.waiting.pop_old(now) {
+
+        self.dispatch_waiting(now);
+        while let Some((rpc, extensions)) = self.waiting.pop_expired(now) {
             self.counters.requests_refused_waited_too_long += 1;
             self.refuse(rpc, &extensions);
         }
+
         verify!(
             self.next_timeout().is_none_or(|at| at > now),
-            "a timeout handles all that is due"
+            "no deadline is overdue after a timeout"
         );
     }
 
     fn poll_output(&mut self, _: Instant) -> Output {
-        match self.poll_transmit() {
-            Some(Transmit {
-                from: Some(from),
-                to,
-                packet,
-            }) => Output::SendAs { from, to, packet },
-            Some(Transmit {
-                from: None,
-                to,
-                packet,
-            }) => Output::Send {
+        let Some(Transmit { from, to, packet }) = self.poll_transmit() else {
+            return Output::Timeout(self.next_timeout().unwrap_or(Instant::FAR_FUTURE));
+        };
+
+        match from {
+            Some(from) => Output::SendAs { from, to, packet },
+            None => Output::Send {
                 to: To::One(to),
                 packet,
             },
-            None => Output::Timeout(self.next_timeout().unwrap_or(Instant::FAR_FUTURE)),
         }
     }
 
     fn counters(&self) -> Vec<(String, u64)> {
-        let all = Self::counters(self)
+        self.counters
             .iter()
-            .chain(self.credits_counters().iter());
-        all.map(|(name, value)| (name.to_owned(), value)).collect()
+            .chain(self.credits_counters().iter())
+            .map(|(name, value)| (name.to_owned(), value))
+            .collect()
     }
 
     fn gauges(&self) -> Vec<(String, u64)> {
@@ -272,6 +265,7 @@ impl Role for Router {
             .iter()
             .map(|(name, value)| (name.to_owned(), value))
             .collect();
+
         for (address, unanswered) in self.workers() {
             let worker = WorkerGauges {
                 worker_in_flight_requests: unanswered as u64,
@@ -286,7 +280,7 @@ impl Role for Router {
     }
 }
 
-/// The forwarding and queueing of client requests.
+/// Forwarding and queueing.
 impl Router {
     fn handle_request(
         &mut self,
@@ -303,46 +297,55 @@ impl Router {
             self.counters.packets_refused_unusable_source += 1;
             return;
         }
+
         let rpc = RpcId {
             client: from,
             rid: header.rid,
         };
-        let is_plain = packet.header_len() == HEADER_LEN;
-        let bytes = match self.config.servers.is_empty() {
-            true => self.forwarder.forward(packet, header, from),
-            false => is_plain.then(|| Bytes::copy_from_slice(packet.bytes())),
+        let bytes = if !self.has_plain_servers() {
+            self.forwarder.forward(packet, header, from)
+        } else if packet.header_len() == HEADER_LEN {
+            Some(Bytes::copy_from_slice(packet.bytes()))
+        } else {
+            None
         };
         let Some(bytes) = bytes else {
             self.counters.packets_refused_not_forwardable += 1;
-            if !self.config.servers.is_empty() {
+            if self.has_plain_servers() {
                 self.refuse(rpc, &header.extensions);
             }
             return;
         };
-        if let Some(worker) = self
-            .credits
-            .get(&rpc)
-            .and_then(|held| self.workers.address(held.owner))
+
+        // Further packets and duplicates follow the request to its worker.
+        if let Some(held) = self.credits.get(&rpc)
+            && let Some(worker) = self.workers.address(held.owner)
             && !mutated!(RouterTearsRequests)
         {
-            // This is another packet or a copy of a request that a worker has.
             self.counters.packets_of_known_requests += 1;
             guard!("router-request-at-worker");
-            self.pass_on(rpc, worker, bytes);
+            self.forward(rpc, worker, bytes);
             return;
         }
+
+        self.dispatch_or_queue(now, rpc, header, bytes);
+    }
+
+    fn dispatch_or_queue(&mut self, now: Instant, rpc: RpcId, header: &Header, packet: Bytes) {
         let is_new = !self.waiting.contains(&rpc);
-        self.counters.requests_received += u64::from(is_new);
-        if is_new && self.waiting.is_empty() && self.send(now, rpc, std::slice::from_ref(&bytes)) {
-            return;
+        if is_new {
+            self.counters.requests_received += 1;
+            if self.waiting.is_empty() && self.dispatch(now, rpc, std::slice::from_ref(&packet)) {
+                return;
+            }
         }
-        match self
-            .waiting
-            .push(now, rpc, if header.first { 0 } else { header.order }, bytes)
-        {
-            Ok(()) => self.counters.requests_waited += u64::from(is_new),
-            Err(Full::Copy) => self.counters.packets_of_known_requests += 1,
-            Err(Full::Requests | Full::Bytes) => {
+
+        let order = if header.first { 0 } else { header.order };
+        match self.waiting.push(now, rpc, order, packet) {
+            Ok(()) if is_new => self.counters.requests_waited += 1,
+            Ok(()) => {}
+            Err(PushError::Duplicate) => self.counters.packets_of_known_requests += 1,
+            Err(PushError::TooManyRequests | PushError::TooManyBytes) => {
                 self.counters.requests_refused_full += 1;
                 self.waiting.remove(&rpc);
                 self.refuse(rpc, &header.extensions);
@@ -350,13 +353,14 @@ impl Router {
         }
     }
 
-    /// Sends a request to one of the router's backend servers (workers). Returns `false` if no
-    /// worker is available, or if too many requests are in flight in total.
-    fn send(&mut self, now: Instant, rpc: RpcId, packets: &[Bytes]) -> bool {
-        let Some((worker, address)) = self.workers.choose() else {
+    /// Sends a request to a worker, or returns `false` if no worker or credit is available.
+    fn dispatch(&mut self, now: Instant, rpc: RpcId, packets: &[Bytes]) -> bool {
+        let Some(worker) = self.workers.choose() else {
             return false;
         };
-        // If the request holds a credit already, it was for a worker that is gone.
+        let address = worker.address;
+
+        // Any credit that this replaces was for a worker that's gone.
         if !self.credits.charge(now, rpc, worker) {
             self.counters.credits_exhausted += 1;
             return false;
@@ -367,35 +371,43 @@ impl Router {
                     .workers()
                     .map(|(at, unanswered)| (unanswered, at != address))
                     .min()
-                    .is_some_and(|least| !least.1),
+                    .is_some_and(|(_, is_other)| !is_other),
             "the chosen worker has the fewest unanswered requests"
         );
-        self.workers.burden(worker);
+
+        self.workers.add_request(worker);
         for packet in packets {
-            self.pass_on(rpc, address, packet.clone());
+            self.forward(rpc, address, packet.clone());
         }
         true
     }
 
-    fn pass_on(&mut self, rpc: RpcId, to: Address, packet: Bytes) {
-        let from = (!self.config.servers.is_empty()).then_some(rpc.client);
+    fn forward(&mut self, rpc: RpcId, to: Address, packet: Bytes) {
+        let from = if self.has_plain_servers() {
+            Some(rpc.client)
+        } else {
+            None
+        };
         self.transmits.push_back(Transmit { from, to, packet });
     }
 
-    fn send_waiting(&mut self, now: Instant) {
+    fn has_plain_servers(&self) -> bool {
+        !self.config.servers.is_empty()
+    }
+
+    fn dispatch_waiting(&mut self, now: Instant) {
         while self.workers.any_free()
             && let Some((rpc, packets)) = self.waiting.first()
         {
             let packets = packets.to_vec();
-            if !self.send(now, rpc, &packets) {
+            if !self.dispatch(now, rpc, &packets) {
                 return;
             }
             self.waiting.remove(&rpc);
         }
     }
 
-    /// Refuses the request `rpc` by sending its client a DROP packet. The router has not forwarded
-    /// this copy of the request, so it was certainly not executed.
+    /// Sends a DROP. This copy of the request was never forwarded, so it certainly wasn't executed.
     fn refuse(&mut self, rpc: RpcId, request: &Extensions) {
         let packet = self.forwarder.write_drop(rpc.rid, request);
         self.transmits.push_back(Transmit {
@@ -406,55 +418,63 @@ impl Router {
     }
 }
 
-/// Handling of FEEDBACK packets, with which backend servers (workers) register and report the
-/// requests that they have answered.
+/// Worker registration and FEEDBACK.
 impl Router {
     fn handle_feedback(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>) {
         let answered = match Answered::of(packet) {
             Ok(answered) => answered,
-            Err(error) => return self.reject(error.into()),
+            Err(error) => {
+                self.reject(error.into());
+                return;
+            }
         };
-        let registration = answered.filter(|answered| answered.registers);
-        let is_replaced =
-            registration.is_some_and(|answered| !self.register(now, from, answered.epoch));
-        if is_replaced || !self.workers.heard(now, from) {
+
+        let is_replaced = match answered {
+            Some(answered) if answered.registers => !self.register(now, from, answered.epoch),
+            _ => false,
+        };
+        if is_replaced || !self.workers.mark_heard(now, from) {
             self.counters.feedback_ignored_unknown_sender += 1;
             return;
         }
-        let workers = &mut self.workers;
-        let mut returned = |_, held: Held<WorkerRef>| workers.relieve(held.owner);
-        let has_it = |owner: &WorkerRef| owner.address == from;
-        self.credits.feedback(from, packet, has_it, &mut returned);
-        if let Some(leaving) = answered.filter(|answered| answered.leaves)
-            && self.config.servers.is_empty()
-            && self.workers.remove(from, leaving.epoch)
+
+        let is_sender = |owner: &WorkerRef| owner.address == from;
+        let mut on_release = |_, held: Held<WorkerRef>| self.workers.finish_request(held.owner);
+        self.credits
+            .feedback(from, packet, is_sender, &mut on_release);
+
+        if let Some(answered) = answered
+            && answered.leaves
+            && !self.has_plain_servers()
+            && self.workers.remove(from, answered.epoch)
         {
             tracing::info!(worker = %from, "worker left");
             self.counters.workers_left += 1;
         }
-        self.send_waiting(now);
+
+        self.dispatch_waiting(now);
     }
 
-    /// Handles the registration of the worker at `from`. Returns `false` only if a later process at
-    /// that address has replaced the sender.
+    /// Returns `false` only if a newer process at `from` has replaced the sender.
     fn register(&mut self, now: Instant, from: Address, epoch: u64) -> bool {
         let permitted = self
             .config
             .permitted
             .as_ref()
             .is_none_or(|permitted| permitted.contains(&from));
-        if !permitted || !self.config.servers.is_empty() || from.port() == 0 {
+        if !permitted || self.has_plain_servers() || from.port() == 0 {
             self.counters.workers_refused_not_permitted += 1;
             return true;
         }
+
         match self.workers.register(now, from, epoch) {
-            workers::Registration::Known => {}
-            workers::Registration::Replaced => return false,
-            workers::Registration::New => {
+            Registration::Known => {}
+            Registration::Replaced => return false,
+            Registration::New => {
                 tracing::info!(worker = %from, "worker registered");
                 self.counters.workers_registered += 1;
             }
-            workers::Registration::Full => self.counters.workers_refused_full += 1,
+            Registration::Full => self.counters.workers_refused_full += 1,
         }
         true
     }

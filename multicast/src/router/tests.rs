@@ -1,4 +1,4 @@
-//! Distribution of requests to workers, and the queue of waiting requests.
+//! Tests of load balancing and queueing.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -87,7 +87,8 @@ fn requests_go_to_the_shortest_queue_or_wait() {
     assert_eq!(order, [worker(0), worker(1), worker(0), worker(1)]);
     assert!(send(&mut router, at(0), 1, 4).is_empty() && send(&mut router, at(0), 1, 5).is_empty());
     assert_eq!((router.in_flight(), router.waiting()), (4, 2));
-    // The first free worker gets the oldest waiting request.
+
+    // The oldest waiting request goes to the first worker to free up.
     assert_eq!(answer(&mut router, at(1), worker(1), 1, 3), [worker(1)]);
     assert_eq!(answer(&mut router, at(1), worker(1), 1, 4), [worker(1)]);
     assert_eq!(
@@ -127,6 +128,7 @@ fn plain_servers_get_unchanged_requests() {
         },
         1,
     );
+
     for (rid, server) in (1..).zip(&servers) {
         let request = request(rid, 5).remove(0);
         router.handle_packet(at(0), client(3), &request);
@@ -137,8 +139,8 @@ fn plain_servers_get_unchanged_requests() {
         };
         assert_eq!(router.poll_transmit(), Some(sent));
     }
-    // The next request waits for a free server. Servers are never evicted, and no other worker can
-    // register.
+
+    // The next request has to wait. Plain servers are never evicted, and nobody else can register.
     assert!(send(&mut router, at(1), 3, 3).is_empty());
     router.handle_packet(at(1), worker(7), &Outbox::new(1).registration(false));
     router.handle_packet(at(1), worker(1), &Outbox::new(1).registration(true));
@@ -148,8 +150,8 @@ fn plain_servers_get_unchanged_requests() {
         router.workers().map(|(at, _)| at).collect::<Vec<_>>(),
         servers
     );
-    // Requests with extensions are refused, because a plain server would take them for a part of
-    // the body.
+
+    // A plain server would mistake extensions for part of the body.
     drain(&mut router);
     router.handle_packet(at(60_000), client(3), &request(4, 2000)[0]);
     let refused = router.poll_transmit().unwrap();
@@ -189,6 +191,7 @@ fn other_choices_forward_immediately() {
         },
         3,
     );
+
     let mut shares: BTreeMap<Address, u32> = BTreeMap::new();
     for rid in 0..300 {
         let to = send(&mut shortest, at(0), 1, rid);
@@ -204,6 +207,7 @@ fn other_choices_forward_immediately() {
         shares.values().all(|share| (60..140).contains(share)),
         "{shares:?}"
     );
+
     answer(&mut shortest, at(0), worker(2), 1, 2);
     assert_eq!(send(&mut shortest, at(0), 2, 1), [worker(2)]);
 }
@@ -223,7 +227,8 @@ fn all_packets_of_a_request_go_to_the_same_worker() {
     router.handle_packet(at(0), client(1), &packets[0]);
     router.handle_packet(at(0), client(1), &packets[1]);
     assert_eq!(drain(&mut router), [worker(0); 2]);
-    // A request that waits, with one retransmitted packet.
+
+    // This request has to wait, and one of its packets is retransmitted.
     let waits = request(2, 4000);
     for packet in [&waits[0], &waits[1], &waits[0]] {
         router.handle_packet(at(0), client(1), packet);
@@ -245,12 +250,15 @@ fn waiting_requests_are_limited_in_number_and_age() {
         },
         1,
     );
-    (0..3).for_each(|rid| drop(send(&mut router, at(0), 1, rid)));
+    for rid in 0..3 {
+        send(&mut router, at(0), 1, rid);
+    }
     assert_eq!(
         (router.waiting(), send(&mut router, at(0), 1, 3)),
         (2, vec![client(1)])
     );
     assert_eq!(router.counters().requests_refused_full, 1);
+
     router.handle_timeout(at(99));
     assert!(drain(&mut router).is_empty());
     assert_eq!(router.next_timeout(), Some(at(100)));
@@ -270,15 +278,18 @@ fn waiting_bytes_at_the_limit_and_one_past_it() {
         ..RouterConfig::default()
     };
     let mut router = router(config, 1);
-    (0..3).for_each(|rid| drop(send(&mut router, at(0), 1, rid)));
+    for rid in 0..3 {
+        send(&mut router, at(0), 1, rid);
+    }
     assert_eq!(
         (router.waiting(), send(&mut router, at(0), 1, 3)),
         (2, vec![client(1)])
     );
+
     answer(&mut router, at(0), worker(0), 1, 0);
     assert!(
         send(&mut router, at(0), 1, 3).is_empty(),
-        "the queue has room again"
+        "the queue has space again"
     );
 }
 
@@ -305,16 +316,18 @@ fn workers_register_leave_and_are_evicted() {
         (1, 1)
     );
     assert_eq!(router.counters().workers_registered, 2);
+
     // One worker leaves.
     router.handle_packet(at(0), worker(0), &Outbox::new(0).registration(true));
     assert_eq!(send(&mut router, at(0), 1, 1), [worker(1)]);
-    // The other restarts without unanswered requests. Its old request is forwarded again when the
-    // client retransmits it.
+
+    // The other restarts, so the retransmitted request is dispatched again.
     router.handle_packet(at(500), worker(1), &Outbox::new(99).registration(false));
     assert_eq!(router.workers().collect::<Vec<_>>(), [(worker(1), 0)]);
     assert_eq!(send(&mut router, at(500), 1, 1), [worker(1)]);
     assert_eq!(router.workers().collect::<Vec<_>>(), [(worker(1), 1)]);
-    // Then it is silent.
+
+    // It then goes silent.
     router.handle_timeout(at(1499));
     assert_eq!(router.workers().count(), 1);
     router.handle_timeout(at(1500));
@@ -329,6 +342,7 @@ fn workers_register_leave_and_are_evicted() {
         "the sender is no longer a worker"
     );
     assert_eq!(router.counters().feedback_ignored_unknown_sender, 3);
+
     // A new worker gets the waiting request.
     router.handle_packet(at(1550), worker(3), &Outbox::new(1).registration(false));
     assert_eq!(drain(&mut router), [worker(3)]);
@@ -407,7 +421,6 @@ fn requests_in_flight_at_the_limit_and_one_past_it() {
     assert_eq!(answer(&mut router, at(0), worker(0), 1, 1).len(), 1);
 }
 
-/// One step of a random schedule.
 #[derive(Clone, Debug)]
 enum Step {
     Request {
@@ -415,7 +428,7 @@ enum Step {
         rid: u16,
         long: bool,
     },
-    /// A worker answers its oldest request, if any. Its FEEDBACK arrives this many times.
+    /// A worker answers its oldest request, if any, and the FEEDBACK arrives `times` times.
     Reply {
         worker: u8,
         times: u8,
@@ -447,16 +460,22 @@ fn any_step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(256, 32)))]
 
-    /// No worker ever has more unanswered requests than the bound, as far as the router knows.
-    /// Finally no request is in flight or waiting.
     #[test]
-    fn workers_never_exceed_the_bound_and_all_credits_return(steps in prop::collection::vec(any_step(), 0..300)) {
-        let config = RouterConfig { bound: 2, waiting_max: 10, in_flight_max: 5, ..RouterConfig::default() };
+    fn workers_never_exceed_the_bound_and_all_credits_return(
+        steps in prop::collection::vec(any_step(), 0..300),
+    ) {
+        let config = RouterConfig {
+            bound: 2,
+            waiting_max: 10,
+            in_flight_max: 5,
+            ..RouterConfig::default()
+        };
         let mut router = Router::new(config, 7);
         let mut outboxes: Vec<Outbox> = (0..3).map(Outbox::new).collect();
         let mut queues: Vec<Vec<(Address, u16)>> = vec![Vec::new(); 3];
         let mut now = at(0);
         let mut epoch = 10;
+
         for step in steps {
             match step {
                 Step::Request { client: number, rid, long } => {
@@ -482,10 +501,12 @@ proptest! {
                     queues[usize::from(worker)].clear();
                 }
                 Step::Leave { worker: number } => {
-                    router.handle_packet(now, worker(number), &outboxes[usize::from(number)].registration(true));
+                    let packet = outboxes[usize::from(number)].registration(true);
+                    router.handle_packet(now, worker(number), &packet);
                 }
                 Step::Register { worker: number } => {
-                    router.handle_packet(now, worker(number), &outboxes[usize::from(number)].registration(false));
+                    let packet = outboxes[usize::from(number)].registration(false);
+                    router.handle_packet(now, worker(number), &packet);
                 }
                 Step::Pass(ms) => {
                     now += Duration::from_millis(ms);
@@ -495,7 +516,9 @@ proptest! {
             while let Some(Transmit { to, packet, .. }) = router.poll_transmit() {
                 let header = Header::parse(&Packet::new_checked(&packet[..]).unwrap()).unwrap();
                 if let (true, Some(forwarded)) = (header.first, header.extensions.forwarded) {
-                    let index = (0..3).find(|number| worker(*number) == to).expect("the destination is a worker");
+                    let index = (0..3)
+                        .find(|number| worker(*number) == to)
+                        .expect("the destination is a worker");
                     queues[usize::from(index)].push((forwarded.client, header.rid));
                 }
             }
@@ -504,11 +527,14 @@ proptest! {
             prop_assert!(unanswered <= router.in_flight() && router.in_flight() <= 5);
             prop_assert!(router.waiting() <= 10);
         }
-        // Without further packets, the deadline, the eviction and the age limit remove all state.
+
+        // Left alone, the router's timers clear all state.
         for ms in [1000, 1100, 2200] {
             router.handle_timeout(now + Duration::from_millis(ms));
         }
-        prop_assert_eq!((router.in_flight(), router.waiting(), router.workers().count()), (0, 0, 0));
+        prop_assert_eq!(router.in_flight(), 0);
+        prop_assert_eq!(router.waiting(), 0);
+        prop_assert_eq!(router.workers().count(), 0);
         prop_assert_eq!(router.next_timeout(), None);
     }
 }

@@ -1,5 +1,3 @@
-//! Queue of requests that wait for a worker.
-
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,8 +6,7 @@ use r2p2::wire::{Extensions, Header, Packet};
 
 use crate::credit::{ExpiringMap, RpcId};
 
-/// The requests that wait in the router for a free server, oldest first, each with the packets
-/// received so far. Their number, total size and age are limited.
+/// A FIFO of requests waiting for a worker, bounded by count, size and age.
 #[derive(Debug)]
 pub(super) struct Waiting {
     requests: ExpiringMap<RpcId, Request>,
@@ -19,20 +16,16 @@ pub(super) struct Waiting {
 
 #[derive(Debug, Default)]
 struct Request {
-    /// For each element of `packets`, that packet's position within the multi-packet request.
+    /// The position of each of `packets` within the request.
     orders: Vec<u16>,
     packets: Vec<Bytes>,
 }
 
-/// Reason why a packet was not queued.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Full {
-    /// Too many requests are waiting.
-    Requests,
-    /// The router's queue of waiting requests has reached its limit in bytes.
-    Bytes,
-    /// The packet is in the queue already.
-    Copy,
+pub(super) enum PushError {
+    TooManyRequests,
+    TooManyBytes,
+    Duplicate,
 }
 
 impl Waiting {
@@ -56,28 +49,33 @@ impl Waiting {
         self.requests.get(rpc).is_some()
     }
 
-    /// Queues a packet. `order` is its index in the request.
+    /// Queues the packet at position `order` in its request.
     ///
-    /// A different packet with the same index belongs to a new request: the client has given up the
-    /// waiting one and reused its id. It replaces only that packet, and the position in the queue
-    /// stays the same.
+    /// If a different packet is already there, the client has abandoned the request and reused its
+    /// id. Only that packet is replaced, and the request keeps its place in the queue.
     pub(super) fn push(
         &mut self,
         now: Instant,
         rpc: RpcId,
         order: u16,
         packet: Bytes,
-    ) -> Result<(), Full> {
+    ) -> Result<(), PushError> {
         let bytes = self.bytes + packet.len();
         let request = self.requests.get_mut(&rpc);
-        let at = request
+        let slot = request
             .as_ref()
             .and_then(|request| request.orders.iter().position(|known| *known == order));
-        let replaced = match (request, at) {
-            // A duplicate needs no room, so it must not get its request refused in a full queue.
-            (Some(request), Some(at)) if request.packets[at] == packet => return Err(Full::Copy),
-            _ if bytes > self.bytes_max => return Err(Full::Bytes),
-            (Some(request), Some(at)) => std::mem::replace(&mut request.packets[at], packet).len(),
+
+        let replaced_len = match (request, slot) {
+            // Checked first, so that a duplicate can't get its request refused when the queue is
+            // full.
+            (Some(request), Some(slot)) if request.packets[slot] == packet => {
+                return Err(PushError::Duplicate);
+            }
+            _ if bytes > self.bytes_max => return Err(PushError::TooManyBytes),
+            (Some(request), Some(slot)) => {
+                std::mem::replace(&mut request.packets[slot], packet).len()
+            }
             (Some(request), None) => {
                 request.orders.push(order);
                 request.packets.push(packet);
@@ -90,16 +88,15 @@ impl Waiting {
                 };
                 self.requests
                     .insert(now, rpc, request)
-                    .map_err(|_| Full::Requests)?;
+                    .map_err(|_| PushError::TooManyRequests)?;
                 0
             }
         };
-        self.bytes = bytes - replaced;
+
+        self.bytes = bytes - replaced_len;
         Ok(())
     }
 
-    /// Returns the id and the packets of the request that has waited longest for a free backend
-    /// server.
     pub(super) fn first(&self) -> Option<(RpcId, &[Bytes])> {
         self.requests
             .oldest()
@@ -112,26 +109,26 @@ impl Waiting {
         }
     }
 
-    /// Removes the oldest request if it has waited too long for a free server, and returns its id
-    /// and the extensions of its packet header.
-    pub(super) fn pop_old(&mut self, now: Instant) -> Option<(RpcId, Extensions)> {
-        let (rpc, request) = self
-            .requests
-            .oldest()
-            .filter(|_| self.requests.next_end().is_some_and(|end| end <= now))?;
-        let packet = request
+    /// Removes the oldest request if it has expired, and returns what's needed to refuse it.
+    pub(super) fn pop_expired(&mut self, now: Instant) -> Option<(RpcId, Extensions)> {
+        if self.requests.next_expiry()? > now {
+            return None;
+        }
+
+        let (rpc, request) = self.requests.oldest()?;
+        let extensions = request
             .packets
             .first()
-            .and_then(|packet| Packet::new_checked(&packet[..]).ok());
-        let extensions = packet
+            .and_then(|packet| Packet::new_checked(&packet[..]).ok())
             .and_then(|packet| Header::parse(&packet).ok())
-            .map(|header| header.extensions);
+            .map(|header| header.extensions)
+            .unwrap_or_default();
+
         self.remove(&rpc);
-        Some((rpc, extensions.unwrap_or_default()))
+        Some((rpc, extensions))
     }
 
-    /// Checks the queue's invariants: its byte count matches the queued packets, and no queued
-    /// request expires before `timeout`, the router's next wake-up.
+    /// Checks the byte count, and that nothing expires before the router's next `timeout`.
     pub(super) fn check(&self, timeout: Instant) -> Result<(), String> {
         let bytes: usize = self
             .requests
@@ -144,6 +141,7 @@ impl Waiting {
             "the queue counts {} of {bytes} bytes",
             self.bytes
         );
+
         invariant!(
             self.requests.iter().all(|(.., end)| timeout <= end),
             "a waiting request has no timer"
@@ -151,8 +149,8 @@ impl Waiting {
         Ok(())
     }
 
-    pub(super) fn next_old(&self) -> Option<Instant> {
-        self.requests.next_end()
+    pub(super) fn next_expiry(&self) -> Option<Instant> {
+        self.requests.next_expiry()
     }
 }
 
@@ -173,7 +171,11 @@ mod tests {
             |order, packet| waiting.push(Instant::ZERO, rpc, order, Bytes::from_static(packet));
         assert_eq!(
             [push(0, b"full"), push(0, b"full"), push(1, b"x")],
-            [Ok(()), Err(Full::Copy), Err(Full::Bytes)]
+            [
+                Ok(()),
+                Err(PushError::Duplicate),
+                Err(PushError::TooManyBytes)
+            ]
         );
     }
 }

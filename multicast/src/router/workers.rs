@@ -1,4 +1,4 @@
-//! The workers and the number of their unanswered requests.
+//! Worker registration, load tracking and selection.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,35 +9,29 @@ use rand::{Rng, SeedableRng};
 
 use super::Choice;
 
-/// Identifies one registration of a worker, a server to which the router distributes requests. A
-/// worker that registers after a restart or an eviction gets a different value.
+/// Identifies one registration of a worker. It changes after a restart or eviction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct WorkerRef {
     pub(super) address: Address,
-    /// Serial number of this registration of a worker (a server behind the router). One counter
-    /// serves all workers' addresses.
+    /// Unique across all addresses.
     number: u64,
 }
 
 #[derive(Debug)]
 struct Worker {
-    me: WorkerRef,
+    id: WorkerRef,
     epoch: u64,
-    /// Number of requests that were forwarded to this worker and are not answered yet.
     unanswered: usize,
     heard: Instant,
-    /// Value of the counter `Workers::turn` when this worker was last chosen. Among equally loaded
-    /// workers, the one with the lowest value is chosen next.
+    /// `Workers::turn` when this worker was last chosen, used to break ties.
     chosen: u64,
 }
 
-/// Outcome of a backend server's (worker's) attempt to register with the router.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Registration {
     Known,
     New,
-    /// The backend server's registration with the router is outdated: a later process at the same
-    /// address has replaced the one that sent it.
+    /// Stale, because a newer process has registered at the same address.
     Replaced,
     Full,
 }
@@ -47,19 +41,24 @@ pub(super) struct Workers {
     choice: Choice,
     bound: usize,
     limit: usize,
-    /// All workers in the order of registration.
+    /// In order of registration.
     all: Vec<Worker>,
-    /// Address and epoch (the id of one run) of the servers behind the router that a newer process
-    /// has replaced, oldest first. There are at most `limit`.
-    replaced: VecDeque<(Address, u64)>,
+    /// The last `limit` processes that were replaced, oldest first.
+    replaced: VecDeque<Process>,
     next_number: u64,
     turn: u64,
     rng: SmallRng,
 }
 
+/// One run of a worker.
+#[derive(PartialEq, Eq, Debug)]
+struct Process {
+    address: Address,
+    epoch: u64,
+}
+
 impl Workers {
     pub(super) fn new(choice: Choice, bound: usize, limit: usize, seed: u64) -> Self {
-        let rng = SmallRng::seed_from_u64(seed);
         Self {
             choice,
             bound: bound.max(1),
@@ -68,11 +67,11 @@ impl Workers {
             replaced: VecDeque::new(),
             next_number: 0,
             turn: 0,
-            rng,
+            rng: SmallRng::seed_from_u64(seed),
         }
     }
 
-    /// Adds a backend server that the router never removes for being silent.
+    /// Adds a plain server, which is never evicted.
     pub(super) fn add_server(&mut self, address: Address) {
         if let Registration::New = self.register(Instant::FAR_FUTURE, address, 0) {
             tracing::debug!(server = %address, "server added");
@@ -82,48 +81,50 @@ impl Workers {
     pub(super) fn iter(&self) -> impl Iterator<Item = (Address, usize)> {
         self.all
             .iter()
-            .map(|worker| (worker.me.address, worker.unanswered))
+            .map(|worker| (worker.id.address, worker.unanswered))
     }
 
-    /// Returns the address of a server behind the router, or `None` if the registration that
-    /// `worker` refers to has ended.
+    /// Returns `None` if this registration is no longer current.
     pub(super) fn address(&self, worker: WorkerRef) -> Option<Address> {
         self.all
             .iter()
-            .find(|known| known.me == worker)
-            .map(|known| known.me.address)
+            .find(|known| known.id == worker)
+            .map(|known| known.id.address)
     }
 
     pub(super) fn register(&mut self, now: Instant, address: Address, epoch: u64) -> Registration {
         let known = self
             .all
             .iter()
-            .position(|worker| worker.me.address == address);
+            .position(|worker| worker.id.address == address);
         if let Some(index) = known {
             if self.all[index].epoch == epoch {
                 return Registration::Known;
             }
-            // A registration of a process may arrive after that of its successor. If this sender is
-            // the later process after all, it registers again when the other one has been evicted.
-            if self.replaced.contains(&(address, epoch)) {
+
+            // A registration can arrive after its successor's. If we got the order wrong, the live
+            // process registers again once the other is evicted.
+            if self.replaced.contains(&Process { address, epoch }) {
                 return Registration::Replaced;
             }
-            // The worker has restarted and has lost its requests.
+
+            // The worker restarted and lost its requests.
             if self.replaced.len() >= self.limit {
                 self.replaced.pop_front();
             }
-            self.replaced
-                .push_back((address, self.all.remove(index).epoch));
+            let epoch = self.all.remove(index).epoch;
+            self.replaced.push_back(Process { address, epoch });
         } else if self.all.len() >= self.limit {
             return Registration::Full;
         }
-        let me = WorkerRef {
+
+        let id = WorkerRef {
             address,
             number: self.next_number,
         };
         self.next_number += 1;
         self.all.push(Worker {
-            me,
+            id,
             epoch,
             unanswered: 0,
             heard: now,
@@ -132,48 +133,47 @@ impl Workers {
         Registration::New
     }
 
-    /// Notes that a packet has arrived from `address`. Returns whether a worker (a server behind
-    /// this router) has that address.
-    pub(super) fn heard(&mut self, now: Instant, address: Address) -> bool {
+    /// Records a packet from `address`, and returns whether that's a worker.
+    pub(super) fn mark_heard(&mut self, now: Instant, address: Address) -> bool {
         let worker = self
             .all
             .iter_mut()
-            .find(|worker| worker.me.address == address);
-        worker
-            .map(|worker| worker.heard = worker.heard.max(now))
-            .is_some()
+            .find(|worker| worker.id.address == address);
+        let Some(worker) = worker else {
+            return false;
+        };
+
+        worker.heard = worker.heard.max(now);
+        true
     }
 
-    /// Removes the worker (a server behind the router) at `address` if it registered with `epoch`,
-    /// and returns whether it was removed. The epoch tells the processes at one address apart: the
-    /// last message of one may arrive after the first message of its successor.
+    /// Returns whether a worker was removed. `epoch` must match, because a process's last message
+    /// can arrive after its successor's first.
     pub(super) fn remove(&mut self, address: Address, epoch: u64) -> bool {
         let before = self.all.len();
         self.all
-            .retain(|worker| (worker.me.address, worker.epoch) != (address, epoch));
+            .retain(|worker| worker.id.address != address || worker.epoch != epoch);
         self.all.len() < before
     }
 
-    /// Removes the workers (the servers behind this router) that have sent nothing for the time
-    /// `silence`, and returns their addresses.
-    pub(super) fn pop_silent(&mut self, now: Instant, silence: Duration) -> Vec<Address> {
-        let silent = |worker: &Worker| worker.heard + silence <= now;
-        let gone = self
+    /// Evicts the workers not heard from for `silence`, and returns their addresses.
+    pub(super) fn evict_silent(&mut self, now: Instant, silence: Duration) -> Vec<Address> {
+        let is_silent = |worker: &Worker| worker.heard + silence <= now;
+        let evicted = self
             .all
             .iter()
-            .filter(|worker| silent(worker))
-            .map(|worker| worker.me.address)
+            .filter(|worker| is_silent(worker))
+            .map(|worker| worker.id.address)
             .collect();
-        self.all.retain(|worker| !silent(worker));
-        gone
+        self.all.retain(|worker| !is_silent(worker));
+        evicted
     }
 
-    pub(super) fn next_silent(&self, silence: Duration) -> Option<Instant> {
+    pub(super) fn next_eviction(&self, silence: Duration) -> Option<Instant> {
         self.all.iter().map(|worker| worker.heard + silence).min()
     }
 
-    /// Returns whether any worker (a server behind the router) can take another request, so that
-    /// [`choose`](Self::choose) would return one.
+    /// Returns whether [`choose`](Self::choose) would succeed.
     pub(super) fn any_free(&self) -> bool {
         self.all.iter().any(|worker| self.is_free(worker))
     }
@@ -184,82 +184,74 @@ impl Workers {
             || mutated!(RouterIgnoresBound)
     }
 
-    /// Chooses the backend server (worker) for the next request by the configured load-balancing
-    /// policy. Returns `None` if no server is available.
-    pub(super) fn choose(&mut self) -> Option<(WorkerRef, Address)> {
+    pub(super) fn choose(&mut self) -> Option<WorkerRef> {
         let chosen = match self.choice {
             Choice::Random if self.all.is_empty() => None,
             Choice::Random => Some(self.rng.random_range(0..self.all.len())),
-            Choice::RoundRobin => self.least(|worker| (0, worker.chosen)),
+            Choice::RoundRobin => self.min_free_by_key(|worker| (0, worker.chosen)),
             Choice::Jbsq | Choice::ShortestQueue => {
-                self.least(|worker| (worker.unanswered, worker.chosen))
+                self.min_free_by_key(|worker| (worker.unanswered, worker.chosen))
             }
         }?;
+
         self.turn += 1;
         let worker = &mut self.all[chosen];
         worker.chosen = self.turn;
-        Some((worker.me, worker.me.address))
+        Some(worker.id)
     }
 
-    fn least(&self, key: impl Fn(&Worker) -> (usize, u64)) -> Option<usize> {
-        let free = self
-            .all
+    fn min_free_by_key(&self, key: impl Fn(&Worker) -> (usize, u64)) -> Option<usize> {
+        self.all
             .iter()
             .enumerate()
-            .filter(|(_, worker)| self.is_free(worker));
-        free.min_by_key(|(_, worker)| key(worker))
+            .filter(|(_, worker)| self.is_free(worker))
+            .min_by_key(|(_, worker)| key(worker))
             .map(|(index, _)| index)
     }
 
-    /// Checks the router's records of its backend servers (workers). No two workers may share an
-    /// address. Each worker's count of unanswered requests must equal what `credits_of` returns for
-    /// it. No worker may have been silent for `silence` before `timeout`, the router's next timer.
+    /// Checks that addresses are unique, loads match the credits, and no eviction falls before the
+    /// router's next `timeout`.
     pub(super) fn check(
         &self,
         timeout: Instant,
         silence: Duration,
         credits_of: impl Fn(WorkerRef) -> usize,
     ) -> Result<(), String> {
-        for (
-            at,
-            Worker {
-                me,
+        for (index, worker) in self.all.iter().enumerate() {
+            let Worker {
+                id,
                 unanswered,
                 heard,
                 ..
-            },
-        ) in self.all.iter().enumerate()
-        {
+            } = worker;
             invariant!(
-                self.all[..at]
+                self.all[..index]
                     .iter()
-                    .all(|other| other.me.address != me.address),
-                "{me:?} shares its address"
+                    .all(|other| other.id.address != id.address),
+                "{id:?} shares its address"
             );
             invariant!(
-                *unanswered == credits_of(*me),
-                "{me:?} counts {unanswered} of {} requests",
-                credits_of(*me)
+                *unanswered == credits_of(*id),
+                "{id:?} counts {unanswered} of {} requests",
+                credits_of(*id)
             );
             invariant!(
                 timeout <= *heard + silence,
-                "the silence of {me:?} has no timer"
+                "the eviction of {id:?} has no timer"
             );
         }
         Ok(())
     }
 
-    /// Adds an unanswered request to a worker.
-    pub(super) fn burden(&mut self, worker: WorkerRef) {
-        if let Some(known) = self.all.iter_mut().find(|known| known.me == worker) {
+    pub(super) fn add_request(&mut self, worker: WorkerRef) {
+        if let Some(known) = self.all.iter_mut().find(|known| known.id == worker) {
             known.unanswered += 1;
         }
     }
 
-    /// Decrements the count of unanswered requests of `worker`, a server behind the router. Has no
-    /// effect if that server has since left, restarted or been evicted.
-    pub(super) fn relieve(&mut self, worker: WorkerRef) {
-        if let Some(known) = self.all.iter_mut().find(|known| known.me == worker) {
+    /// A no-op if the worker has since left, restarted or been evicted.
+    pub(super) fn finish_request(&mut self, worker: WorkerRef) {
+        if let Some(known) = self.all.iter_mut().find(|known| known.id == worker) {
             verify!(known.unanswered > 0, "each credit returns once");
             known.unanswered = known.unanswered.saturating_sub(1);
         }

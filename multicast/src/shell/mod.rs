@@ -1,5 +1,4 @@
-//! Runs the state machine (core) of an aggregator, gateway or router with sockets, a thread and a
-//! clock. The core makes all decisions.
+//! Drives a [`Role`] with real sockets and a clock, on its own thread.
 
 use std::fmt;
 use std::io;
@@ -24,40 +23,35 @@ use crate::{CounterValue, Output, Role, RoleStatus};
 #[cfg(test)]
 mod tests;
 
-/// Limit on the datagrams read from one socket before the next socket is read.
+/// Datagrams read from one socket before moving on to the next.
 const BUDGET: usize = 256;
-/// Limit on the status requests answered in one iteration. Further ones are dropped, and clients
-/// retransmit them.
+/// Status requests answered per iteration. The rest are dropped, and clients retry.
 const ADMIN_MAX: usize = 16;
-/// The socket that is bound to the role's own address. The role sends all its packets from it.
+/// The socket at the role's own address, which it sends from.
 const OWN: SocketId = SocketId(0);
 
-/// Options for running a role (an aggregator, gateway or router) on its own thread.
+/// Options for [`start`].
 #[derive(Clone, Debug)]
 pub struct RoleOptions {
-    /// Id of the replica group that this aggregator, gateway or router serves, for its status
-    /// report; 0 if it belongs to none.
+    /// The group id to show in status reports, or 0 for none.
     pub group: u32,
-    /// The I/O backend that sends and receives the packets. With `send_as_clients` it must be a
-    /// built-in one.
+    /// The I/O backend. Must be a built-in one if `send_as_clients` is set.
     pub datapath: Provider,
-    /// How long the thread busy-polls for packets before it blocks.
+    /// How long to busy-poll before blocking.
     pub spin: Duration,
-    /// Options of the sockets.
+    /// Socket options.
     pub socket: SocketOptions,
-    /// Whether this process sends packets with its clients' source addresses instead of its own
-    /// ([`Output::SendAs`]). This needs a raw socket, and the privilege to open one.
+    /// Enables [`Output::SendAs`], which needs permission to open a raw socket.
     pub send_as_clients: bool,
-    /// Configuration for authenticating and encrypting the packets of the aggregator, gateway or
-    /// router; `None` turns both off. It lists that process's own socket first, and then the
-    /// sockets for the multicast groups in `joined`.
+    /// Authenticates and encrypts packets, if set. Must list the role's own socket first, then the
+    /// `joined` ones.
     pub protector: Option<ProtectorConfig>,
-    /// Returns counters of the whole process for the status report, such as dropped log lines.
+    /// Supplies process-wide counters for status reports, such as dropped log lines.
     pub process_counters: fn() -> Vec<(String, u64)>,
 }
 
 impl Default for RoleOptions {
-    /// Returns the defaults: no group id, and 20 µs of spinning before a wait blocks.
+    /// No group, and 20 µs of busy-polling.
     fn default() -> Self {
         Self {
             group: 0,
@@ -71,15 +65,16 @@ impl Default for RoleOptions {
     }
 }
 
-/// Runs the state machine `core` on a new thread. `own` is bound to the role's address and must be
-/// able to send to all destinations of the core. The sockets of `joined` are used only for
-/// receiving.
+/// Runs `core` on a new thread.
 ///
-/// Packets that arrive after this function returns are received. All instants that the core was
-/// given earlier must come from `clock`.
+/// `own` is bound to the role's address and must be able to reach all its destinations, while
+/// `joined` sockets only receive.
+///
+/// Packets are received as soon as this returns. Any instants already given to `core` must come
+/// from `clock`.
 ///
 /// # Errors
-/// [`RoleStartError`] with the cause and a remedy.
+/// If the sockets can't be set up or the thread can't be spawned.
 #[expect(
     clippy::disallowed_methods,
     reason = "the shell runs the core on its own thread"
@@ -101,29 +96,28 @@ pub fn start<R: Role>(
     let protector = options
         .protector
         .map(|config| new_protector(config, &joined));
-    let raw = match options.send_as_clients {
-        true => {
-            let socket = raw_socket().map_err(|source| RoleStartError::Raw {
-                role: R::NAME,
-                source,
-            })?;
-            Some(setup.add_socket(
-                socket,
-                SocketOptions {
-                    runs: false,
-                    ..options.socket
-                },
-            ))
-        }
-        false => None,
+    let raw = if options.send_as_clients {
+        let socket = raw_socket().map_err(|source| RoleStartError::Raw {
+            role: R::NAME,
+            source,
+        })?;
+        let socket_options = SocketOptions {
+            runs: false,
+            ..options.socket
+        };
+        Some(setup.add_socket(socket, socket_options))
+    } else {
+        None
     };
+
     let datapath = options.datapath.open(setup)?;
     if let Some(advice) = datapath.advice() {
         tracing::warn!(role = R::NAME, "{advice}");
     }
     let address = datapath.local_address(OWN);
     let waker = datapath.waker();
-    let asked = Arc::new(AtomicBool::new(false));
+
+    let stop = Arc::new(AtomicBool::new(false));
     let (relocator, locations) = mpsc::sync_channel(1);
     let (rekeyer, protectors) = mpsc::sync_channel(1);
     let shell = Shell {
@@ -137,49 +131,47 @@ pub fn start<R: Role>(
         raw,
         group: options.group,
         process_counters: options.process_counters,
-        stop: Arc::clone(&asked),
+        stop: Arc::clone(&stop),
         timeout: Instant::ZERO,
         received: ReceiveBatch::new(),
         outgoing: TransmitBatch::new(),
-        questions: Vec::new(),
+        status_requests: Vec::new(),
         counters: ShellCounters::default(),
     };
+
     let thread = thread::Builder::new()
         .name(R::NAME.to_owned())
         .spawn(move || shell.run())?;
     tracing::info!(role = R::NAME, %address, datapath = options.datapath.name(), "role started");
+
     Ok(RunningRole {
         name: R::NAME,
         address,
         relocator,
         rekeyer,
-        stopper: RoleStopper { asked, waker },
+        stopper: RoleStopper { stop, waker },
         thread: Some(thread),
     })
 }
 
 fn new_protector(config: ProtectorConfig, joined: &[SocketId]) -> PacketProtector {
     let mut protector = PacketProtector::new(config);
-    joined
-        .iter()
-        .for_each(|socket| protector.set_audience(socket.0, MEMBERS_MAX + 1));
+    for socket in joined {
+        protector.set_audience(socket.0, MEMBERS_MAX + 1);
+    }
     protector
 }
 
-/// The addresses at which other processes reach an aggregator, gateway or router whose socket is
-/// bound to another address, such as `0.0.0.0`.
+/// How to reach a role whose socket is bound to some other address, such as `0.0.0.0`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Location {
-    /// The addresses at which other processes reach this aggregator, gateway or router. The first
-    /// is the one that it advertises.
+    /// The role's reachable addresses. The first is advertised.
     pub addresses: Vec<Address>,
-    /// Source address of the datagrams that this aggregator, gateway or router sends, or `None` to
-    /// let the routing table choose it.
+    /// The source address for outgoing datagrams, or `None` to leave it to the routing table.
     pub source: Option<IpAddr>,
 }
 
-/// An aggregator, gateway or router that runs on a thread of this process. Dropping it stops the
-/// thread and waits for its end.
+/// A handle to a running role. Dropping it stops and joins the thread.
 #[derive(Debug)]
 pub struct RunningRole {
     name: &'static str,
@@ -187,54 +179,52 @@ pub struct RunningRole {
     relocator: mpsc::SyncSender<Location>,
     rekeyer: mpsc::SyncSender<ProtectorConfig>,
     stopper: RoleStopper,
-    /// The thread, until it has been joined.
+    /// `None` once joined.
     thread: Option<JoinHandle<Result<(), RoleError>>>,
 }
 
 impl RunningRole {
-    /// Returns the name of the role ([`Role::NAME`]).
+    /// Returns [`Role::NAME`].
     pub fn name(&self) -> &'static str {
         self.name
     }
 
-    /// Returns the address of this running aggregator, gateway or router.
+    /// Returns the role's address.
     pub fn address(&self) -> Address {
         self.address
     }
 
-    /// Returns a channel of capacity one for passing new addresses to this aggregator, gateway or
-    /// router. It adopts them before it reads the next packets.
+    /// Returns a channel of capacity one for address changes, which apply before the next read.
     pub fn relocator(&self) -> mpsc::SyncSender<Location> {
         self.relocator.clone()
     }
 
-    /// Returns a function that gives this running aggregator, gateway or router new encryption
-    /// keys. They take effect before the next packets are read. Senders must then authenticate
-    /// again, as after a restart.
+    /// Returns a function that installs new keys before the next read. Senders must then
+    /// authenticate again, as after a restart.
     pub fn rekeyer(&self) -> impl Fn(ProtectorConfig) + Send + use<> {
         let rekeyer = self.rekeyer.clone();
         let waker = self.stopper.waker.clone();
         move |config| {
-            // Sending fails only if the role has stopped.
+            // This only fails if the role has stopped.
             _ = rekeyer.send(config);
             waker.wake();
         }
     }
 
-    /// Asks the running aggregator, gateway or router to stop, and returns without waiting for it.
+    /// Asks the role to stop, without waiting.
     pub fn stop(&self) {
         self.stopper.stop();
     }
 
-    /// Returns a handle that stops the role from another thread.
+    /// Returns a handle for stopping the role from another thread.
     pub fn stopper(&self) -> RoleStopper {
         self.stopper.clone()
     }
 
-    /// Waits until the role has stopped: its thread has ended and its sockets are closed.
+    /// Waits for the thread to exit and close its sockets.
     ///
     /// # Errors
-    /// [`RoleError`] if the role stopped without being asked to.
+    /// If the role stopped without being asked to.
     pub fn wait(mut self) -> Result<(), RoleError> {
         self.join()
     }
@@ -251,53 +241,54 @@ impl RunningRole {
 
 impl Drop for RunningRole {
     fn drop(&mut self) {
-        if self.thread.is_some() {
-            self.stop();
-            if let Err(error) = self.join() {
-                tracing::warn!(role = self.name, %error, "the role had stopped with an error");
-            }
+        if self.thread.is_none() {
+            return;
+        }
+
+        self.stop();
+        if let Err(error) = self.join() {
+            tracing::warn!(role = self.name, %error, "the role had stopped with an error");
         }
     }
 }
 
-/// Handle that stops a running aggregator, gateway or router from any thread. Repeated calls have
-/// no effect.
+/// Stops a running role from any thread.
 #[derive(Clone)]
 pub struct RoleStopper {
-    asked: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     waker: Waker,
 }
 
 impl RoleStopper {
-    /// Asks the role to stop, and returns immediately.
+    /// Asks the role to stop, without waiting. This is idempotent.
     pub fn stop(&self) {
-        self.asked.store(true, Ordering::Release);
+        self.stop.store(true, Ordering::Release);
         self.waker.wake();
     }
 }
 
 impl fmt::Debug for RoleStopper {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("RoleStopper").field(&self.asked).finish()
+        f.debug_tuple("RoleStopper").field(&self.stop).finish()
     }
 }
 
-/// Reason why an aggregator, gateway or router could not be started.
+/// Why a role failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum RoleStartError {
-    /// The sockets cannot be used.
+    /// The sockets are unusable.
     #[error(transparent)]
     Setup(#[from] SetupError),
     /// The raw socket could not be created.
     #[error(
         "the {role} needs a raw socket to send packets with its clients' addresses, but cannot \
-         open one: {source}; start it as root, or give the program the capability: sudo setcap \
+         open one: {source}; start it as root, or give the binary the capability: sudo setcap \
          cap_net_raw+ep PROGRAM"
     )]
     Raw {
-        /// Kind of process that failed to start: gateway, router or aggregator.
+        /// The role's name.
         role: &'static str,
-        /// Error of the system.
+        /// The OS error.
         source: io::Error,
     },
     /// The thread could not be created.
@@ -305,10 +296,10 @@ pub enum RoleStartError {
     Thread(#[from] io::Error),
 }
 
-/// Reason why an aggregator, gateway or router stopped without being asked to.
+/// Why a role stopped unexpectedly.
 #[derive(Debug, thiserror::Error)]
 pub enum RoleError {
-    /// The sockets can no longer be used.
+    /// The sockets failed.
     #[error("the role's sockets failed: {0}; the system is out of resources, or this is a bug")]
     Sockets(#[from] io::Error),
     /// The thread panicked, which is a bug.
@@ -317,7 +308,7 @@ pub enum RoleError {
          please report it"
     )]
     Panicked {
-        /// Name of the network role whose thread panicked: aggregator, gateway or router.
+        /// The role's name.
         role: &'static str,
     },
 }
@@ -326,31 +317,25 @@ struct Shell<R> {
     core: R,
     clock: Clock,
     datapath: Protected<Box<dyn Datapath>>,
-    /// Raw socket for sending packets with a client's address as their source. It receives nothing,
-    /// and its id is the highest of all sockets.
+    /// For [`Output::SendAs`]. It never receives, and has the highest id.
     raw: Option<SocketId>,
     group: u32,
     process_counters: fn() -> Vec<(String, u64)>,
     stop: Arc<AtomicBool>,
     locations: mpsc::Receiver<Location>,
-    /// The addresses at which other processes reach this one, from the latest `Location` update.
-    /// They are kept because the packet encryption needs them when it is set up again after a key
-    /// change.
+    /// From the latest `Location`, kept to configure the next protector after a key change.
     addresses: Option<Vec<Address>>,
     protectors: mpsc::Receiver<ProtectorConfig>,
-    /// The sockets that receive for multicast groups.
     joined: Vec<SocketId>,
-    /// Time of the next timeout of the aggregator, gateway or router that this thread runs.
     timeout: Instant,
     received: ReceiveBatch,
     outgoing: TransmitBatch,
-    /// The status requests of this iteration, each as sender, request id and nonce.
-    questions: Vec<(Address, u16, Option<u64>)>,
+    status_requests: Vec<StatusRequest>,
     counters: ShellCounters,
 }
 
 r2p2::counters! {
-    /// Counters of the thread that runs an aggregator, gateway or router.
+    /// Event counts for a role's network thread.
     pub struct ShellCounters;
 
     /// Iterations of the network thread.
@@ -367,7 +352,7 @@ r2p2::counters! {
 
 impl<R: Role> Shell<R> {
     fn run(mut self) -> Result<(), RoleError> {
-        let result = self.turns();
+        let result = self.event_loop();
         match &result {
             Ok(()) => tracing::info!(role = R::NAME, "role stopped"),
             Err(error) => tracing::error!(role = R::NAME, %error, "role stopped"),
@@ -375,123 +360,147 @@ impl<R: Role> Shell<R> {
         result
     }
 
-    fn turns(&mut self) -> Result<(), RoleError> {
+    fn event_loop(&mut self) -> Result<(), RoleError> {
         while !self.stop.load(Ordering::Acquire) {
             self.counters.iterations += 1;
-            if let Ok(Location { addresses, source }) = self.locations.try_recv() {
-                self.datapath.inner().sender().set_source(OWN, source);
-                if let Some(protector) = self.datapath.protector_mut() {
-                    protector.set_addresses(OWN.0, &addresses);
-                }
-                self.addresses = Some(addresses);
-            }
-            if let (Ok(config), Some(protector)) =
-                (self.protectors.try_recv(), self.datapath.protector_mut())
-            {
-                *protector = new_protector(config, &self.joined);
-                self.addresses
-                    .iter()
-                    .for_each(|addresses| protector.set_addresses(OWN.0, addresses));
-            }
-            let mut more = false;
-            for socket in (0..=self.joined.len()).map(SocketId) {
-                // After the wait, packets for this role may refer to datagrams that reached the
-                // whole group in the meantime. Therefore the joined sockets are read too once any
-                // packet was received.
-                if self.datapath.inner().readable(socket) || !self.received.is_empty() {
-                    more |= self.datapath.receive(socket, BUDGET, &mut self.received)? >= BUDGET;
-                }
-            }
+            self.reconfigure();
+
+            let has_more = self.receive()?;
             let now = self.clock.now();
-            // The own socket is read first but processed last, because its packets refer to
-            // datagrams that went to the whole group.
-            let to_all = self.received.iter();
-            let to_us = self.received.iter();
-            let in_order = to_all
-                .filter(|one| one.socket != OWN)
-                .chain(to_us.filter(|one| one.socket == OWN));
-            for received in in_order {
-                match Question::of(received.bytes) {
-                    None => self.core.handle_packet(now, received.from, received.bytes),
-                    Some(Question::InvalidCommand) => self.counters.admin_requests_invalid += 1,
-                    Some(Question::Status { .. }) if self.questions.len() >= ADMIN_MAX => {
-                        self.counters.admin_requests_dropped_full += 1;
-                    }
-                    Some(Question::Status { rid, nonce }) => {
-                        self.questions.push((received.from, rid, nonce))
-                    }
-                }
-            }
-            self.received.clear();
+            self.handle_received(now);
             if now >= self.timeout {
                 self.core.handle_timeout(now);
             }
-            self.timeout = loop {
-                match self.core.poll_output(now) {
-                    Output::Send { to, packet } => {
-                        self.outgoing.push_many(OWN, to.addresses(), packet)
-                    }
-                    Output::SendAs { from, to, packet } => match self.raw {
-                        Some(raw) => {
-                            // The configuration permits raw forwarding only with IPv4 addresses.
-                            if let (SocketAddr::V4(source), SocketAddr::V4(worker)) =
-                                (from.into(), to.into())
-                            {
-                                self.outgoing.push(
-                                    raw,
-                                    to,
-                                    r2p2_udp::write_datagram(source, worker, &packet),
-                                );
-                            }
-                        }
-                        None => debug_assert!(false, "the option send_as_clients is set"),
-                    },
-                    Output::Timeout(at) => break at,
-                }
-            };
+
+            self.timeout = self.drain_outputs(now);
             if !self.outgoing.is_empty() {
                 self.datapath.transmit(&mut self.outgoing)?;
             }
-            self.answer()?;
-            self.counters.sleeps += u64::from(!more);
-            // With a deadline in the past, `wait` only checks which sockets are readable.
-            self.datapath.inner_mut().wait(Some(if more {
+            self.answer_status_requests()?;
+
+            let deadline = if has_more {
+                // A deadline in the past just polls the sockets.
                 Instant::ZERO
             } else {
+                self.counters.sleeps += 1;
                 self.timeout
-            }))?;
+            };
+            self.datapath.inner_mut().wait(Some(deadline))?;
         }
         Ok(())
     }
 
-    /// Answers the status requests of this iteration.
-    fn answer(&mut self) -> io::Result<()> {
-        if self.questions.is_empty() {
+    /// Applies pending address and key changes.
+    fn reconfigure(&mut self) {
+        if let Ok(Location { addresses, source }) = self.locations.try_recv() {
+            self.datapath.inner().sender().set_source(OWN, source);
+            if let Some(protector) = self.datapath.protector_mut() {
+                protector.set_addresses(OWN.0, &addresses);
+            }
+            self.addresses = Some(addresses);
+        }
+
+        if let Ok(config) = self.protectors.try_recv()
+            && let Some(protector) = self.datapath.protector_mut()
+        {
+            *protector = new_protector(config, &self.joined);
+            if let Some(addresses) = &self.addresses {
+                protector.set_addresses(OWN.0, addresses);
+            }
+        }
+    }
+
+    /// Reads a batch from each socket, and returns whether any of them may have more.
+    fn receive(&mut self) -> io::Result<bool> {
+        let mut has_more = false;
+        for socket in (0..=self.joined.len()).map(SocketId) {
+            // A packet we've just read may refer to a group datagram that arrived after the wait,
+            // so `readable` can't be trusted from then on.
+            if self.datapath.inner().readable(socket) || !self.received.is_empty() {
+                let count = self.datapath.receive(socket, BUDGET, &mut self.received)?;
+                has_more |= count >= BUDGET;
+            }
+        }
+        Ok(has_more)
+    }
+
+    fn handle_received(&mut self, now: Instant) {
+        // Our own socket is read first but handled last, because its packets refer to those sent to
+        // the group.
+        let to_group = self.received.iter().filter(|packet| packet.socket != OWN);
+        let to_us = self.received.iter().filter(|packet| packet.socket == OWN);
+
+        for packet in to_group.chain(to_us) {
+            match AdminRequest::parse(packet.bytes) {
+                None => self.core.handle_packet(now, packet.from, packet.bytes),
+                Some(AdminRequest::Unsupported) => self.counters.admin_requests_invalid += 1,
+                Some(AdminRequest::Status { .. }) if self.status_requests.len() >= ADMIN_MAX => {
+                    self.counters.admin_requests_dropped_full += 1;
+                }
+                Some(AdminRequest::Status { rid, nonce }) => {
+                    self.status_requests.push(StatusRequest {
+                        from: packet.from,
+                        rid,
+                        nonce,
+                    });
+                }
+            }
+        }
+        self.received.clear();
+    }
+
+    /// Queues the core's packets, and returns its next timeout.
+    fn drain_outputs(&mut self, now: Instant) -> Instant {
+        loop {
+            match self.core.poll_output(now) {
+                Output::Send { to, packet } => self.outgoing.push_many(OWN, to.addresses(), packet),
+                Output::SendAs { from, to, packet } => self.send_as(from, to, &packet),
+                Output::Timeout(at) => return at,
+            }
+        }
+    }
+
+    fn send_as(&mut self, from: Address, to: Address, packet: &[u8]) {
+        let Some(raw) = self.raw else {
+            debug_assert!(false, "`Output::SendAs` requires `send_as_clients`");
+            return;
+        };
+
+        // The configuration only allows raw forwarding over IPv4.
+        if let SocketAddr::V4(source) = SocketAddr::from(from)
+            && let SocketAddr::V4(worker) = SocketAddr::from(to)
+        {
+            let datagram = r2p2_udp::write_datagram(source, worker, packet);
+            self.outgoing.push(raw, to, datagram);
+        }
+    }
+
+    fn answer_status_requests(&mut self) -> io::Result<()> {
+        if self.status_requests.is_empty() {
             return Ok(());
         }
-        self.counters.admin_requests_answered += self.questions.len() as u64;
+
+        self.counters.admin_requests_answered += self.status_requests.len() as u64;
         let report = self.status().encode_to_vec();
-        for (to, rid, nonce) in self.questions.drain(..) {
+        for StatusRequest { from, rid, nonce } in self.status_requests.drain(..) {
             let extensions = Extensions {
                 admin: true,
                 entry_index: nonce,
                 ..Extensions::default()
             };
-            let outgoing = &mut self.outgoing;
             let written = write_response(
                 rid,
                 extensions,
                 &report,
                 BASE_PACKET_MAX - SEAL_LEN,
-                &mut |packet| {
-                    outgoing.push(OWN, to, packet);
-                },
+                &mut |packet| self.outgoing.push(OWN, from, packet),
             );
             debug_assert!(
                 written.is_ok(),
                 "a report fits into the packets of one message"
             );
         }
+
         self.datapath.transmit(&mut self.outgoing)
     }
 
@@ -510,23 +519,21 @@ impl<R: Role> Shell<R> {
             .gauges()
             .into_iter()
             .map(|(name, value)| (format!("{}.{name}", R::NAME), value));
-        let sockets =
-            (0..1 + self.joined.len() + usize::from(self.raw.is_some())).flat_map(|index| {
-                let part = match SocketId(index) {
-                    OWN => "own".to_owned(),
-                    raw if Some(raw) == self.raw => "raw".to_owned(),
-                    _ => format!("joined{index}"),
-                };
-                let counters = self.datapath.inner().measured(SocketId(index));
-                counters.map(move |(name, value)| (format!("socket.{name}.{part}"), value))
-            });
+
+        let socket_count = 1 + self.joined.len() + usize::from(self.raw.is_some());
+        let sockets = (0..socket_count).map(SocketId).flat_map(|socket| {
+            let label = self.socket_label(socket);
+            let counters = self.datapath.inner().measured(socket);
+            counters.map(move |(name, value)| (format!("socket.{name}.{label}"), value))
+        });
         let protector = self
             .datapath
             .protector()
             .into_iter()
-            .flat_map(|protector| protector.counters().iter());
-        let protector = protector.map(|(name, value)| (format!("protector.{name}"), value));
+            .flat_map(|protector| protector.counters().iter())
+            .map(|(name, value)| (format!("protector.{name}"), value));
         let process = (self.process_counters)();
+
         let value = |(name, value)| CounterValue { name, value };
         RoleStatus {
             role: R::NAME.to_owned(),
@@ -542,50 +549,61 @@ impl<R: Role> Shell<R> {
             address: self.datapath.inner().local_address(OWN).to_string(),
         }
     }
+
+    fn socket_label(&self, socket: SocketId) -> String {
+        match socket {
+            OWN => "own".to_owned(),
+            _ if Some(socket) == self.raw => "raw".to_owned(),
+            SocketId(index) => format!("joined{index}"),
+        }
+    }
 }
 
-/// An admin request.
+struct StatusRequest {
+    from: Address,
+    rid: u16,
+    nonce: Option<u64>,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Question {
-    /// Request for the status report.
+enum AdminRequest {
     Status {
-        /// The client's number for the request.
         rid: u16,
-        /// A random number that the reply echoes, so that an attacker cannot replay an old reply.
+        /// Echoed in the reply, so that an attacker can't replay an old one.
         nonce: Option<u64>,
     },
-    /// Any admin request other than `status`. Only nodes support those requests.
-    InvalidCommand,
+    /// Only nodes support other commands.
+    Unsupported,
 }
 
-/// Type number of the R2P2 header extension *admin*, which marks an admin request such as a status
-/// query (docs/internals/protocol/sessions.md).
+/// The *admin* extension's type code. See docs/internals/protocol/sessions.md.
 const ADMIN: u8 = 7;
 
-impl Question {
-    /// Returns the admin request in a packet, if it has one. A few bytes suffice to recognise most
-    /// other packets.
-    fn of(bytes: &[u8]) -> Option<Self> {
+impl AdminRequest {
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        // Fast path: the first few bytes rule out most packets.
         let [_, header_size, kind, ..] = bytes else {
             return None;
         };
         if kind >> 4 != MessageType::Request as u8 || usize::from(*header_size) == HEADER_LEN {
             return None;
         }
+
         let packet = Packet::new_checked(bytes).ok()?;
-        if !packet
+        let is_admin = packet
             .extensions()
-            .any(|extension| extension.is_ok_and(|extension| extension.kind == ADMIN))
-        {
+            .any(|extension| extension.is_ok_and(|extension| extension.kind == ADMIN));
+        if !is_admin {
             return None;
         }
+
         let header = Header::parse(&packet).ok()?;
         match packet.payload() {
             b"" | b"status" if header.first && header.last => Some(Self::Status {
                 rid: header.rid,
                 nonce: header.extensions.entry_index,
             }),
-            _ => Some(Self::InvalidCommand),
+            _ => Some(Self::Unsupported),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The shell with a core that forwards everything.
+//! Tests of the shell, using a trivial core.
 
 use std::net::Ipv4Addr;
 use std::net::UdpSocket;
@@ -13,10 +13,10 @@ use r2p2_udp::Clock;
 use super::*;
 use crate::To;
 
-/// Time limit that only prevents a hanging test.
+/// Only there to keep a test from hanging.
 const GUARD: Duration = Duration::from_secs(60);
 
-/// Core that forwards every packet, and sends one by itself at a given time.
+/// Forwards every packet, and sends one of its own at `greet_at`.
 struct Forwarder {
     to: To,
     greet_at: Instant,
@@ -122,11 +122,13 @@ fn packets_are_forwarded_in_order_from_the_roles_address() {
         RoleOptions::default(),
     )
     .expect("the role can start");
+
     for number in 0..100 {
         client
             .send_to(&[number], role.address())
             .expect("loopback accepts datagrams");
     }
+
     for receiver in [&one, &two] {
         for number in 0..100 {
             let mut buffer = [0; 10];
@@ -137,6 +139,7 @@ fn packets_are_forwarded_in_order_from_the_roles_address() {
             );
         }
     }
+
     role.stop();
     role.wait().expect("the role was asked to stop");
 }
@@ -154,6 +157,7 @@ fn a_role_receives_on_joined_sockets_and_gets_timeouts() {
     let role = start(core, clock, bind(), vec![joined], RoleOptions::default())
         .expect("the role can start");
     assert_eq!(receive(&receiver), b"it is time");
+
     receiver
         .send_to(b"to the group", group)
         .expect("loopback accepts datagrams");
@@ -185,6 +189,7 @@ fn the_shell_answers_status_requests_itself() {
         (header.kind, header.rid, header.extensions.admin),
         (MessageType::Response, 9, true)
     );
+
     let status = RoleStatus::decode(packet.payload()).expect("the report is valid");
     assert_eq!((status.role.as_str(), status.group), ("forwarder", 7));
     assert_eq!(status.address, role.address().to_string());

@@ -1,5 +1,3 @@
-//! Errors of groups, each with the cause and a remedy.
-
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
@@ -7,14 +5,13 @@ use r2p2::Address;
 
 use crate::fan_out::interface::InterfaceError;
 
-/// Reason why a group is invalid.
+/// Why a group is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum GroupError {
-    /// The group's address is not a multicast address.
+    /// The address isn't a multicast address.
     #[error(
-        "{address} is not a multicast address, which a group needs; multicast addresses go from \
-         224.0.0.0 to 239.255.255.255; choose one from 239.0.0.0/8, which is for private use (for \
-         example 239.77.0.1:7000)"
+        "{address} is not a multicast address (224.0.0.0 to 239.255.255.255); choose one from \
+         239.0.0.0/8, which is for private use (for example 239.77.0.1:7000)"
     )]
     NotMulticast {
         /// The group's address.
@@ -29,63 +26,63 @@ pub enum GroupError {
         /// The group's address.
         address: Address,
     },
-    /// The address has port 0.
+    /// The port is 0.
     #[error("{address} has no port; set the port that senders and members use (for example 7000)")]
     NoPort {
-        /// Address of the group or of a member.
+        /// The group's or member's address.
         address: Address,
     },
     /// The unicast group has no members.
     #[error("the group has no members; list the address of each member in `members`")]
     NoMembers,
-    /// The address of a member does not belong to a single host.
+    /// A member's address doesn't identify a single host.
     #[error(
         "{member} is not the address of one host; set the address at which the member receives"
     )]
     NotAHost {
-        /// Address of the member.
+        /// The member's address.
         member: Address,
     },
-    /// The group lists a member twice, which would get every datagram twice.
+    /// A member is listed twice, and would get duplicates.
     #[error("{member} is listed twice as a member of the group; list each member once")]
     Twice {
-        /// Address of the member.
+        /// The member's address.
         member: Address,
     },
 }
 
-/// Reason why joining a group failed.
+/// Why joining a group failed.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// The group is invalid.
     #[error(transparent)]
     Group(#[from] GroupError),
-    /// The group's interface cannot be used.
+    /// The interface is unusable.
     #[error(transparent)]
     Interface(#[from] InterfaceError),
-    /// Another program uses the port exclusively.
+    /// Another process has exclusive use of the port.
     #[error(
-        "UDP port {} is in use by another program, so this process cannot receive at {address}; \
-         stop that program (`ss -ulnp 'sport = :{}'` shows it) or choose another port",
+        "UDP port {} is in use by another process, so this process cannot receive at {address}; \
+         stop that process (`ss -ulnp 'sport = :{}'` shows it) or choose another port",
         address.port(),
         address.port()
     )]
     PortInUse {
-        /// Address of the group or of the member.
+        /// The group's or member's address.
         address: Address,
     },
-    /// The socket could not be bound, for a reason that no other variant covers.
+    /// Binding failed for some other reason.
     #[error(
         "cannot receive at {address}: {source}; check that this host has the address (`ip addr`), \
-         and use a port of at least 1024 unless the program is privileged"
+         and use a port of at least 1024 unless the process is privileged"
     )]
     Bind {
-        /// Address of the group or of the member.
+        /// The group's or member's address.
         address: Address,
-        /// Error of the system.
+        /// The OS error.
         source: io::Error,
     },
-    /// The system refused to join the multicast group.
+    /// The OS refused to join the multicast group.
     #[error(
         "cannot join {address} on interface {interface}: {source}; choose another interface, or \
          disable IP multicast with fan_out = \"unicast\""
@@ -93,20 +90,20 @@ pub enum JoinError {
     Refused {
         /// The group's address.
         address: Address,
-        /// Name of the interface.
+        /// The interface's name.
         interface: String,
-        /// Error of the system.
+        /// The OS error.
         source: io::Error,
     },
-    /// This process is not a member of the group.
+    /// This process isn't in the unicast group.
     #[error(
         "{own} is not a member of the group; the members are {members}; add this address or use \
          one of them"
     )]
     NotAMember {
-        /// Address of this process.
+        /// This process's address.
         own: Address,
-        /// Addresses of all members.
+        /// The members' addresses.
         members: String,
     },
 }
@@ -120,13 +117,13 @@ impl JoinError {
     }
 }
 
-/// Reason why a socket cannot send to a group.
+/// Why a socket can't send to a group.
 #[derive(Debug, thiserror::Error)]
 pub enum SenderError {
     /// The group is invalid.
     #[error(transparent)]
     Group(#[from] GroupError),
-    /// The group's interface cannot be used.
+    /// The interface is unusable.
     #[error(transparent)]
     Interface(#[from] InterfaceError),
     /// The TTL is greater than 255.
@@ -140,12 +137,12 @@ pub enum SenderError {
         "cannot open a UDP socket at {ip}: {source}; check the limit on open files (`ulimit -n`)"
     )]
     Bind {
-        /// Address to which the socket should have been bound.
+        /// The local address.
         ip: IpAddr,
-        /// Error of the system.
+        /// The OS error.
         source: io::Error,
     },
-    /// The system refused the options for multicast.
+    /// The OS rejected the multicast options.
     #[error(
         "cannot prepare a socket for sending to {address} on interface {interface}: {source}; \
          choose another interface, or disable IP multicast with fan_out = \"unicast\""
@@ -153,22 +150,22 @@ pub enum SenderError {
     Refused {
         /// The group's address.
         address: Address,
-        /// Name of the interface.
+        /// The interface's name.
         interface: String,
-        /// Error of the system.
+        /// The OS error.
         source: io::Error,
     },
-    /// The socket has a loopback address, to which members on other hosts cannot answer.
+    /// The socket is bound to loopback, so other hosts can't reply.
     #[error(
         "the sending socket is bound to {bound}, an address that hosts on interface {interface} \
          cannot answer; bind it to {ip}, or use the loopback interface for the group"
     )]
     LoopbackOnly {
-        /// Address of the socket.
+        /// The socket's address.
         bound: SocketAddr,
-        /// Name of the interface.
+        /// The interface's name.
         interface: String,
-        /// Address of the interface.
+        /// The interface's address.
         ip: IpAddr,
     },
 }

@@ -1,5 +1,3 @@
-//! Groups of receivers that all get the same datagrams.
-
 mod error;
 #[cfg(test)]
 mod tests;
@@ -15,69 +13,40 @@ use crate::fan_out::interface::{Interface, LocalInterface};
 
 pub use error::{GroupError, JoinError, SenderError};
 
-/// Default TTL of datagrams to a group. They do not leave the local network.
+/// The default multicast TTL, which keeps datagrams on the local network.
 pub const TTL_DEFAULT: u32 = 1;
 
-/// A set of receivers that all get the same datagrams, and the way in which the datagrams are
-/// copied to them.
+/// A set of receivers that all get the same datagrams.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Group {
     /// IP multicast: the network makes the copies.
     Multicast {
-        /// Multicast address, preferably from 239.0.0.0/8, and the UDP port of all members.
+        /// The group's address, preferably in 239.0.0.0/8, and port.
         address: Address,
-        /// Interface on which the group is joined and sent to.
+        /// The interface to join and send on.
         interface: Interface,
     },
-    /// The sender makes the copies (`fan_out = "unicast"`). This works in every network, and costs
+    /// The sender makes the copies (`fan_out = "unicast"`), which works on any network but costs
     /// one datagram per member.
     Unicast {
-        /// For each member, the address at which it receives its copy of datagrams meant for the
-        /// whole group.
+        /// Where each member receives its copy.
         members: Vec<Address>,
     },
 }
 
 impl Group {
-    /// Checks the addresses of the group, without asking the system.
+    /// Validates the addresses, without any system calls.
     ///
     /// # Errors
     /// [`GroupError`] for the first invalid address.
     pub fn validate(&self) -> Result<(), GroupError> {
         match self {
-            Self::Multicast { address, .. } => {
-                if !address.ip().is_multicast() {
-                    Err(GroupError::NotMulticast { address: *address })
-                } else if is_reserved(address.ip()) {
-                    Err(GroupError::Reserved { address: *address })
-                } else if address.port() == 0 {
-                    Err(GroupError::NoPort { address: *address })
-                } else {
-                    Ok(())
-                }
-            }
-            Self::Unicast { members } => {
-                if members.is_empty() {
-                    return Err(GroupError::NoMembers);
-                }
-                for (i, &member) in members.iter().enumerate() {
-                    if member.port() == 0 {
-                        return Err(GroupError::NoPort { address: member });
-                    }
-                    if !member.is_host() {
-                        return Err(GroupError::NotAHost { member });
-                    }
-                    if members[..i].contains(&member) {
-                        return Err(GroupError::Twice { member });
-                    }
-                }
-                Ok(())
-            }
+            Self::Multicast { address, .. } => validate_multicast(*address),
+            Self::Unicast { members } => validate_members(members),
         }
     }
 
-    /// Returns the addresses to which a sender must send each datagram: the multicast address, or
-    /// all members of a unicast group.
+    /// Returns the addresses that each datagram must be sent to.
     pub fn receivers(&self) -> &[Address] {
         match self {
             Self::Multicast { address, .. } => std::slice::from_ref(address),
@@ -85,16 +54,16 @@ impl Group {
         }
     }
 
-    /// Returns a socket that receives only datagrams to the group.
+    /// Returns a socket that receives only the group's datagrams. Closing it leaves the group.
     ///
-    /// `own` is this process's address among the `members`. Multicast groups ignore it. Several
-    /// processes on one host can join a multicast group, and each gets every datagram. Closing the
-    /// socket leaves the group.
+    /// `own` is this process's address in a unicast group, and is ignored for multicast. Several
+    /// processes on one host can join a multicast group, and each gets every datagram.
     ///
     /// # Errors
-    /// [`JoinError`] with the cause and a remedy.
+    /// If the group is invalid or can't be joined.
     pub fn join(&self, own: Address) -> Result<UdpSocket, JoinError> {
         self.validate()?;
+
         match self {
             Self::Multicast { address, interface } => {
                 join_multicast(*address, &interface.resolve()?)
@@ -106,18 +75,19 @@ impl Group {
                         members: list(members),
                     });
                 }
-                // Without SO_REUSEADDR: with it, a second process could bind this address and
-                // silently take datagrams from the first.
+
+                // No `SO_REUSEADDR`, or a second process could bind this address and silently steal
+                // datagrams.
                 UdpSocket::bind(own).map_err(|error| JoinError::bind(own, error))
             }
         }
     }
 
-    /// Returns a socket for sending to the group. The system chooses its port, and members can
-    /// answer to its address.
+    /// Returns a socket for sending to the group, bound to an ephemeral port that members can reply
+    /// to.
     ///
     /// # Errors
-    /// [`SenderError`] with the cause and a remedy.
+    /// If the group is invalid or the socket can't be set up.
     pub fn sender_socket(&self, ttl: u32) -> Result<UdpSocket, SenderError> {
         self.validate()?;
         let ip = match self {
@@ -132,17 +102,19 @@ impl Group {
             }
             Self::Unicast { .. } => Ipv4Addr::UNSPECIFIED.into(),
         };
+
         let socket = UdpSocket::bind((ip, 0)).map_err(|source| SenderError::Bind { ip, source })?;
         self.configure_sender(&socket, ttl)?;
         Ok(socket)
     }
 
-    /// Prepares an existing socket for sending to the group. For multicast it sets the group's
-    /// interface and the TTL, and enables delivery to processes on this host. A datagram can cross
-    /// `ttl` - 1 routers. For unicast it does nothing.
+    /// Prepares an existing socket for sending to the group. This is a no-op for unicast.
+    ///
+    /// Sets the interface and TTL, and enables delivery to this host. Datagrams can cross `ttl - 1`
+    /// routers.
     ///
     /// # Errors
-    /// [`SenderError`] with the cause and a remedy.
+    /// If the group or `ttl` is invalid, or the socket can't be used on the interface.
     pub fn configure_sender(&self, socket: &UdpSocket, ttl: u32) -> Result<(), SenderError> {
         self.validate()?;
         let Self::Multicast { address, interface } = self else {
@@ -152,6 +124,7 @@ impl Group {
             return Err(SenderError::Ttl(ttl));
         }
         let interface = interface.resolve()?;
+
         let configure = || {
             let bound = socket.local_addr()?;
             let socket = SockRef::from(socket);
@@ -166,11 +139,13 @@ impl Group {
             }
             Ok(bound)
         };
+
         let bound = configure().map_err(|source| SenderError::Refused {
             address: *address,
             interface: interface.name.clone(),
             source,
         })?;
+
         if bound.ip().is_loopback() && !interface.loopback {
             return Err(SenderError::LoopbackOnly {
                 bound,
@@ -193,6 +168,38 @@ impl fmt::Display for Group {
     }
 }
 
+fn validate_multicast(address: Address) -> Result<(), GroupError> {
+    if !address.ip().is_multicast() {
+        return Err(GroupError::NotMulticast { address });
+    }
+    if is_reserved(address.ip()) {
+        return Err(GroupError::Reserved { address });
+    }
+    if address.port() == 0 {
+        return Err(GroupError::NoPort { address });
+    }
+    Ok(())
+}
+
+fn validate_members(members: &[Address]) -> Result<(), GroupError> {
+    if members.is_empty() {
+        return Err(GroupError::NoMembers);
+    }
+
+    for (i, &member) in members.iter().enumerate() {
+        if member.port() == 0 {
+            return Err(GroupError::NoPort { address: member });
+        }
+        if !member.is_host() {
+            return Err(GroupError::NotAHost { member });
+        }
+        if members[..i].contains(&member) {
+            return Err(GroupError::Twice { member });
+        }
+    }
+    Ok(())
+}
+
 pub(crate) fn join_multicast(
     address: Address,
     interface: &LocalInterface,
@@ -202,6 +209,7 @@ pub(crate) fn join_multicast(
         interface: interface.name.clone(),
         source,
     };
+
     let socket = Socket::new(
         Domain::for_address(address.into()),
         Type::DGRAM,
@@ -209,12 +217,13 @@ pub(crate) fn join_multicast(
     )
     .map_err(refused)?;
     socket.set_reuse_address(true).map_err(refused)?;
-    // The socket is bound to the group's address. Bound to any address it would receive all
-    // datagrams to this port.
+
+    // A wildcard bind would receive all traffic to this port, so bind to the group's address.
     socket
         .bind(&SocketAddr::from(address).into())
         .map_err(|error| JoinError::bind(address, error))?;
     receive_only_joined_groups(&socket, address.ip().is_ipv4()).map_err(refused)?;
+
     match address.ip() {
         IpAddr::V4(ip) => {
             socket
@@ -227,11 +236,12 @@ pub(crate) fn join_multicast(
                 .map_err(refused)?;
         }
     }
+
     tracing::debug!(%address, interface = interface.name, "joined a multicast group");
     Ok(socket.into())
 }
 
-/// Whether a multicast address belongs to the control traffic of a link.
+/// Whether `ip` is reserved for link-local control traffic.
 fn is_reserved(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => ip.octets()[..3] == [224, 0, 0],

@@ -20,6 +20,7 @@ fn every_member_on_this_host_receives_every_datagram() {
     let sending = group
         .sender_socket(TTL_DEFAULT)
         .expect("loopback can be bound");
+
     for i in 0..10 {
         for receiver in group.receivers() {
             sending
@@ -27,6 +28,7 @@ fn every_member_on_this_host_receives_every_datagram() {
                 .expect("loopback accepts datagrams");
         }
     }
+
     for member in &members {
         for i in 0..10 {
             assert_eq!(
@@ -61,6 +63,7 @@ fn each_member_receives_a_run_as_one_buffer() {
             .sender_socket(TTL_DEFAULT)
             .expect("loopback can be bound"),
     ]);
+
     let mut batch = TransmitBatch::new();
     for i in 0..20 {
         batch.push_many(sender[0], group.receivers(), Bytes::from(vec![i; 30]));
@@ -70,6 +73,7 @@ fn each_member_receives_a_run_as_one_buffer() {
         .expect("the sockets are usable");
     let is_run = sending.counters(sender[0]).transmitted_buffers == 1;
     require!("udp-segment", holds(is_run, "this system sends no runs"));
+
     for member in ids {
         let mut received = ReceiveBatch::new();
         while received.len() < 20 {
@@ -99,6 +103,7 @@ fn a_node_receives_its_own_datagrams_too() {
         .expect("the group is valid");
     let own = join(&group);
     let other = join(&group);
+
     node.send_to(b"append", group.receivers()[0])
         .expect("loopback accepts datagrams");
     for member in [own, other] {
@@ -124,6 +129,7 @@ fn groups_with_the_same_port_are_separate() {
     let two = Group::Multicast { address, interface };
     let in_one = join(&one);
     let in_two = join(&two);
+
     let sending = one
         .sender_socket(TTL_DEFAULT)
         .expect("loopback can be bound");
@@ -133,6 +139,7 @@ fn groups_with_the_same_port_are_separate() {
     sending
         .send_to(b"two", two.receivers()[0])
         .expect("loopback accepts datagrams");
+
     assert_eq!(receive(&in_one).0, b"one");
     assert_eq!(receive(&in_two).0, b"two");
 }
@@ -165,6 +172,7 @@ fn the_sender_of_a_unicast_group_reaches_each_member() {
         .iter()
         .map(|&own| group.join(own).expect("the group can be joined"))
         .collect();
+
     let sending = group
         .sender_socket(TTL_DEFAULT)
         .expect("loopback can be bound");
@@ -176,11 +184,13 @@ fn the_sender_of_a_unicast_group_reaches_each_member() {
             .is_loopback(),
         "a group on loopback needs only a loopback socket"
     );
+
     for receiver in group.receivers() {
         sending
             .send_to(b"to all", receiver)
             .expect("loopback accepts datagrams");
     }
+
     for socket in &sockets {
         assert_eq!(receive(socket).0, b"to all");
     }
@@ -255,6 +265,7 @@ fn invalid_groups_are_refused_with_a_remedy() {
             "{group}"
         );
     }
+
     for group in [
         multicast("224.0.1.0:1"),
         multicast("239.255.255.255:65535"),
@@ -321,13 +332,13 @@ fn join(group: &Group) -> UdpSocket {
     group.join(anywhere()).expect("the group can be joined")
 }
 
-/// Returns an address that multicast groups ignore.
+/// A placeholder for `own`, which multicast groups ignore.
 fn anywhere() -> Address {
     Address::v4(Ipv4Addr::LOCALHOST, 1)
 }
 
 fn receive(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
-    // The timeout only prevents a hanging test.
+    // Only there to keep the test from hanging.
     socket
         .set_read_timeout(Some(Duration::from_secs(60)))
         .expect("the timeout is valid");
@@ -336,9 +347,9 @@ fn receive(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
     (buffer[..len].to_vec(), from)
 }
 
-/// Returns different unused addresses on a loopback address that other programs do not use.
+/// Returns distinct free ports on a loopback address that other processes are unlikely to use.
 fn free_addresses(count: usize) -> Vec<Address> {
-    // macOS has only the usual one.
+    // macOS only has 127.0.0.1.
     let choices =
         [Ipv4Addr::new(127, 77, 0, 1), Ipv4Addr::LOCALHOST].map(|ip| SocketAddr::from((ip, 0)));
     let bind = || UdpSocket::bind(&choices[..]).expect("loopback can be bound");
