@@ -26,135 +26,120 @@ use crate::requests::Draw;
 use crate::runnable::{Runnable, from_text, to_json};
 use crate::versions::Candidate;
 
-/// Number of random requests among which `up` looks for a read to suggest.
+/// How many random requests `up` samples to find a read that it can suggest.
 const SAMPLES: usize = 200;
 
-/// A subcommand of this program that runs a TCP server through which clients use the service.
+/// A subcommand that serves the service's clients over TCP.
 #[derive(Clone, Copy, Debug)]
 pub struct FrontEnd {
-    /// Name of the subcommand that starts this front end, a server for clients on a TCP port.
+    /// Name of the subcommand.
     pub command: &'static str,
-    /// Returns the command line of a client that connects to the front end at the given port.
+    /// Returns the command line of a client for the given port.
     pub client: fn(u16) -> String,
 }
 
-/// Function that creates the workload of the `demo` command: the clients' requests, and the check
-/// of the replies. Its argument is the number of operations that all clients together keep in
-/// flight.
+/// Creates the workload for `demo`, given the total number of operations to keep in flight.
 pub type NewCheckedLoad = Box<dyn Fn(usize) -> Box<dyn CheckedLoad> + Send + Sync>;
 
-/// The requests that increment and read one named counter in the service. `bench failover` uses
-/// them to detect writes that were lost or executed twice.
+/// Encoded requests for a named counter, which `bench failover` uses to detect lost or duplicated
+/// writes.
 #[derive(Clone, Debug)]
 pub struct CounterRequests {
-    /// The encoded request that adds one to the counter. Its reply is the counter's new value.
+    /// Adds one to the counter and replies with its new value.
     pub increment: Bytes,
-    /// The request that reads the counter's value.
+    /// Reads the counter.
     pub read: Bytes,
-    /// Decodes the counter's value from the reply to `increment` or `read`. Returns `None` if the
-    /// reply holds no value.
+    /// Extracts the counter's value from either reply.
     pub value: fn(&Bytes) -> Option<i128>,
 }
 
-/// Converts between the text that clients use and the bytes that nodes exchange. An error is a
-/// sentence that says what is wrong with the input.
+/// Converts between a service's text form and its wire encoding. Errors are messages for the user.
 #[derive(Debug)]
 pub struct Codec {
-    /// Media type of the text form of requests and replies, such as `application/json`.
+    /// Media type of the text form, such as `application/json`.
     pub media_type: &'static str,
-    /// Converts the text of a request to the bytes that nodes exchange.
+    /// Encodes a request given as text.
     pub parse: fn(&[u8]) -> Result<Bytes, String>,
-    /// Tells whether an encoded request reads or writes.
+    /// Classifies an encoded request.
     pub class: fn(&Bytes) -> Class,
-    /// Adds an idempotency key to an encoded request. Returns `None` if the service has no such
-    /// keys.
+    /// Adds an idempotency key to an encoded request, if the service supports them.
     pub with_key: fn(&[u8], &str) -> Option<Bytes>,
-    /// Returns a reply as text.
+    /// Formats a reply as text.
     pub show_reply: fn(&Bytes) -> Result<Bytes, String>,
-    /// Returns an event (a message that the service sends to a client on its own) as text.
+    /// Formats an event as text.
     pub show_event: fn(&Bytes) -> Result<Bytes, String>,
-    /// The schemas of the service's requests, replies and events, in this order. `None` unless this
-    /// codec's text format is JSON.
+    /// The request, reply and event schemas, in that order, if the text form is JSON.
     pub schemas: LazyLock<Option<[Schema; 3]>>,
 }
 
-/// A JSON interface for a service whose requests and replies are raw bytes. Its methods report an
-/// error as a sentence that says what is wrong with the input.
+/// A JSON interface for a service whose requests and replies are raw bytes.
 ///
-/// Callers may send either JSON or the service's own encoding, and a request that [looks like
-/// text](AnyApp::codec_for) is treated as JSON. A request in the service's own encoding must
-/// therefore never look like text.
+/// Callers may send either JSON or the service's own encoding. Anything that [looks like
+/// text](AnyApp::codec_for) is treated as JSON, so an encoded request must never look like text.
+/// Errors are messages for the user.
 pub trait JsonForm {
     /// The JSON representation of a request.
     type Request: DeserializeOwned;
     /// The JSON representation of a reply.
     type Reply: Message;
-    /// The JSON representation of an event (a message that the service sends to a client on its
-    /// own).
+    /// The JSON representation of an event.
     type Event: Message;
 
-    /// Encodes a request for the nodes.
+    /// Encodes a request.
     fn encode(request: Self::Request) -> Result<Bytes, String>;
-    /// Decodes a reply of the nodes.
+
+    /// Decodes a reply.
     fn decode_reply(reply: &Bytes) -> Result<Self::Reply, String>;
-    /// Decodes an event: a message that the service sends to a client outside of a reply.
+
+    /// Decodes an event.
     fn decode_event(event: &Bytes) -> Result<Self::Event, String>;
 
-    /// Decodes a write for `cluster log`. With `None`, the command prints its bytes.
+    /// Decodes a write for `cluster log`, which prints the raw bytes if this returns `None`.
     fn audit_request(request: &Bytes) -> Option<impl Serialize>;
-    /// Decodes the reply to a write for `cluster log`. With `None`, the command prints its bytes.
+
+    /// Like [`audit_request`](Self::audit_request), for the reply.
     fn audit_reply(reply: &Bytes) -> Option<impl Serialize> {
         Self::decode_reply(reply).ok()
     }
 }
 
-/// A type-erased service, with everything that the program's commands need to run it and to talk to
-/// it.
+/// A type-erased service, with everything the commands need to run it and talk to it.
 pub struct AnyApp {
     /// Name in `--app` and in status reports.
     pub name: String,
     /// Description in the help of `--app`.
     pub about: String,
-    /// Arguments of an example command, which the subcommand `up` suggests to the user once the
-    /// cluster is ready.
+    /// Arguments of an example command that `up` suggests once the cluster is ready.
     pub suggestion: Option<String>,
-    /// Creates the requests that `demo` sends and the check of their replies. `None` if the service
-    /// does not support `demo`.
+    /// Creates the workload for `demo`, if the service supports it.
     pub checked: Option<NewCheckedLoad>,
-    /// Builds the requests that increment and read a named counter in the service. The command
-    /// `bench failover` uses them to detect lost or duplicated writes.
+    /// Builds the requests for the counter with the given name.
     pub counter: Option<fn(&str) -> CounterRequests>,
-    /// Adjusts the cluster configuration to the needs of the service. The `up` command and every
-    /// node call it.
+    /// Adjusts the configuration for this service. Called by `up` and by every node.
     pub configure: fn(&mut ClusterConfig),
-    /// Checks whether this machine meets the service's requirements, for the command `doctor`.
+    /// Service-specific checks of this machine, run by `doctor`.
     pub examine: fn() -> Vec<Finding>,
-    /// The service's front end, if any: a command of this program that serves clients on a TCP
-    /// port. The `up` command starts it together with the nodes.
+    /// A front end for `up` to start along with the nodes.
     pub front_end: Option<FrontEnd>,
-    /// The default conversion of requests and replies to and from text. It depends on the trait
-    /// that the service implements.
+    /// The default codec, determined by the trait that the service implements.
     codec: Codec,
-    /// The [`JsonForm`] of a service that exchanges bytes.
+    /// Set if the service has a [`JsonForm`].
     json: Option<Codec>,
     audit_form: AuditForm,
-    /// Generator of random requests to the service. The command `up` shows one such request as an
-    /// example, unless the field `suggestion` provides an example.
+    /// Generates random requests. `up` suggests one if `suggestion` is unset.
     pub requests: Option<Draw>,
-    /// The service in the form that the `record` command uses. That command calls the service's
-    /// code directly, without a node or external resources.
+    /// The service as `record` runs it: called directly, without a node or external resources.
     pub candidate: Option<Candidate>,
     show_request: fn(&[u8]) -> Option<String>,
     client_hello: fn() -> Result<ClientHello, String>,
     pub(crate) factory: ServiceFactory,
-    /// Creates a service that records all its writes, so that `demo` can check them afterwards.
-    /// `None` if `demo` does not need that.
+    /// Creates a service that records its writes, if `demo` needs them for its check.
     pub(crate) recording_factory: Option<ServiceFactory>,
 }
 
 impl AnyApp {
-    /// Erases the type of a service. `create` returns its initial state, with all resources that it
-    /// needs, or the reason why the node cannot start.
+    /// Erases a service's type. `create` returns its initial state, including any resources it
+    /// needs, or the reason why the node can't start.
     pub fn new<K: 'static, S: Runnable<K> + 'static>(
         name: &str,
         create: impl Fn(&ClusterConfig) -> Result<S, String> + Send + Sync + 'static,
@@ -188,10 +173,10 @@ impl AnyApp {
         }
     }
 
-    /// Sets `draw` as the generator of random requests for the service; `new` creates the service's
-    /// initial state. The `demo` command sends these requests, and checks the replies by replaying
-    /// what the nodes have executed. It does not use them if the service has a [load of its
-    /// own](Self::set_checked).
+    /// Sets the random request generator, `draw`. `new` creates the service's initial state.
+    ///
+    /// Unless the service has [its own workload](Self::set_checked), `demo` sends these requests
+    /// and checks the replies by replaying what the nodes executed.
     pub fn set_requests<K: 'static, S: Runnable<K> + 'static>(
         &mut self,
         new: Arc<dyn Fn() -> S + Send + Sync>,
@@ -202,10 +187,12 @@ impl AnyApp {
             (class::<K, S>(&request), request)
         });
         self.requests = Some(Arc::clone(&draw));
+
         let has_own_load = self.checked.is_some() && self.recording_factory.is_none();
         if has_own_load {
             return;
         }
+
         let new_recorded = Arc::clone(&new);
         self.recording_factory = Some(ServiceFactory::new(move || {
             Recorded::new(new_recorded().into_state_machine())
@@ -222,13 +209,13 @@ impl AnyApp {
         }));
     }
 
-    /// Adds a JSON interface to a service whose requests and replies are raw bytes. `F` converts
-    /// between the two forms.
+    /// Adds the JSON interface `F` to a service whose requests and replies are raw bytes.
     pub fn set_json<F: JsonForm>(&mut self) {
         self.audit_form = AuditForm::new(
             |request| to_json(&F::audit_request(request)?).ok(),
             |reply| to_json(&F::audit_reply(reply)?).ok(),
         );
+
         self.json = Some(Codec {
             media_type: "application/json",
             parse: |text| F::encode(from_text(text)?),
@@ -246,15 +233,16 @@ impl AnyApp {
         });
     }
 
-    /// Returns the codec for requests and replies: the JSON codec if one is set, otherwise the
-    /// service's default.
+    /// Returns the JSON codec if one is set, or the service's default.
     pub fn codec(&self) -> &Codec {
         self.json.as_ref().unwrap_or(&self.codec)
     }
 
-    /// Returns the codec for this request. With a [`JsonForm`], a request counts as JSON if it is
-    /// empty or starts with a byte order mark, or if its first byte after any white space is
-    /// printable. Otherwise it counts as already encoded.
+    /// Picks the codec for `request`.
+    ///
+    /// With a [`JsonForm`], a request is treated as JSON if it's empty, starts with a byte order
+    /// mark, or its first non-whitespace byte is printable. Anything else is taken to be encoded
+    /// already.
     pub fn codec_for(&self, request: &[u8]) -> &Codec {
         let is_text = request
             .trim_ascii_start()
@@ -267,7 +255,7 @@ impl AnyApp {
         }
     }
 
-    /// Returns the formatter for writes that were executed while the version `active` was active.
+    /// Returns a formatter for writes executed under the version `active`.
     pub(crate) fn auditor(&self, active: &Descriptor) -> Auditor {
         // Across a migration, the same bytes may decode to a request that was never sent.
         let is_compatible =
@@ -279,24 +267,24 @@ impl AnyApp {
         })
     }
 
-    /// Adds this service's name and message types to the client's `options`. The client presents
-    /// them to the cluster, which refuses its requests if it runs a different service.
+    /// Adds the service's name and message types to `options`, so that a cluster running a
+    /// different service rejects the client.
     ///
     /// # Errors
-    /// One of the service's types cannot be encoded.
+    /// Fails if one of the service's types can't be encoded.
     pub fn introduce(&self, options: &mut ClientOptions) -> Result<(), Failure> {
         options.interface = (self.client_hello)().map_err(Failure::new)?;
         options.service = Some(self.name.clone());
         Ok(())
     }
 
-    /// Sets the workload that the `demo` command runs against the cluster. This workload verifies
-    /// the replies itself, so the nodes need not record their writes for verification.
+    /// Sets a `demo` workload that verifies replies itself, so the nodes don't record their writes.
     pub fn set_checked(&mut self, new: NewCheckedLoad) {
-        (self.checked, self.recording_factory) = (Some(new), None);
+        self.checked = Some(new);
+        self.recording_factory = None;
     }
 
-    /// Replaces the function `create` that [`new`](Self::new) was given.
+    /// Replaces the `create` function passed to [`new`](Self::new).
     pub fn set_create<K: 'static, S: Runnable<K> + 'static>(
         &mut self,
         create: impl Fn(&ClusterConfig) -> Result<S, String> + Send + Sync + 'static,
@@ -304,26 +292,25 @@ impl AnyApp {
         self.factory = ServiceFactory::fallible(create);
     }
 
-    /// Adapts `config` for a copy of this service that runs without a node.
+    /// Adapts `config` for running this service without a node.
     pub(crate) fn offline_config(&self, config: &ClusterConfig) -> ClusterConfig {
         let mut config = config.clone();
         (self.configure)(&mut config);
-        // A service that asks for the keys must not create them.
-        config.insecure |= !matches!(config.key_source().peek(), Ok(Some(_)));
+        // Don't generate a key file as a side effect of the service asking for the keys.
+        if !matches!(config.key_source().peek(), Ok(Some(_))) {
+            config.insecure = true;
+        }
         config
     }
 
-    /// Prepares to run this service on backups.
     pub(crate) fn offline(&self, config: &ClusterConfig) -> Offline {
         Offline::new(self.offline_config(config), &self.name, &self.factory)
     }
 
-    /// Returns the first of `apps` that can load `state`, the stored state of `node`. Also returns
-    /// the description of that app's service: its name, version and type schemas. If an app has the
-    /// same name as the service in `state`, only that app is tried.
+    /// Returns the first of `apps` that can load `node`'s stored state, with its descriptor.
     ///
-    /// # Errors
-    /// No app can load the state. The text gives the reason for the first app that was tried.
+    /// If an app's name matches the stored service, only that app is tried. On failure, returns the
+    /// first app's error.
     pub(crate) fn first_to_load<'a>(
         apps: impl IntoIterator<Item = &'a Self>,
         config: &ClusterConfig,
@@ -334,23 +321,24 @@ impl AnyApp {
         let named = state
             .in_force()
             .and_then(|stored| apps.iter().copied().find(|app| app.name == stored.name()));
+
         let mut first_error = None;
         for app in named.map_or(apps, |app| vec![app]) {
             let config = app.offline_config(config);
-            match TrialService::new(&app.factory, &config)
-                .and_then(|service| state.try_with(&config, node, &app.name, service))
-            {
-                Ok(own) => return Ok((app, own)),
+            let loaded = TrialService::new(&app.factory, &config)
+                .and_then(|service| state.try_with(&config, node, &app.name, service));
+            match loaded {
+                Ok(descriptor) => return Ok((app, descriptor)),
                 Err(error) => {
-                    _ = first_error.get_or_insert(format!("service {}: {error}", app.name))
+                    first_error.get_or_insert(format!("service {}: {error}", app.name));
                 }
             }
         }
-        Err(first_error.unwrap_or_else(|| "this program has no such service".to_owned()))
+
+        Err(first_error.unwrap_or_else(|| "this binary has no such service".to_owned()))
     }
 
-    /// Returns the arguments of a command that the user can try on a new cluster, such as `call`
-    /// with a sample request.
+    /// Returns the arguments of a command for the user to try on a new cluster.
     pub(crate) fn suggest(&self) -> String {
         self.suggestion
             .clone()
@@ -358,8 +346,8 @@ impl AnyApp {
             .unwrap_or_else(|| "status".to_owned())
     }
 
-    /// Returns a `call` with a short random request. It prefers a read, because the cluster may
-    /// have real data.
+    /// Returns a `call` with a short random request. Prefers a read, since the cluster may hold
+    /// real data.
     fn sample_call(&self) -> Option<String> {
         let draw = self.requests.as_ref()?;
         let mut rng = SmallRng::seed_from_u64(1);
@@ -380,12 +368,12 @@ impl AnyApp {
     }
 }
 
-/// Formats a request for a message, as JSON if it has that form.
+/// Formats a request for display, as JSON if possible.
 fn request_text<K, S: Runnable<K>>(request: &[u8]) -> String {
     S::show_request(request).unwrap_or_else(|| S::request_text(request))
 }
 
-/// Formats a reply for a message, as JSON if it has that form.
+/// Formats a reply for display, as JSON if possible.
 fn reply_text<K, S: Runnable<K>>(reply: &[u8]) -> String {
     let reply = Bytes::copy_from_slice(reply);
     match S::show_reply(&reply) {
@@ -396,10 +384,9 @@ fn reply_text<K, S: Runnable<K>>(reply: &[u8]) -> String {
     }
 }
 
-/// Whether the service reads or writes when it executes the request.
 fn class<K, S: Runnable<K>>(request: &Bytes) -> Class {
     let request = &request[..];
-    // After a panic only the cluster can say that the request has no effect.
+    // If `classify` panics, only the cluster can confirm that the request has no effect.
     std::panic::catch_unwind(|| <S::Machine as StateMachine>::classify(request))
         .unwrap_or(Class::Write)
 }

@@ -1,4 +1,4 @@
-//! Arguments with which several commands choose a service and the kind of a cluster.
+//! Arguments shared by several commands, for choosing a service and a kind of cluster.
 
 use clap::ValueEnum;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
@@ -13,17 +13,22 @@ use crate::output::Failure;
 #[derive(clap::Args, Clone, Debug)]
 pub struct ServiceArgs {
     /// Service to run; must be the same on every node.
-    #[arg(long, value_parser = Catalog::names(catalog().apps.iter()), default_value = catalog().default_app(), hide = catalog().apps.len() < 2)]
+    #[arg(
+        long,
+        value_parser = Catalog::names(catalog().apps.iter()),
+        default_value = catalog().default_app(),
+        hide = catalog().apps.len() < 2
+    )]
     app: Option<String>,
 }
 
 impl ServiceArgs {
-    /// The selected service.
+    /// Returns the selected service.
     pub fn app(&self) -> Result<&'static AnyApp, Failure> {
         let name = self.app.as_deref().unwrap_or_default();
         catalog()
             .find_app(name)
-            .ok_or_else(|| Failure::usage("this program has no service to run"))
+            .ok_or_else(|| Failure::usage("this binary has no service to run"))
     }
 }
 
@@ -32,12 +37,11 @@ impl ServiceArgs {
 pub enum ModeArg {
     /// A single node without replication.
     Unreplicated,
-    /// Plain Raft, the baseline: the leader receives all requests, copies them to the followers and
-    /// sends all replies.
+    /// Plain Raft, as a baseline: the leader receives, replicates and answers every request.
     Raft,
-    /// Clients send requests to all nodes by multicast; all nodes share the replies and reads.
+    /// Clients multicast their requests, and all nodes share the work of reads and replies.
     Hovercraft,
-    /// Like hovercraft, and an aggregator combines the acknowledgements of the followers.
+    /// Like hovercraft, with an aggregator that merges the followers' acknowledgements.
     #[value(name = "hovercraft++")]
     HovercraftPlusPlus,
 }
@@ -51,20 +55,19 @@ pub enum FanOutArg {
     Unicast,
 }
 
-/// Failures that an acknowledged write survives.
+/// Which failures an acknowledged write survives.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DurabilityArg {
-    /// The failure of a minority of the nodes.
+    /// Survives the failure of a minority of the nodes.
     Memory,
-    /// The end of all node processes at the same time.
+    /// Also survives all node processes crashing, but not power loss.
     Os,
-    /// A power failure of all machines at the same time.
+    /// Also survives a power loss on all machines.
     Sync,
 }
 
 impl DurabilityArg {
-    /// Returns a command-line parser for the durability modes that use a data directory: all except
-    /// `memory`.
+    /// Returns a parser that accepts every mode except `memory`.
     pub(crate) fn on_disk() -> impl TypedValueParser<Value = Self> {
         let all = Self::value_variants()
             .iter()

@@ -1,6 +1,6 @@
-//! Writes and their replies as JSON, for `cluster log`.
+//! Formats writes and their replies as JSON for `cluster log`.
 //!
-//! The results are JSON texts, because a `serde_json::Value` cannot hold a 128-bit integer.
+//! The results are strings because `serde_json::Value` can't hold a 128-bit integer.
 
 use std::panic::catch_unwind;
 
@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 use crate::output::to_hex;
 use crate::runnable::to_json;
 
-/// Converts a request or a reply to JSON text. Returns `None` if it has no such form.
+/// Converts a request or reply to JSON text, if possible.
 type Show = fn(&Bytes) -> Option<String>;
 
-/// The functions that decode the writes of one service, and their replies.
+/// Decoders for a service's writes and their replies.
 #[derive(Clone, Copy, Debug)]
 pub struct AuditForm {
     request: Show,
@@ -24,12 +24,12 @@ pub struct AuditForm {
 }
 
 impl AuditForm {
-    /// The form that decodes nothing.
+    /// Decodes nothing.
     pub(crate) const OPAQUE: Self = Self::new(|_| None, |_| None);
-    /// The form of a service with an unknown encoding, which may be text.
+    /// For a service with an unknown encoding, which may be text.
     pub(crate) const RAW: Self = Self::new(plain_text, plain_text);
 
-    /// Creates the form of a service without idempotency keys.
+    /// Creates a form without idempotency keys.
     pub(crate) const fn new(request: Show, reply: Show) -> Self {
         Self {
             request,
@@ -47,16 +47,15 @@ impl AuditForm {
     }
 }
 
-/// Formats any bytes as a request or a reply. Bytes that it cannot decode appear as `{"hex": …}`.
+/// Formats requests and replies, falling back to `{"hex": …}` for undecodable bytes.
 #[derive(Debug)]
 pub(crate) struct Auditor {
     form: AuditForm,
 }
 
-/// A write as an [`Auditor`] shows it.
 #[derive(Debug)]
 pub(crate) struct AuditedRequest {
-    /// JSON text without line breaks.
+    /// Single-line JSON.
     pub(crate) json: String,
     pub(crate) idempotency_key: Option<String>,
 }
@@ -78,19 +77,19 @@ impl Auditor {
         }
     }
 
-    /// Returns a successful reply as JSON text without line breaks.
+    /// Formats a successful reply as single-line JSON.
     pub(crate) fn reply(&self, reply: &[u8]) -> String {
         show_or_hex(self.form.reply, &Bytes::copy_from_slice(reply))
     }
 }
 
-/// Returns `{"hex": …}`, the JSON form of bytes that are not text.
+/// Returns `{"hex": …}`, the JSON form of binary data.
 pub fn hex(bytes: &[u8]) -> Value {
     json!({ "hex": to_hex(bytes) })
 }
 
 fn show_or_hex(show: Show, bytes: &Bytes) -> String {
-    // The log also has the requests that were refused because decoding them panics.
+    // The log also contains requests that were rejected because decoding them panics.
     catch_unwind(|| show(bytes))
         .ok()
         .flatten()
@@ -100,7 +99,7 @@ fn show_or_hex(show: Show, bytes: &Bytes) -> String {
 fn plain_text(bytes: &Bytes) -> Option<String> {
     let text = str::from_utf8(bytes).ok()?;
     // Small binary numbers are valid UTF-8 too.
-    if text.contains(|letter: char| letter.is_control() && !letter.is_ascii_whitespace()) {
+    if text.contains(|c: char| c.is_control() && !c.is_ascii_whitespace()) {
         return None;
     }
     to_json(&text).ok()
@@ -119,7 +118,7 @@ mod tests {
     #[derive(Serialize, Deserialize)]
     enum Request {
         Pay(u128),
-        /// JSON has no form for the keys of this map.
+        /// JSON can't represent this map's keys.
         Place(BTreeMap<(u8, u8), u8>),
     }
 

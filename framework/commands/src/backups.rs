@@ -20,11 +20,11 @@ use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 use crate::output::{Failure, tell};
 use crate::progress::ProgressBar;
 
-/// How an offline command checks the files that it reads.
+/// How an offline command verifies the files it reads.
 #[derive(clap::Args, Debug)]
 pub(crate) struct TrustArgs {
-    /// Key file of the cluster that was backed up [default: that of the configuration]. Repeat the
-    /// option if the key was replaced in between.
+    /// Key file of the cluster that was backed up [default: the configured key file]. If the key
+    /// was rotated, repeat the option for each key.
     #[arg(long, value_name = "FILE", conflicts_with = "trust")]
     key: Vec<PathBuf>,
     /// Accept the files without verifying which cluster wrote them.
@@ -33,35 +33,34 @@ pub(crate) struct TrustArgs {
 }
 
 impl TrustArgs {
-    /// Whether any of the options was given.
     pub(crate) fn is_used(&self) -> bool {
         self.trust || !self.key.is_empty()
     }
 
-    /// Returns the key with which to sign a backup that is derived from the checked files. With
-    /// --trust there is none, because the signature would vouch for unchecked files.
+    /// Returns the keys for signing a backup derived from the verified files. `--trust` disables
+    /// signing, since the signature would vouch for unverified data.
     pub(crate) fn signer(&self, config: &ClusterConfig) -> CurrentKeys {
+        if self.trust {
+            return CurrentKeys(KeySource::Insecure);
+        }
         CurrentKeys(match self.key.first() {
-            _ if self.trust => KeySource::Insecure,
             Some(path) => KeySource::File(path.clone()),
             None => config.key_source(),
         })
     }
 
-    /// Loads the keys.
     pub(crate) fn load(&self, config: &ClusterConfig) -> Result<Trust, Failure> {
         if self.trust {
             return Ok(Trust::Everything);
         }
-        let named = self.key.iter().cloned().map(KeySource::File);
+
         let sources: Vec<_> = if self.key.is_empty() {
             vec![config.key_source()]
         } else {
-            named.collect()
+            self.key.iter().cloned().map(KeySource::File).collect()
         };
 
-        // The configuration may be that of an unrelated cluster, so `insecure` does not imply
-        // trust.
+        // The configuration may belong to an unrelated cluster, so `insecure` doesn't imply trust.
         let load = |source: KeySource| -> Result<_, Failure> {
             let keys = source
                 .peek()
@@ -69,29 +68,27 @@ impl TrustArgs {
                 .ok_or_else(|| no_key(&source))?;
             Ok(TrustedKey { source, keys })
         };
-        Ok(Trust::SignedWith(
-            sources.into_iter().map(load).collect::<Result<_, _>>()?,
-        ))
+        let keys = sources.into_iter().map(load).collect::<Result<_, _>>()?;
+        Ok(Trust::SignedWith(keys))
     }
 }
 
-/// The files that a command accepts.
+/// Which files a command accepts.
 pub(crate) enum Trust {
     Everything,
-    /// Those that are signed with one of these keys. There is at least one.
+    /// Files signed with any of these keys. Never empty.
     SignedWith(Vec<TrustedKey>),
 }
 
-/// A loaded key file.
 pub(crate) struct TrustedKey {
     source: KeySource,
     keys: Keys,
 }
 
 impl Trust {
-    /// Verifies the backup at `path`, and returns `config` with the key file that has signed it.
-    /// The writes of a service may depend on that key: Redis derives the order of its hash tables
-    /// from it.
+    /// Verifies the backup at `path` and returns `config` with the key file that signed it.
+    ///
+    /// A service's writes may depend on the key: Redis derives its hash table order from it.
     pub(crate) fn config_for(
         &self,
         path: &Path,
@@ -105,7 +102,7 @@ impl Trust {
         Ok(config)
     }
 
-    /// Returns the key that has signed the backup at `path`, or `None` if everything is trusted.
+    /// Returns the key that signed the backup at `path`, or `None` if everything is trusted.
     fn signer_of(&self, path: &Path) -> Result<Option<&KeySource>, ArchiveError> {
         let Self::SignedWith(trusted) = self else {
             return Ok(None);
@@ -113,10 +110,11 @@ impl Trust {
         let verify = |key: &TrustedKey| key.keys.verify_backup(path);
 
         let (last, others) = trusted.split_last().expect("there is at least one key");
-        match others.iter().find(|key| verify(key).is_ok()) {
-            Some(key) => Ok(Some(&key.source)),
-            None => verify(last).map(|()| Some(&last.source)).map_err(key_error),
+        if let Some(key) = others.iter().find(|key| verify(key).is_ok()) {
+            return Ok(Some(&key.source));
         }
+        verify(last).map_err(key_error)?;
+        Ok(Some(&last.source))
     }
 }
 
@@ -135,23 +133,20 @@ impl Verifier for Trust {
     }
 }
 
-/// Signs with the keys as they are at that moment, because an archiver outlives their rotation.
+/// Reloads the keys for every signature, because they may be rotated while an archiver runs.
 pub(crate) struct CurrentKeys(pub(crate) KeySource);
 
 impl CurrentKeys {
-    /// Returns the files that these keys would accept as their own.
+    /// Returns a `Trust` that accepts whatever these keys sign.
     pub(crate) fn trust(&self) -> Result<Trust, ArchiveError> {
-        let keys = self
-            .0
-            .load()
-            .map_err(key_error)?
-            .filter(Keys::can_sign_backups);
-        Ok(keys.map_or(Trust::Everything, |keys| {
-            Trust::SignedWith(vec![TrustedKey {
-                source: self.0.clone(),
-                keys,
-            }])
-        }))
+        let keys = self.0.load().map_err(key_error)?;
+        let Some(keys) = keys.filter(Keys::can_sign_backups) else {
+            return Ok(Trust::Everything);
+        };
+        Ok(Trust::SignedWith(vec![TrustedKey {
+            source: self.0.clone(),
+            keys,
+        }]))
     }
 }
 
@@ -178,17 +173,17 @@ fn key_error(error: impl std::error::Error + Send + Sync + 'static) -> ArchiveEr
 fn no_key(source: &KeySource) -> Failure {
     let what = match source.path() {
         Some(key_file) => format!(
-            "there is no key file {} to check the backup with",
+            "cannot verify the backup: there is no key file {}",
             key_file.display()
         ),
-        None => "the configuration has no key to check the backup with".to_owned(),
+        None => "cannot verify the backup: the configuration has no key".to_owned(),
     };
     Failure::new(what)
-        .todo("Name the key file of the cluster that was backed up with --key, or pass --trust.")
+        .todo("Pass the key file of the cluster that was backed up with --key, or use --trust.")
 }
 
-/// Checks that the backups at `path` are signed with the key of `source`. An insecure cluster has
-/// no key, so its backups pass.
+/// Verifies the signatures of the backups at `path`. Always passes for an insecure cluster, which
+/// has no key.
 pub(crate) fn verify(source: &KeySource, path: &Path) -> Result<(), Failure> {
     match (source.peek().map_err(Failure::new)?, source.path()) {
         (Some(keys), _) => keys.verify_backup(path).map_err(Failure::new),
@@ -197,14 +192,14 @@ pub(crate) fn verify(source: &KeySource, path: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Opens a backup whose reader shows its progress, and fails once `stop` is set.
+/// Opens a backup with a reader that shows a progress bar and fails once `stop` is set.
 pub(crate) fn open(backup: &Backup, stop: &Arc<AtomicBool>) -> Result<Opened, OfflineError> {
     let opened = FileSnapshotStore::inspect(&files(), &backup.path)?.open(backup.info.id)?;
     let opened =
         opened.ok_or_else(|| StorageError::Damaged("the file has disappeared".to_owned()))?;
 
     let bar = ProgressBar::new("loading", opened.info.len);
-    let state = Box::new(Watched {
+    let state = Box::new(ProgressReader {
         inner: opened.state,
         read: 0,
         bar,
@@ -213,7 +208,6 @@ pub(crate) fn open(backup: &Backup, stop: &Arc<AtomicBool>) -> Result<Opened, Of
     Ok(Opened { state, ..opened })
 }
 
-/// Explains why `backup`, opened with `stop`, could not be loaded.
 pub(crate) fn load_failure(backup: &Backup, stop: &AtomicBool, error: &OfflineError) -> Failure {
     if stop.load(Ordering::Relaxed) {
         return Failure::new(ArchiveError::Interrupted);
@@ -221,41 +215,41 @@ pub(crate) fn load_failure(backup: &Backup, stop: &AtomicBool, error: &OfflineEr
     let failure = Failure::new(format!("cannot read {}: {error}", backup.path.display()));
     match error {
         OfflineError::Load(ArchiveError::Storage(StorageError::Full(_))) => {
-            failure.todo(ADVICE_ON_TMPDIR)
+            failure.todo(TMPDIR_ADVICE)
         }
         _ => failure,
     }
 }
 
-/// Advice for an offline command that runs out of disk space for its tables.
-pub(crate) const ADVICE_ON_TMPDIR: &str =
+pub(crate) const TMPDIR_ADVICE: &str =
     "Set TMPDIR to a directory with enough disk space for a copy of the tables.";
 
-/// Tells the user if `backup`, which was chosen from `directory`, is the base of archived entries.
+/// Prints a note if the archive in `directory` continues past `backup`.
 pub(crate) fn mention_later_entries(directory: &Path, backup: &Backup) {
     let archive = Archive::list(&files(), directory).ok();
     let last = archive.and_then(|archive| Some(archive.history(backup.cluster)?.last()));
     if let Some(last) = last.filter(|last| *last > backup.info.index) {
         tell(format_args!(
-            "note: this backup ends with entry {}, but the archive goes on to entry {last}. \
-             `hovercraft cluster replay` writes a backup that includes the later entries",
+            "note: this backup ends at entry {}, but the archive continues to entry {last}. \
+             Use `hovercraft cluster replay` to write a backup that includes the later entries",
             backup.info.index
         ));
     }
 }
 
-struct Watched {
+struct ProgressReader {
     inner: Box<dyn Read + Send>,
     read: u64,
     bar: ProgressBar,
     stop: Arc<AtomicBool>,
 }
 
-impl Read for Watched {
+impl Read for ProgressReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.stop.load(Ordering::Relaxed) {
             return Err(io::Error::other(ArchiveError::Interrupted));
         }
+
         let len = self.inner.read(buffer)?;
         self.read += len as u64;
         self.bar.set(self.read);
@@ -263,26 +257,24 @@ impl Read for Watched {
     }
 }
 
-/// Returns the file of a backup, with its cluster, log entry, service and time.
+/// Describes a backup by its path, cluster, log index, service and time.
 pub(crate) fn describe(backup: &Backup) -> String {
-    let label = backup.label.as_ref();
-    let label = label.map(|label| {
-        format!(
+    let label = match &backup.label {
+        Some(label) => format!(
             ", service {}, written {}",
             label.service,
             utc(label.written_us)
-        )
-    });
+        ),
+        None => String::new(),
+    };
     let path = backup.path.display();
     format!(
-        "{path} (cluster {}, log entry {}{})",
-        backup.cluster,
-        backup.info.index,
-        label.unwrap_or_default()
+        "{path} (cluster {}, log entry {}{label})",
+        backup.cluster, backup.info.index
     )
 }
 
-/// Formats a time in microseconds since 1970 as an RFC 3339 timestamp in UTC.
+/// Formats microseconds since the Unix epoch as an RFC 3339 timestamp in UTC.
 pub(crate) fn utc(micros: u64) -> String {
     (UnixTime::EPOCH + Duration::from_secs(micros / 1_000_000)).to_string()
 }

@@ -1,4 +1,4 @@
-//! The services and additional commands of the program of this process: [`Catalog`].
+//! The services and extra commands of the running application.
 
 use std::sync::{LazyLock, OnceLock};
 
@@ -7,36 +7,33 @@ use clap::builder::{PossibleValue, PossibleValuesParser};
 use crate::any_app::AnyApp;
 use crate::definition::Command;
 
-/// The parts in which programs built on HovercRaft differ: help texts, version, services and
-/// additional commands.
+/// Everything that distinguishes one HovercRaft application from another.
 #[derive(Default)]
 pub struct Catalog {
     /// Description at the top of the help.
     pub about: Option<String>,
-    /// Version of the program. `--version` prints it before that of HovercRaft.
+    /// The application's version, which `--version` prints before HovercRaft's.
     pub version: Option<String>,
-    /// Examples at the end of the help: the arguments, and what they do.
+    /// Examples at the end of the help, as arguments and a description.
     pub examples: Vec<(String, String)>,
-    /// The services. Commands use the first one unless `--app` names another.
+    /// The services. The first is the default for `--app`.
     pub apps: Vec<AnyApp>,
-    /// The commands that the program has beside the basic ones.
+    /// Commands in addition to the basic ones.
     pub commands: Vec<Command>,
 }
 
-/// The services and additional commands that this program offers. It is set once, when the program
-/// starts.
+/// Set once, at startup.
 pub(crate) static CATALOG: OnceLock<Catalog> = OnceLock::new();
 
-/// Returns the services and additional commands that the running program offers.
+/// Returns the running application's catalog.
 pub fn catalog() -> &'static Catalog {
-    // A host's parser defines the commands before the program starts, and unit tests have none.
+    // The catalog isn't set yet when a host's parser defines the commands, or in unit tests.
     static EMPTY: LazyLock<Catalog> = LazyLock::new(Catalog::default);
     CATALOG.get().unwrap_or_else(|| &EMPTY)
 }
 
 impl Catalog {
-    /// Returns the service called `name`, or the program's first service if no service has that
-    /// name. Returns `None` only if the program has no services.
+    /// Returns the service called `name`, falling back to the first one.
     pub fn find_app(&'static self, name: &str) -> Option<&'static AnyApp> {
         self.apps
             .iter()
@@ -54,12 +51,12 @@ impl Catalog {
             .filter(move |app| name.is_none_or(|name| app.name == name))
     }
 
-    /// Name of the service that is used without `--app`.
+    /// Returns the default for `--app`.
     pub fn default_app(&'static self) -> Option<&'static str> {
         self.apps.first().map(|app| app.name.as_str())
     }
 
-    /// Parser of `--app` for these services.
+    /// Returns an `--app` parser that accepts these services.
     pub fn names(apps: impl Iterator<Item = &'static AnyApp>) -> PossibleValuesParser {
         PossibleValuesParser::new(
             apps.map(|app| PossibleValue::new(app.name.as_str()).help(app.about.as_str())),

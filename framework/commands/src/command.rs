@@ -1,6 +1,6 @@
-//! Parts for commands of your own: output, failures, and a client of the running cluster.
+//! Building blocks for your own commands: output, errors, and a client for the running cluster.
 //!
-//! `hovercraft::Program::command` adds such a command to a program.
+//! Add such a command to your application with `hovercraft::Program::command`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,50 +23,57 @@ pub use crate::output::{
 use crate::place::find_config;
 pub use crate::signals::{StopSignals, is_ignored};
 
-/// The cluster that a command uses.
+/// The `--config` option, which selects a cluster.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ClusterArgs {
-    /// Configuration of the cluster [default: that of the cluster started by `hovercraft up`].
+    /// Cluster configuration file [default: the cluster started by `hovercraft up`].
     #[arg(long, value_name = "FILE", global = true)]
     config: Option<PathBuf>,
 }
 
-/// Options of a command that sends requests.
+/// Options for a command that sends requests.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ClientArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Time limit for a reply in seconds, at most 3600; then the outcome is unknown.
-    #[arg(long, value_name = "SECONDS", default_value = "3", value_parser = parse_timeout, global = true)]
+    /// How long to wait for a reply, in seconds (at most 3600). After a timeout, the outcome is
+    /// unknown.
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value = "3",
+        value_parser = parse_timeout,
+        global = true
+    )]
     timeout: Duration,
 }
 
-/// A client for commands. It turns every error into a [`Failure`] that explains it to the user.
+/// A client whose errors are [`Failure`]s, ready to show to the user.
 #[derive(Debug)]
 pub struct Connection {
     client: Client,
 }
 
 impl ClusterArgs {
-    /// Reads the configuration that `--config` names, or that of the cluster started by `up`.
+    /// Loads the file given by `--config`, or the configuration of the cluster started by `up`.
     ///
     /// # Errors
-    /// There is no cluster, or its configuration is invalid.
+    /// Fails if there is no cluster or its configuration is invalid.
     pub fn load(&self) -> Result<ClusterConfig, Failure> {
         load_config(&find_config(self.config.as_deref())?)
     }
 
-    /// Reads the configuration, and looks up its host names for at most `timeout`.
+    /// Like [`load`](Self::load), but spends at most `timeout` resolving host names.
     ///
     /// # Errors
-    /// As for [`load`](Self::load).
+    /// See [`load`](Self::load).
     pub fn load_within(&self, timeout: Duration) -> Result<ClusterConfig, Failure> {
         limit_look_ups(timeout, || self.load())
     }
 }
 
 impl ClientArgs {
-    /// Options of a client of the cluster.
+    /// Loads the configuration and returns client options for the cluster.
     pub fn options(&self) -> Result<ClientOptions, Failure> {
         let config = self.cluster.load_within(self.timeout)?;
         Ok(ClientOptions {
@@ -75,7 +82,6 @@ impl ClientArgs {
         })
     }
 
-    /// See [`config_or_default`].
     pub(crate) fn config_or_default(&self) -> Result<ClusterConfig, Failure> {
         config_or_default(self.cluster.config.as_deref())
     }
@@ -83,34 +89,34 @@ impl ClientArgs {
     /// Connects to the cluster.
     ///
     /// # Errors
-    /// There is no cluster, its configuration is invalid, or no socket can be opened.
+    /// Fails if there is no cluster, its configuration is invalid, or a socket can't be opened.
     pub fn connect(&self) -> Result<Connection, Failure> {
         self.connect_with(|_| {})
     }
 
-    /// Connects to the cluster, after letting `change` modify the client options.
+    /// Connects to the cluster after letting `change` adjust the client options.
     ///
     /// # Errors
-    /// As for [`connect`](Self::connect).
+    /// See [`connect`](Self::connect).
     pub fn connect_with(
         &self,
         change: impl FnOnce(&mut ClientOptions),
     ) -> Result<Connection, Failure> {
-        let (mut options, left) = within(self.timeout, || self.options())?;
-        options.timeout = left;
+        let (mut options, remaining) = within(self.timeout, || self.options())?;
+        options.timeout = remaining;
         change(&mut options);
         Connection::open(&options)
     }
 
-    /// Connects to the cluster as a client of the service `app`. A cluster that runs a different
-    /// service refuses this client.
+    /// Connects as a client of `app`, which a cluster running a different service rejects.
     pub(crate) fn connect_as(&self, app: &AnyApp) -> Result<Connection, Failure> {
-        let (mut config, left) = within(self.timeout, || self.cluster.load_within(self.timeout))?;
-        // The nodes do the same, which may raise the size limits of requests and replies.
+        let (mut config, remaining) =
+            within(self.timeout, || self.cluster.load_within(self.timeout))?;
+        // Match the nodes, since this may raise the request and reply size limits.
         (app.configure)(&mut config);
 
         let mut options = ClientOptions {
-            timeout: left,
+            timeout: remaining,
             ..config.client_options().without_bypass()
         };
         app.introduce(&mut options)?;
@@ -128,11 +134,10 @@ impl Connection {
         })
     }
 
-    /// Sends a request, and waits for the reply.
+    /// Sends a request and waits for the reply.
     ///
     /// # Errors
-    /// The request got no successful reply. The failure says what that means, and whether it is
-    /// safe to retry.
+    /// Fails unless a successful reply arrives. The error explains whether it's safe to retry.
     pub fn call_as(&mut self, class: Class, request: &[u8]) -> Result<Bytes, Failure> {
         self.client.call_as(class, request).map_err(|error| {
             let mut failure = Failure::from(error.clone());
@@ -148,18 +153,17 @@ impl Connection {
         })
     }
 
-    /// Waits for at most `timeout` for an event (a message from the service to this client).
-    /// Returns `None` if no event arrives in time.
+    /// Waits up to `timeout` for an event from the service, returning `None` if none arrives.
     ///
     /// # Errors
-    /// The socket has failed.
+    /// Fails on a socket error.
     pub fn next_event(&mut self, timeout: Duration) -> Result<Option<Event>, Failure> {
         self.client
             .next_event(timeout)
-            .map_err(|error| Failure::new(format!("the socket has failed: {error}")))
+            .map_err(|error| Failure::new(format!("socket error: {error}")))
     }
 
-    /// Why the client gets no replies, as far as it can see.
+    /// Returns what the client knows about why it isn't getting replies.
     pub fn last_error(&self) -> LastError {
         self.client.last_error()
     }
@@ -168,49 +172,46 @@ impl Connection {
 /// Sets the cluster's quota, as `cluster quota` does.
 ///
 /// # Errors
-/// The cluster has not committed the change in time, or the key is not an operator's.
+/// Fails if the change isn't committed in time, or the key has no operator permission.
 pub fn set_quota(client: &ClientArgs, bytes: u64) -> Result<(), Failure> {
     let mut operator = Operator::connect(&client.options()?).map_err(Failure::new)?;
     commit_quota(&mut operator, Some(bytes), client.timeout).map(drop)
 }
 
-/// Sets the quota, or with `None` returns to the default, and waits until that is committed.
+/// Sets the quota, or resets it for `None`, and waits for the change to commit.
 pub(crate) fn commit_quota(
     operator: &mut Operator,
     bytes: Option<u64>,
     timeout: Duration,
 ) -> Result<QuotaStatus, Failure> {
+    let command = bytes.map_or(AdminCommand::DefaultQuota(()), AdminCommand::Quota);
     let mut quota = QuotaStatus::default();
-    operator.settle(
-        &bytes.map_or(AdminCommand::DefaultQuota(()), AdminCommand::Quota),
-        timeout,
-        |status| {
-            quota = status.quota.unwrap_or_default();
-            quota.is_explicit.then_some(quota.bytes) == bytes
-        },
-    )?;
+    operator.settle(&command, timeout, |status| {
+        quota = status.quota.unwrap_or_default();
+        match bytes {
+            Some(bytes) => quota.is_explicit && quota.bytes == bytes,
+            None => !quota.is_explicit,
+        }
+    })?;
     Ok(quota)
 }
 
-/// Runs `work`, the part of a command that resolves host names, within the command's `timeout`.
-/// Returns its result and the remaining time.
+/// Runs `work` with name resolution limited to `timeout`, and also returns the remaining time.
 pub(crate) fn within<T>(
     timeout: Duration,
     work: impl FnOnce() -> Result<T, Failure>,
 ) -> Result<(T, Duration), Failure> {
     let clock = Clock::new();
     let result = limit_look_ups(timeout, work)?;
-    // Whole tenths of a second keep the time limit that messages name the same as the user's.
-    let spent =
-        Duration::from_millis(clock.now().since(Instant::ZERO).as_millis() as u64 / 100 * 100);
-    Ok((
-        result,
-        timeout.saturating_sub(spent).max(Duration::from_millis(1)),
-    ))
+
+    // Round down to 100 ms, so that messages normally quote the timeout that the user gave.
+    let elapsed_ms = clock.now().since(Instant::ZERO).as_millis() as u64;
+    let spent = Duration::from_millis(elapsed_ms / 100 * 100);
+    let remaining = timeout.saturating_sub(spent).max(Duration::from_millis(1));
+    Ok((result, remaining))
 }
 
-/// Reads the configuration for work that needs no cluster. Without a `path` and without a cluster
-/// of `up`, returns the default.
+/// Loads the configuration for an offline command, using the default if there is none to find.
 pub(crate) fn config_or_default(path: Option<&Path>) -> Result<ClusterConfig, Failure> {
     match find_config(path) {
         Ok(path) => load_config(&path),
@@ -218,18 +219,16 @@ pub(crate) fn config_or_default(path: Option<&Path>) -> Result<ClusterConfig, Fa
     }
 }
 
-/// Reads the configuration of a command that acts as a client, and warns if its key expires soon.
+/// Loads a client's configuration, warning if its key expires soon.
 pub fn load_config(path: &Path) -> Result<ClusterConfig, Failure> {
     let config = ClusterConfig::load(path).map_err(Failure::usage)?;
-    // A pipe can be read only once. The client reports all errors, including an expired key.
+
+    // Skip pipes, which can only be read once. Leave errors, including expiry, to the client.
     let source = config.key_source();
-    let keys = source
-        .path()
-        .filter(|path| path.is_file())
-        .and_then(|_| source.load().ok().flatten());
-    if let Some(warning) = keys
-        .filter(|keys| keys.check_expiry().is_ok())
-        .and_then(|keys| keys.take_warning())
+    if source.path().is_some_and(|path| path.is_file())
+        && let Ok(Some(keys)) = source.load()
+        && keys.check_expiry().is_ok()
+        && let Some(warning) = keys.take_warning()
     {
         tell(format_args!("warning: {warning}"));
     }
@@ -248,21 +247,22 @@ pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses a share, such as `1%` or `0.01`.
+/// Parses a fraction, such as `1%` or `0.01`.
 pub fn parse_share(text: &str) -> Result<f64, String> {
     let (number, unit) = match text.strip_suffix('%') {
         Some(percent) => (percent, 0.01),
         None => (text, 1.0),
     };
-    let share = number
+    let number: f64 = number
         .trim()
-        .parse::<f64>()
-        .map_err(|_| "expected a percentage such as 1%, or a share such as 0.01")?
-        * unit;
+        .parse()
+        .map_err(|_| "expected a percentage such as 1%, or a fraction such as 0.01")?;
+
+    let share = number * unit;
     if (0.0..1.0).contains(&share) {
         Ok(share)
     } else {
-        Err("a share must be at least 0 and less than 1 (100%)".to_owned())
+        Err("the fraction must be at least 0 and less than 1 (100%)".to_owned())
     }
 }
 

@@ -1,4 +1,4 @@
-//! The definition of one command: [`Command`].
+//! The definition of a [`Command`].
 
 use std::process::ExitCode;
 
@@ -8,12 +8,10 @@ use crate::output::Failure;
 
 type Run = Box<dyn Fn(&ArgMatches) -> Result<ExitCode, Failure> + Send + Sync>;
 
-/// The part of the help that lists a command. The parts are in the order in which people come to
-/// need them.
+/// A section of the help, in the order in which users tend to need them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Section {
-    /// Start a cluster on this machine, and send requests. A program's own commands are here by
-    /// default.
+    /// Start a local cluster and send requests. The default for an application's own commands.
     Try,
     /// Write and test a service.
     Develop,
@@ -21,11 +19,11 @@ pub enum Section {
     Run,
     /// Watch and change a running cluster.
     Operate,
-    /// Set up the shell and the manual.
+    /// Shell completions and man pages.
     Other,
 }
 
-/// A command of a program, such as `status`.
+/// A subcommand, such as `status`.
 pub struct Command {
     name: &'static str,
     section: Section,
@@ -36,7 +34,7 @@ pub struct Command {
 }
 
 impl Command {
-    /// Creates a command. `A` defines its arguments, and the documentation of `A` is its help.
+    /// Creates a command with the arguments `A`, whose doc comment becomes the help.
     pub fn new<A: clap::Args + 'static>(
         name: &'static str,
         run: fn(A) -> Result<ExitCode, Failure>,
@@ -53,29 +51,25 @@ impl Command {
         }
     }
 
-    /// Sets a function that adapts the definition to the program, for example to hide options. It
-    /// is called when the [catalog](crate::catalog::catalog) is complete.
+    /// Sets a function that adjusts the definition, for example to hide options. It runs once the
+    /// [catalog](crate::catalog::catalog) is complete.
     #[must_use]
     pub fn adapted(self, adapt: fn(clap::Command) -> clap::Command) -> Self {
         Self { adapt, ..self }
     }
 
-    /// Sets the part of the help that lists this command.
+    /// Sets the help section that lists this command.
     #[must_use]
     pub fn in_section(self, section: Section) -> Self {
         Self { section, ..self }
     }
 
-    /// Creates a hidden placeholder for a command whose cargo feature, of the same name, is
-    /// disabled. It accepts any arguments, and fails with a message that names the feature.
+    /// Creates a hidden placeholder that tells the user to enable the Cargo feature `name`.
     pub(crate) fn left_out(name: &'static str) -> Self {
         let fail = move |_: &ArgMatches| {
-            Err(Failure::usage(format!(
-                "this program was built without the command `{name}`"
-            ))
-            .todo(format!(
-                "Build it with the feature `{name}` of the crate `hovercraft`."
-            )))
+            let what = format!("this binary was built without the `{name}` command");
+            let todo = format!("Build it with the `{name}` feature of the `hovercraft` crate.");
+            Err(Failure::usage(what).todo(todo))
         };
         let accept_all = |command: clap::Command| {
             let all = clap::Arg::new("arguments")
@@ -83,7 +77,7 @@ impl Command {
                 .allow_hyphen_values(true)
                 .hide(true);
             let about = format!(
-                "Needs the feature `{}` of the crate `hovercraft`",
+                "Requires the `{}` feature of the `hovercraft` crate",
                 command.get_name()
             );
             command
@@ -92,6 +86,7 @@ impl Command {
                 .disable_help_flag(true)
                 .hide(true)
         };
+
         Self {
             name,
             section: Section::Try,
@@ -106,7 +101,7 @@ impl Command {
         self.is_left_out
     }
 
-    /// Returns the name that selects this command.
+    /// Returns the command's name.
     pub const fn name(&self) -> &'static str {
         self.name
     }

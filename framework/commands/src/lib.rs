@@ -1,26 +1,25 @@
-//! The basic commands of every program that runs a replicated service: `demo`, `up`, `node`, the
-//! network roles, `call`, `status`, `doctor`, `cluster`, `key` and `record`.
+//! The basic commands of every HovercRaft application: `demo`, `up`, `node`, the network roles,
+//! `call`, `status`, `doctor`, `cluster`, `key` and `record`.
 //!
-//! Authors of services use the crate `hovercraft`, whose `App` and `Program` fill a [`Catalog`] and
-//! [`run`] it. The commands know a service only as a type-erased [`AnyApp`], so a program compiles
-//! little more than its service.
+//! Service authors use the `hovercraft` crate instead, whose `App` and `Program` build a
+//! [`Catalog`] and [`run`] it. The commands only see a type-erased [`AnyApp`], so building an
+//! application compiles little more than its service.
 //!
-//! The commands `http`, `top`, `sim` and `bench` have heavy dependencies. Each is a crate of its
-//! own, which uses the public modules of this crate and offers one [`Command`]. This crate is the
-//! same with and without them, so adding one does not rebuild it.
+//! `http`, `top`, `sim` and `bench` have heavy dependencies, so each lives in its own crate and
+//! exports one [`Command`]. Enabling one doesn't rebuild this crate.
 //!
-//! All texts call the program `hovercraft`. Module [`naming`] replaces that by the name of the
-//! program before a user reads them.
+//! All messages refer to the binary as `hovercraft`, and [`naming`] substitutes its real name on
+//! output.
 //!
-//! Start reading in `command_line`, which lists the commands, or in `basic`, which has a module for
-//! each. All other modules are parts that the commands share.
+//! Start reading at `command_line`, which lists the commands, or `basic`, which has a module for
+//! each. The remaining modules are shared helpers.
 
 // The commands.
 mod backups;
 mod basic;
 mod command_line;
 
-// What a program consists of.
+// The definition of an application.
 pub mod any_app;
 pub mod audit;
 pub mod catalog;
@@ -28,7 +27,7 @@ mod definition;
 pub mod requests;
 mod runnable;
 
-// Arguments, output and signals of a command.
+// Arguments, output and signals.
 pub mod args;
 pub mod command;
 pub mod logging;

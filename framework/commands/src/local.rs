@@ -1,4 +1,4 @@
-//! A whole cluster on this machine: its directory, its configuration, and one process per node.
+//! A whole cluster on this machine, with one process per node.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -21,36 +21,31 @@ use crate::output::{Failure, tell};
 use crate::place::{self, ClusterFiles};
 use crate::processes::{self, Event, Events, NodeCommand, Process, Role};
 
-/// Time limit for a new cluster to elect a leader.
+/// How long a starting cluster may go without making progress.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
-/// Timeout of a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(250);
-/// Interval between two status requests while waiting for the nodes of a local cluster.
-const PACE: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A running cluster. Dropping it kills all processes and removes all files.
+/// A running cluster. Dropping it kills its processes and removes its files.
 #[derive(Debug)]
 pub struct LocalCluster {
-    // Fields are dropped in this order: the processes before the directory.
-    /// The processes of the nodes by their ids, including those that have ended.
+    // Field order matters: the processes must be dropped before their directory.
+    /// Node processes by id, including those that have exited.
     pub nodes: BTreeMap<u16, Process>,
-    /// The process of the aggregator. `None` unless the mode is `hovercraft++`.
+    /// Only present in `hovercraft++` mode.
     pub aggregator: Option<Process>,
-    /// The process of the gateway. `None` unless the configuration has a gateway.
     pub(crate) gateway: Option<Process>,
     pub(crate) files: ClusterFiles,
-    /// The configuration that all processes have read.
+    /// The configuration that the processes were started with.
     pub config: ClusterConfig,
     node: NodeCommand,
-    /// Whether `wait_ready` may still initialise a new cluster, if no node has data. `false` after
-    /// its first call.
+    /// Whether `wait_ready` may initialize a cluster. Only true until its first call.
     may_be_new: bool,
     _ports: Option<PortBlock>,
 }
 
 impl LocalCluster {
-    /// Returns the options for a client of this cluster. If the nodes run this program, the options
-    /// include the name of their service.
+    /// Returns client options for this cluster, with the service name if the nodes run this binary.
     pub fn client_options(&self) -> ClientOptions {
         let service = match self.node {
             NodeCommand::Own(name) | NodeCommand::Recording(name) => Some(name.to_owned()),
@@ -62,7 +57,7 @@ impl LocalCluster {
         }
     }
 
-    /// Starts all processes of `config`. `node` starts each node.
+    /// Starts all processes in `config`, using `node` to launch the nodes.
     pub fn start(
         mut config: ClusterConfig,
         ports: Option<PortBlock>,
@@ -77,6 +72,7 @@ impl LocalCluster {
                 "these options do not make a valid cluster: {error}"
             ))
         })?;
+
         let path = files.config();
         place::create_private(&path)
             .and_then(|mut file| file.write_all(config.to_toml().as_bytes()))
@@ -85,8 +81,9 @@ impl LocalCluster {
                     "cannot write the cluster's configuration {}: {error}",
                     path.display()
                 ))
-                .todo("Free some disk space, or choose another directory with --dir DIRECTORY.")
+                .todo("Free up disk space, or choose another directory with --dir DIRECTORY.")
             })?;
+
         let mut cluster = Self {
             nodes: BTreeMap::new(),
             aggregator: None,
@@ -102,32 +99,27 @@ impl LocalCluster {
         Ok(cluster)
     }
 
-    /// Starts a process for every node that has no running process. With durability `memory` the
-    /// node has lost its data, so it rejoins under a new identity (its next incarnation).
+    /// Starts every node that isn't running. One without durability rejoins as a new incarnation.
     pub fn start_missing(&mut self) -> Result<(), Failure> {
         for id in self.config.nodes.iter().map(|entry| entry.id) {
-            if !self.nodes.get(&id).is_some_and(Process::alive) {
-                let node = launch(
-                    Role::Node(id),
-                    &mut self.node.command(id, &self.files.config()),
-                    &self.files,
-                );
-                let stopped = |failure: Failure| {
-                    failure.means("The processes that were already running are stopped.")
-                };
-                self.nodes.insert(id, node.map_err(stopped)?);
+            if self.nodes.get(&id).is_some_and(Process::alive) {
+                continue;
             }
+
+            let mut command = self.node.command(id, &self.files.config());
+            let node = launch(Role::Node(id), &mut command, &self.files).map_err(|failure| {
+                failure.means("The processes that were already running have been stopped.")
+            })?;
+            self.nodes.insert(id, node);
         }
         Ok(())
     }
 
-    /// Starts the aggregator and the gateway, if the configuration has them and they are not
-    /// running. They keep no durable state, so a new process can replace an old one.
+    /// Starts the configured aggregator and gateway, unless they are already running.
     pub fn start_roles(&mut self) -> Result<(), Failure> {
         self.start_roles_among(&[Role::Aggregator, Role::Gateway])
     }
 
-    /// Like [`start_roles`](Self::start_roles), but only for the roles in `wanted`.
     pub(crate) fn start_roles_among(&mut self, wanted: &[Role]) -> Result<(), Failure> {
         let aggregator = self
             .config
@@ -141,43 +133,41 @@ impl LocalCluster {
         for (role, process) in aggregator.into_iter().chain(gateway) {
             if wanted.contains(&role) && !process.as_ref().is_some_and(Process::alive) {
                 let mut command = processes::this_program();
-                *process = Some(launch(
-                    role,
-                    command.args(role.arguments(&self.files.config())),
-                    &self.files,
-                )?);
+                command.args(role.arguments(&self.files.config()));
+                *process = Some(launch(role, &mut command, &self.files)?);
             }
         }
         Ok(())
     }
 
-    /// Waits until every node is ready and there is a leader. The first call initializes a new
-    /// cluster if no node has data. Returns the leader's id, or `None` if this program is asked to
-    /// shut down while it waits.
+    /// Waits until all nodes are ready and returns the leader's id, or `None` on a stop signal.
+    ///
+    /// The first call initializes the cluster if no node has data.
     pub fn wait_ready(&mut self, events: &Events) -> Result<Option<u16>, Failure> {
         let clock = Clock::new();
         let mut deadline = clock.now() + START_TIMEOUT;
         let ids: Vec<u16> = self.nodes.keys().copied().collect();
-        // The newest report of each node. A report has many packets, so with loss all of them
-        // rarely arrive in the same round.
+        // Keep each node's latest report. Reports span many packets, so under loss they rarely all
+        // arrive in the same round.
         let mut reports: Vec<StatusReport> = Vec::new();
-        // After the first call, nodes without data have lost it.
+        // After the first call, a node without data must have lost it.
         let mut may_be_new = std::mem::take(&mut self.may_be_new);
+
         loop {
             self.expect_all_alive("while the cluster was starting")?;
             for report in self.reports() {
                 let older = reports.iter().find(|older| older.node == report.node);
-                if let Some(index) = report
-                    .halted
-                    .filter(|_| older.is_none_or(|older| older.halted.is_none()))
+                if let Some(index) = report.halted
+                    && older.is_none_or(|older| older.halted.is_none())
                 {
                     tell(format_args!(
-                        "n{} is not ready: its service has panicked on entry {index}; see \
+                        "n{} is not ready: its service panicked on entry {index}; see \
                          `hovercraft cluster skip`",
                         report.node
                     ));
                 }
-                // A long log takes its time, and only running nodes can skip an entry.
+                // Replaying a long log takes time, and skipping an entry needs the nodes to stay
+                // up.
                 if report.halted.is_some()
                     || older.is_some_and(|older| older.applied < report.applied)
                 {
@@ -186,73 +176,78 @@ impl LocalCluster {
                 reports.retain(|older| older.node != report.node);
                 reports.push(report);
             }
-            if may_be_new
-                && reports.len() == ids.len()
-                && reports.iter().all(|report| report.boot_id.is_some())
-            {
+
+            let all_answered = reports.len() == ids.len();
+            if may_be_new && all_answered && reports.iter().all(|report| report.boot_id.is_some()) {
                 may_be_new = false;
-                node::init(&self.config, START_TIMEOUT).or_else(|error| {
+                if let Err(error) = node::init(&self.config, START_TIMEOUT) {
                     self.expect_all_alive("while the cluster was starting")?;
-                    Err(Failure::new(format!("cannot begin the cluster: {error}")))
-                })?;
+                    return Err(Failure::new(format!(
+                        "cannot initialize the cluster: {error}"
+                    )));
+                }
             }
-            let unready =
-                |report: &StatusReport| Some(format!("n{}: {}", report.node, report.unready()?));
-            let unready: Vec<String> = reports.iter().filter_map(unready).collect();
-            if let (Some(leader), true) = (
-                leader_of(&reports),
-                reports.len() == ids.len() && unready.is_empty(),
-            ) {
+
+            let all_ready = all_answered && reports.iter().all(|report| report.unready().is_none());
+            if all_ready && let Some(leader) = leader_of(&reports) {
                 return Ok(Some(leader));
             }
             if clock.now() >= deadline {
-                let silent: Vec<_> = ids
-                    .iter()
-                    .filter(|id| !reports.iter().any(|report| report.node == u32::from(**id)))
-                    .collect();
-                let why = if silent.is_empty() {
-                    format!(
-                        "All nodes answer, but are not ready: {}.",
-                        unready.join("; ")
-                    )
-                } else {
-                    format!("These nodes do not answer: {silent:?}.")
-                };
-                let logs: Vec<_> = self.nodes.values().map(Process::log_tail).collect();
-                return Err(Failure::new(format!(
-                    "the cluster was not ready within {START_TIMEOUT:?}"
-                ))
-                .means(format!(
-                    "{why} The nodes' logs end with:\n{}",
-                    logs.join("\n")
-                ))
-                .todo(
-                    "Try again if this machine is very busy. Try --fan-out unicast if a firewall \
-                     filters multicast on loopback.",
-                ));
+                return Err(self.not_ready(&ids, &reports));
             }
-            if events.wait(PACE) == Some(Event::Stop) {
+            if events.wait(POLL_INTERVAL) == Some(Event::Stop) {
                 return Ok(None);
             }
         }
     }
 
-    /// Fails if a node or the aggregator has ended since the last call. `when` completes the
-    /// sentence of the error.
+    fn not_ready(&self, ids: &[u16], reports: &[StatusReport]) -> Failure {
+        let silent: Vec<_> = ids
+            .iter()
+            .filter(|id| !reports.iter().any(|report| report.node == u32::from(**id)))
+            .collect();
+        let why = if silent.is_empty() {
+            let reasons: Vec<String> = reports
+                .iter()
+                .filter_map(|report| Some(format!("n{}: {}", report.node, report.unready()?)))
+                .collect();
+            format!(
+                "All nodes answer, but are not ready: {}.",
+                reasons.join("; ")
+            )
+        } else {
+            format!("These nodes do not answer: {silent:?}.")
+        };
+
+        let logs: Vec<_> = self.nodes.values().map(Process::log_tail).collect();
+        Failure::new(format!(
+            "the cluster was not ready within {START_TIMEOUT:?}"
+        ))
+        .means(format!(
+            "{why} The nodes' logs end with:\n{}",
+            logs.join("\n")
+        ))
+        .todo(
+            "Try again if this machine is very busy. Try --fan-out unicast if a firewall \
+                 filters multicast on loopback.",
+        )
+    }
+
+    /// Fails if a node or the aggregator has exited since the last call. `when` ends the message.
     pub fn expect_all_alive(&mut self, when: &str) -> Result<(), Failure> {
         for (role, node) in self.processes().filter(|(role, _)| *role != Role::Gateway) {
             if let Some(status) = node.just_ended() {
                 return Err(
                     Failure::new(format!("{role} {} {when}", processes::describe(status)))
                         .means(format!("Its log ends with:\n{}", node.log_tail()))
-                        .todo("The whole cluster is stopped. Fix the cause, then start it again."),
+                        .todo("The whole cluster was stopped. Fix the cause and start it again."),
                 );
             }
         }
         Ok(())
     }
 
-    /// Status reports of the nodes that are not known to have ended, and that answer in time.
+    /// Returns the reports of the running nodes that answer in time.
     pub fn reports(&self) -> Vec<StatusReport> {
         let alive: Vec<u16> = self
             .nodes
@@ -263,7 +258,6 @@ impl LocalCluster {
         self.ask(&alive)
     }
 
-    /// Status reports of those nodes of `ids` that answer in time.
     pub(crate) fn ask(&self, ids: &[u16]) -> Vec<StatusReport> {
         let options = ClientOptions {
             timeout: STATUS_TIMEOUT,
@@ -275,12 +269,12 @@ impl LocalCluster {
             .collect()
     }
 
-    /// The current leader. `None` if no running node reports itself as the leader.
+    /// Returns the running node that claims to be the leader, if any.
     pub fn leader(&self) -> Option<u16> {
         leader_of(&self.reports())
     }
 
-    /// All processes with their roles, including those that have ended.
+    /// Yields every process with its role, including those that have exited.
     pub fn processes(&mut self) -> impl Iterator<Item = (Role, &mut Process)> {
         let nodes = self
             .nodes
@@ -290,28 +284,27 @@ impl LocalCluster {
             .aggregator
             .as_mut()
             .map(|process| (Role::Aggregator, process));
-        nodes.chain(aggregator).chain(
-            self.gateway
-                .as_mut()
-                .map(|process| (Role::Gateway, process)),
-        )
+        let gateway = self
+            .gateway
+            .as_mut()
+            .map(|process| (Role::Gateway, process));
+        nodes.chain(aggregator).chain(gateway)
     }
 
-    /// Stops all processes gracefully. Returns the roles of those that had to be killed.
+    /// Stops all processes gracefully, and returns those that had to be killed.
     pub fn stop(&mut self, events: &Events) -> Vec<Role> {
         processes::stop_all(self.processes().collect(), events)
     }
 }
 
-/// Starts the process for `role` with `command`, and appends its output to a log in the cluster's
-/// directory.
+/// Starts a process that logs to the cluster's directory.
 pub(crate) fn launch(
     role: Role,
     command: &mut Command,
     files: &ClusterFiles,
 ) -> Result<Process, Failure> {
     Process::launch(role, command, files.directory())
-        .map_err(|error| Failure::new(format!("cannot start the process of {role}: {error}")))
+        .map_err(|error| Failure::new(format!("cannot start {role}: {error}")))
 }
 
 /// Requests the status of several nodes in parallel.
@@ -324,11 +317,11 @@ pub fn ask_all(
             let node = NodeId(*id);
             scope.spawn(move || admin::status(options, node))
         };
-        let asked: Vec<_> = ids.iter().map(ask).collect();
-        asked
+        let threads: Vec<_> = ids.iter().map(ask).collect();
+        threads
             .into_iter()
-            .map(|asked| {
-                asked
+            .map(|thread| {
+                thread
                     .join()
                     .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             })
@@ -336,7 +329,7 @@ pub fn ask_all(
     })
 }
 
-/// The leader with the highest term, or the node of an unreplicated service.
+/// Returns the leader with the highest term, or an unreplicated node.
 pub fn leader_of<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -> Option<u16> {
     let leads = |report: &&StatusReport| report.role == "leader" || report.role == "unreplicated";
     let leader = reports
@@ -346,11 +339,10 @@ pub fn leader_of<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -> Opt
     u16::try_from(leader.node).ok()
 }
 
-/// Creates the configuration of a new local cluster. Returns it with a reservation that holds its
-/// ports until it is dropped, and an optional note for the user.
+/// Returns the configuration for a new local cluster, its port reservation, and any note for the
+/// user.
 ///
-/// If `fan_out` is `None`, multicast is used if it works here. Otherwise unicast is used, and the
-/// note says why.
+/// Without `fan_out`, this falls back to unicast if multicast doesn't work, and the note says why.
 pub fn new_config(
     nodes: usize,
     fan_out: Option<FanOut>,
@@ -362,41 +354,35 @@ pub fn new_config(
         (Ok(()), _) => Ok((config, ports, None)),
         (Err(error), None) => {
             config.fan_out = FanOut::Unicast;
-            Ok((
-                config,
-                ports,
-                Some(format!(
-                    "IP multicast does not work here, so clients send each request to every node \
-                     by unicast: {error}"
-                )),
-            ))
+            let note = format!(
+                "IP multicast does not work here, so clients send each request to every node by \
+                 unicast: {error}"
+            );
+            Ok((config, ports, Some(note)))
         }
         (Err(error), Some(_)) => Err(Failure::new(format!(
             "IP multicast does not work here: {error}"
         ))
         .means("Requests would not reach the nodes.")
-        .todo("Use --fan-out unicast, or leave out --fan-out.")),
+        .todo("Use --fan-out unicast, or omit --fan-out.")),
     }
 }
 
-/// The ports and multicast addresses of one local cluster. The ports are reserved, so that other
-/// clusters on this machine do not use them.
+/// A local cluster's ports and multicast addresses, reserved until dropped.
 #[derive(Debug)]
 pub struct PortBlock {
     ports: LocalPorts,
-    /// Listener on the first port of this cluster's range of ports. It accepts no connections: it
-    /// reserves the range, because only one process can bind the TCP port.
+    /// Holding the block's first TCP port is what keeps other clusters out.
     _reserved: TcpListener,
 }
 
 impl PortBlock {
-    /// Returns the address in this block of ports that is reserved for the local cluster's gateway.
     pub(crate) fn gateway(&self) -> Address {
         self.ports.gateway()
     }
 
     fn reserve() -> Result<Self, Failure> {
-        // Stays below the range from which Linux assigns ephemeral ports.
+        // Stay below Linux's ephemeral port range.
         let bases = (LocalPorts::BASE_DEFAULT..32_768 - LocalPorts::SPAN)
             .step_by(usize::from(LocalPorts::SPAN));
         for base in bases {
@@ -411,40 +397,38 @@ impl PortBlock {
                 });
             }
         }
-        Err(
-            Failure::new("no block of ports is free for a cluster on this machine")
-                .means(format!(
-                    "Every block of {} UDP ports from {} to 32767 has a port in use.",
-                    LocalPorts::SPAN,
-                    LocalPorts::BASE_DEFAULT
-                ))
-                .todo(
-                    "Stop other clusters (`ss -ulnp` lists the processes), or choose the ports in \
-                     a configuration and start it with --config FILE.",
-                ),
+
+        let means = format!(
+            "Every block of {} UDP ports from {} to 32767 has a port in use.",
+            LocalPorts::SPAN,
+            LocalPorts::BASE_DEFAULT
+        );
+        Err(Failure::new("no block of ports is free for a cluster on this machine")
+        .means(means)
+        .todo("Stop other clusters (`ss -ulnp` lists the processes), or choose the ports in a \
+             configuration file and pass it with --config FILE."))
+    }
+}
+
+/// Describes how many nodes are left, and whether they form a majority.
+pub(crate) fn majority_note(alive: usize, nodes: usize) -> String {
+    let majority = nodes / 2 + 1;
+    let are = if alive == 1 { "is" } else { "are" };
+    if alive == 0 {
+        format!("none of {nodes} nodes is left")
+    } else if alive >= majority {
+        format!(
+            "{alive} of {nodes} nodes {are} left, the cluster continues (a majority is {majority})"
+        )
+    } else {
+        format!(
+            "{alive} of {nodes} nodes {are} left, fewer than a majority ({majority}): requests get \
+             no reply. Stop with Ctrl-C"
         )
     }
 }
 
-/// Number of running nodes and what it means, such as "2 of 3 nodes are left, the cluster continues
-/// (a majority is 2)".
-pub(crate) fn majority_note(alive: usize, nodes: usize) -> String {
-    let majority = nodes / 2 + 1;
-    let are = if alive == 1 { "is" } else { "are" };
-    match (alive, alive >= majority) {
-        (0, _) => format!("none of {nodes} nodes is left"),
-        (_, true) => format!(
-            "{alive} of {nodes} nodes {are} left, the cluster continues (a majority is {majority})"
-        ),
-        (_, false) => format!(
-            "{alive} of {nodes} nodes {are} left, fewer than a majority ({majority}): requests \
-             get no reply. Stop with Ctrl-C"
-        ),
-    }
-}
-
-/// Returns the default directory for the report of a demo. It is new for each process, and is not
-/// removed at the end.
+/// The default directory for the demo's report, which outlives the process.
 pub(crate) fn report_directory() -> PathBuf {
     std::env::temp_dir().join(format!("{}-demo-{}", short_name(), std::process::id()))
 }

@@ -1,14 +1,12 @@
-//! The name of this program in texts that quote its commands.
+//! Substitutes the binary's real name into messages that quote its commands.
 //!
-//! All texts of this project call the program `hovercraft`, also those of crates that do not know
-//! which program they are part of. Every program has the same commands, but not the same name. So a
-//! text passes through `own` before a user reads it.
+//! Most crates can't know which binary they end up in, so all messages say `hovercraft`, and pass
+//! through `own` on their way to the user.
 
 use std::borrow::Cow;
 use std::sync::OnceLock;
 
-/// Names of the subcommands other than `up`, to recognise them in texts. The list includes those
-/// that only the `hovercraft` program has.
+/// The subcommands to recognize besides `up`, including those specific to the `hovercraft` binary.
 const COMMANDS: [&str; 21] = [
     "aggregator",
     "bench",
@@ -40,8 +38,8 @@ struct Names {
     short: String,
 }
 
-/// Sets the `name` of this program, and the `path` that a user types before a command. They differ
-/// if the commands are nested in a host's parser. Only the first call counts.
+/// Sets the binary's name, and what the user types before a command, which differs inside a host's
+/// parser. Only the first call has an effect.
 pub(crate) fn set_program_name(name: &str, path: &str) {
     let short = name.rsplit(' ').next().unwrap_or_default();
     _ = NAMES.set(Names {
@@ -50,18 +48,17 @@ pub(crate) fn set_program_name(name: &str, path: &str) {
     });
 }
 
-/// Returns the prefix of every command line: the name of the executable file, or several words such
-/// as `cargo lab` or `shop admin`.
+/// Returns what the user types before a command, such as `hovercraft` or `shop admin`.
 pub fn program_name() -> &'static str {
     NAMES.get().map_or("hovercraft", |names| &names.path)
 }
 
-/// The name of this program in one word, for the names of files and processes.
+/// The binary's name as one word, for naming files and processes.
 pub(crate) fn short_name() -> &'static str {
     NAMES.get().map_or("hovercraft", |names| &names.short)
 }
 
-/// Replaces `hovercraft` by this program's name in the commands that `text` quotes.
+/// Replaces `hovercraft` with the binary's name in any commands that `text` quotes.
 pub(crate) fn own(text: &str) -> Cow<'_, str> {
     rename(text, program_name())
 }
@@ -71,6 +68,7 @@ fn rename<'a>(text: &'a str, name: &str) -> Cow<'a, str> {
     if name == "hovercraft" || !text.contains(WRITTEN) {
         return text.into();
     }
+
     let mut parts = text.split(WRITTEN);
     let mut renamed = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -79,7 +77,7 @@ fn rename<'a>(text: &'a str, name: &str) -> Cow<'a, str> {
             .next()
             .unwrap_or_default();
         let is_command = word == "up" || COMMANDS.contains(&word);
-        // A text may be renamed twice, and a name such as `shop hovercraft` must survive that.
+        // Stay idempotent, even for a name such as `shop hovercraft`.
         let is_renamed = name
             .strip_suffix("hovercraft")
             .is_some_and(|start| renamed.ends_with(start));
@@ -94,7 +92,7 @@ fn rename<'a>(text: &'a str, name: &str) -> Cow<'a, str> {
     renamed.into()
 }
 
-/// Puts `name` into the commands that the help of `command` and of all its subcommands quotes.
+/// Like [`own`], for the help of `command` and all its subcommands.
 pub(crate) fn rename_in_help(mut command: clap::Command, name: &str) -> clap::Command {
     let own = |text: Option<&clap::builder::StyledStr>| {
         text.map(|text| rename(&text.to_string(), name).into_owned())
@@ -102,6 +100,7 @@ pub(crate) fn rename_in_help(mut command: clap::Command, name: &str) -> clap::Co
     if name == "hovercraft" {
         return command;
     }
+
     if let Some(about) = own(command.get_about()) {
         command = command.about(about);
     }

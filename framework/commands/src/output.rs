@@ -1,4 +1,4 @@
-//! Output of the commands: lines, tables and failures.
+//! Command output: lines, tables and errors.
 
 use std::fmt;
 use std::io::{self, ErrorKind, IsTerminal, Read, StdoutLock, Write};
@@ -14,32 +14,27 @@ use hovercraft_runtime::client::{CallError, CallErrorKind, ConnectError, Execute
 
 use crate::naming::own;
 
-/// Exit code of a command or a check that failed.
+/// The exit code for a failed command or check.
 pub const EXIT_FAILED: u8 = 1;
-/// Exit code of invalid arguments or configuration; the same as clap's.
+/// Invalid arguments or configuration. Matches clap's code.
 pub(crate) const EXIT_USAGE: u8 = 2;
-/// Exit code of a node whose disk is full: `EX_TEMPFAIL` of sysexits.h. A supervisor should keep
-/// restarting it, with a backoff.
+/// `EX_TEMPFAIL` in sysexits.h. A supervisor should keep restarting the node, with a backoff.
 const EXIT_DISK_FULL: u8 = 75;
-/// Exit code of a node whose program is incompatible with its data or its cluster: `EX_CONFIG` of
-/// sysexits.h. The systemd unit does not restart such a node.
+/// `EX_CONFIG` in sysexits.h. The systemd unit doesn't restart the node.
 const EXIT_INCOMPATIBLE: u8 = 78;
 
-/// Failure of a command: what happened, what it means, and what to do.
+/// A command's error: what happened, what it means, and what to do.
 #[derive(Clone, Debug)]
 pub struct Failure {
     code: u8,
     what: String,
     means: Option<String>,
     todo: Option<String>,
-    /// Whether the failure ends a command that prints a stream of lines instead of one result. With
-    /// `--json`, the failure is then printed even after earlier output.
     ends_stream: bool,
 }
 
 impl Failure {
-    /// Creates the error for a command that has failed while it ran. `what` is the message for the
-    /// user.
+    /// Creates an error with the message `what` and exit code 1.
     pub fn new(what: impl fmt::Display) -> Self {
         Self {
             code: EXIT_FAILED,
@@ -50,7 +45,7 @@ impl Failure {
         }
     }
 
-    /// Invalid arguments or configuration.
+    /// Creates an error for invalid arguments or configuration, with exit code 2.
     pub fn usage(what: impl fmt::Display) -> Self {
         Self {
             code: EXIT_USAGE,
@@ -58,8 +53,7 @@ impl Failure {
         }
     }
 
-    /// Creates the failure of a node whose program is incompatible with its data or its cluster. A
-    /// restart does not help.
+    /// For a binary that's incompatible with its data or cluster, which a restart won't fix.
     pub(crate) fn incompatible(what: impl fmt::Display) -> Self {
         Self {
             code: EXIT_INCOMPATIBLE,
@@ -67,7 +61,6 @@ impl Failure {
         }
     }
 
-    /// Creates the failure of a node whose disk is full.
     pub(crate) fn disk_full(what: impl fmt::Display) -> Self {
         Self {
             code: EXIT_DISK_FULL,
@@ -75,22 +68,22 @@ impl Failure {
         }
     }
 
-    /// Adds the consequence of the failure, such as whether the command was executed.
+    /// Adds the consequence, such as whether the command was executed.
     #[must_use]
     pub fn means(mut self, means: impl fmt::Display) -> Self {
         self.means = Some(means.to_string());
         self
     }
 
-    /// Adds the advice that the message of the failure ends with.
+    /// Adds advice on what to do.
     #[must_use]
     pub fn todo(mut self, todo: impl fmt::Display) -> Self {
         self.todo = Some(todo.to_string());
         self
     }
 
-    /// Marks the failure as the end of a stream. With `--json` it is then printed as the last line,
-    /// so that a reader learns that the stream has ended early.
+    /// Makes `--json` print the failure even after earlier output, so that the reader of a stream
+    /// can tell that it was cut short.
     #[doc(hidden)]
     #[must_use]
     pub fn ending_stream(self) -> Self {
@@ -100,21 +93,19 @@ impl Failure {
         }
     }
 
-    /// First line of the message: what happened.
+    /// Returns the first line of the message, which says what happened.
     pub fn what(&self) -> &str {
         &self.what
     }
 
-    /// Prints the failure as a JSON object, for a command with `--json`. Does nothing if the
-    /// command has already printed its result, unless that output is a stream which this failure
-    /// ends.
+    /// Prints the failure for `--json`, unless the command has already printed its result.
     pub(crate) fn say_as_json(&self) {
         if self.ends_stream || !HAS_OUTPUT.load(Ordering::Relaxed) {
             say(serde_json::json!({ "error": self.what }));
         }
     }
 
-    /// Prints the failure, and returns the exit code.
+    /// Prints the failure to stderr and returns its exit code.
     pub fn report(&self) -> ExitCode {
         tell(self);
         ExitCode::from(self.code)
@@ -128,15 +119,13 @@ impl From<ConnectError> for Failure {
 }
 
 impl From<CallError> for Failure {
-    /// Explains the error to the user of a command: whether the command was executed, and what to
-    /// do.
     fn from(error: CallError) -> Self {
         use CallErrorKind as Kind;
 
         let reason = error.reason();
         let failure = match error.kind() {
             Kind::Refused | Kind::PermissionDenied | Kind::OverQuota => {
-                Self::new(format!("the cluster has refused the command: {reason}"))
+                Self::new(format!("the cluster refused the command: {reason}"))
             }
             Kind::Service => Self::new(format!("the service reported an error: {reason}")),
             _ => Self::new(reason),
@@ -154,18 +143,18 @@ impl From<CallError> for Failure {
         }
         let advice = match error.kind() {
             Kind::Overloaded => "`hovercraft doctor` shows whether the cluster is overloaded.",
-            Kind::PermissionDenied => "Ask an operator for a key that may write.",
+            Kind::PermissionDenied => "Ask an operator for a key with write permission.",
             Kind::OverQuota => {
-                "Repeat it when `hovercraft cluster quota` shows a usage below the quota."
+                "Try again once `hovercraft cluster quota` shows that usage is below the quota."
             }
             Kind::Refused => {
-                "Compare this program with the service and the version that `hovercraft status` \
-                 shows."
+                "Check that this binary matches the service and version shown by `hovercraft \
+                 status`."
             }
             Kind::SessionExpired | Kind::ClusterReplaced => {
-                "Read the state before you repeat a write."
+                "Read the state before retrying a write."
             }
-            Kind::ReplyLost => "Read the state; do not repeat the command.",
+            Kind::ReplyLost => "Read the state instead of retrying the command.",
             _ => return failure,
         };
         failure.todo(advice)
@@ -174,34 +163,30 @@ impl From<CallError> for Failure {
 
 #[doc(hidden)]
 impl From<OperatorError> for Failure {
-    /// Converts the error into a message for the user. Where possible, adds an explanation and a
-    /// remedy.
     fn from(error: OperatorError) -> Self {
         let failure = Self::new(&error);
         match error {
             OperatorError::NoReply { .. } => failure
-                .means(
-                    "The nodes that were asked are not running, do not know this key, or have \
-                     left the cluster.",
-                )
+                .means("The nodes are not running, do not know this key, or have left the cluster.")
                 .todo("Start the cluster, or add a current member to the configuration."),
             OperatorError::Refused(refusal) => match refusal.reason {
                 RefusalReason::InvalidCommand => Self::usage(failure.what()),
                 RefusalReason::NoQuorum => failure.todo(
-                    "Read the logs of the nodes that are down, bring them back, and repeat the \
-                     command.",
+                    "Read the logs of the nodes that are down, bring them back, and try again.",
                 ),
                 RefusalReason::Busy | RefusalReason::NotLeader => failure
-                    .means("The command was repeated until its timeout.")
-                    .todo("Check `hovercraft status`, and repeat the command later."),
+                    .means("The command was retried until it timed out.")
+                    .todo("Check `hovercraft status`, and try again later."),
                 _ => failure,
             },
             OperatorError::Unready { .. } => failure.todo(
-                "If these nodes catch up, raise --timeout: `hovercraft status` shows `applied`, \
-                 and with --counters the transfer of a snapshot. If not, read their logs.",
+                "If these nodes are catching up, raise --timeout. `hovercraft status` shows their \
+                 progress under `applied`, and snapshot transfers with --counters. Otherwise, read \
+                 their logs.",
             ),
-            OperatorError::NotYet { .. } | OperatorError::Undecided(_) => failure
-                .todo("Check `hovercraft status`, or repeat the command; repeating it is safe."),
+            OperatorError::NotYet { .. } | OperatorError::Undecided(_) => {
+                failure.todo("Check `hovercraft status`, or try again. It is safe to retry.")
+            }
             _ => failure,
         }
     }
@@ -219,27 +204,26 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Time for which a process that ends waits until its last lines are written.
+/// How long an exiting process waits for its last lines to be written.
 pub(crate) const LAST_LINES_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The first error of a write to stdout.
+/// The first write error on stdout.
 static STDOUT_ERROR: OnceLock<io::Error> = OnceLock::new();
 
-/// Whether the command has written to stdout.
 static HAS_OUTPUT: AtomicBool = AtomicBool::new(false);
 
-/// Prints a line to stdout. A failure is reported when the program ends.
+/// Prints a line to stdout. Write errors are reported on exit.
 pub fn say(line: impl fmt::Display) {
     let line = line.to_string();
     write_stdout(|stdout| writeln!(stdout, "{}", own(&line)));
 }
 
-/// Writes bytes to stdout as they are. A failure is reported when the program ends.
+/// Writes raw bytes to stdout. Write errors are reported on exit.
 pub fn say_bytes(bytes: &[u8]) {
     write_stdout(|stdout| stdout.write_all(bytes));
 }
 
-/// Writes a value to standard output as it is. Only on a terminal, a missing line break is added.
+/// Writes a raw value to stdout, adding a missing final newline only on a terminal.
 pub fn say_value(bytes: &[u8]) {
     say_bytes(bytes);
     if io::stdout().is_terminal() && bytes.last() != Some(&b'\n') {
@@ -247,12 +231,13 @@ pub fn say_value(bytes: &[u8]) {
     }
 }
 
-/// Reads standard input to its end.
+/// Reads all of standard input.
 pub fn read_stdin() -> Result<Vec<u8>, Failure> {
     let mut input = Vec::new();
-    let read = io::stdin().read_to_end(&mut input);
-    read.map(|_| input)
-        .map_err(|error| Failure::new(format!("cannot read standard input: {error}")))
+    io::stdin()
+        .read_to_end(&mut input)
+        .map_err(|error| Failure::new(format!("cannot read standard input: {error}")))?;
+    Ok(input)
 }
 
 fn write_stdout(write: impl FnOnce(&mut StdoutLock<'static>) -> io::Result<()>) {
@@ -260,19 +245,19 @@ fn write_stdout(write: impl FnOnce(&mut StdoutLock<'static>) -> io::Result<()>) 
     if has_stdout_failed() {
         return;
     }
+
     let mut stdout = io::stdout().lock();
     if let Err(error) = write(&mut stdout).and_then(|()| stdout.flush()) {
         _ = STDOUT_ERROR.set(error);
     }
 }
 
-/// Whether a write to stdout has failed, so that further output is useless.
+/// Whether a write to stdout has failed, making further output pointless.
 pub fn has_stdout_failed() -> bool {
     STDOUT_ERROR.get().is_some()
 }
 
-/// Prints a line to stderr. In a process that must not depend on its stderr
-/// ([`log_output::start`]), this never blocks.
+/// Prints a line to stderr. Never blocks once [`log_output::start`] has been called.
 pub fn tell(line: impl fmt::Display) {
     let line = line.to_string();
     let line = own(&line);
@@ -288,44 +273,40 @@ pub fn tell_progress(text: impl fmt::Display) {
     _ = write!(io::stderr().lock(), "{text}");
 }
 
-/// Ends the output of a command that returns `code`: reports output that could not be written, and
-/// returns the exit code of the process.
+/// Reports any write error, flushes the log, and returns the process's exit code.
 ///
-/// A closed pipe (`hovercraft status | head -1`) is not an error, because its reader has all that
-/// it wants.
+/// A closed pipe (`hovercraft status | head -1`) isn't an error: the reader has seen enough.
 pub(crate) fn finish(code: ExitCode) -> ExitCode {
-    let error = STDOUT_ERROR
-        .get()
-        .filter(|error| error.kind() != ErrorKind::BrokenPipe);
-    let code = error.map_or(code, |error| {
-        Failure::new(format!("cannot write to standard output: {error}"))
-            .means(
-                "The output is incomplete. The command itself was carried out as far as its other \
-                 messages say.",
-            )
-            .report()
-    });
+    let code = match STDOUT_ERROR.get() {
+        Some(error) if error.kind() != ErrorKind::BrokenPipe => {
+            Failure::new(format!("cannot write to standard output: {error}"))
+                .means(
+                    "The output is incomplete. The command itself was carried out, unless other \
+                     messages say otherwise.",
+                )
+                .report()
+        }
+        _ => code,
+    };
     log_output::flush(LAST_LINES_TIMEOUT);
     code
 }
 
-/// Number of columns of the terminal, or 100 without one.
+/// Returns the terminal's width in columns, or 100 without a terminal.
 pub fn terminal_width() -> usize {
-    let size = [libc::STDOUT_FILENO, libc::STDERR_FILENO]
-        .into_iter()
-        .find_map(|stream| {
-            // SAFETY: an all-zero `winsize` is valid, and the kernel writes only into this one.
-            unsafe {
-                let mut size: libc::winsize = std::mem::zeroed();
-                (libc::ioctl(stream, libc::TIOCGWINSZ, &raw mut size) == 0 && size.ws_col > 0)
-                    .then_some(size)
-            }
-        });
-    size.map_or(100, |size| size.ws_col.into())
+    for stream in [libc::STDOUT_FILENO, libc::STDERR_FILENO] {
+        // SAFETY: an all-zero `winsize` is valid.
+        let mut size: libc::winsize = unsafe { std::mem::zeroed() };
+        // SAFETY: the kernel writes only to `size`.
+        let result = unsafe { libc::ioctl(stream, libc::TIOCGWINSZ, &raw mut size) };
+        if result == 0 && size.ws_col > 0 {
+            return size.ws_col.into();
+        }
+    }
+    100
 }
 
-/// Wraps the lines of `text` at spaces, to `width` columns. A continuation line is aligned with the
-/// text of its first line: after the indentation, or in the second column of a table.
+/// Wraps `text` at spaces to `width` columns, with a [hanging indent](hanging_indent).
 pub(crate) fn wrapped(text: &str, width: usize) -> String {
     let mut lines = Vec::new();
     for mut line in text.split('\n').map(str::to_owned) {
@@ -340,8 +321,7 @@ pub(crate) fn wrapped(text: &str, width: usize) -> String {
     lines.join("\n")
 }
 
-/// Returns the byte position and the column of each visible character of a line. Escape sequences
-/// are left out, because terminals do not show them.
+/// Yields the byte offset, column and value of each character, skipping escape sequences.
 fn visible(line: &str) -> impl Iterator<Item = (usize, usize, char)> {
     let mut column = 0;
     let mut is_escape = false;
@@ -355,9 +335,8 @@ fn visible(line: &str) -> impl Iterator<Item = (usize, usize, char)> {
     })
 }
 
-/// Returns the column to which the continuation lines are indented when `line` is wrapped. That is
-/// where the text after the last gap of several spaces begins, or else where the line's text
-/// begins.
+/// Returns the column after the last run of several spaces, or else where the text starts, so that
+/// continuation lines stay in a table's last column.
 fn hanging_indent(line: &str) -> usize {
     let mut indent = 0;
     let mut spaces = 0;
@@ -370,13 +349,13 @@ fn hanging_indent(line: &str) -> usize {
         if !has_text || spaces > 1 {
             indent = column;
         }
-        (spaces, has_text) = (0, true);
+        spaces = 0;
+        has_text = true;
     }
     indent
 }
 
-/// Returns the byte position of the last space at which `line` can be wrapped to `width` columns.
-/// `None` if the line is short enough, or has no such space.
+/// Returns the byte offset of the space to wrap at, if the line is too long and has one.
 fn break_at(line: &str, indent: usize, width: usize) -> Option<usize> {
     visible(line).nth(width)?;
     let fits = visible(line).take_while(|(_, column, _)| *column <= width);
@@ -385,21 +364,21 @@ fn break_at(line: &str, indent: usize, width: usize) -> Option<usize> {
         .last()
 }
 
-/// A table with a heading. Columns are as wide as their content, and numbers are right-aligned.
+/// A text table that sizes columns to their content and right-aligns numbers.
 #[derive(Debug)]
 pub struct Table {
     rows: Vec<Vec<String>>,
 }
 
 impl Table {
-    /// Creates a table with these names of columns.
+    /// Creates a table with these column names.
     pub fn new(heading: &[&str]) -> Self {
         Self {
             rows: vec![heading.iter().map(|&name| name.to_owned()).collect()],
         }
     }
 
-    /// Adds a row. Missing cells at its end stay empty.
+    /// Adds a row, which may have fewer cells than there are columns.
     pub fn row(&mut self, cells: impl IntoIterator<Item = String>) {
         self.rows.push(cells.into_iter().collect());
     }
@@ -417,11 +396,12 @@ impl fmt::Display for Table {
                 .unwrap_or(0)
         };
         let widths: Vec<usize> = (0..columns).map(width).collect();
+
         for (number, row) in self.rows.iter().enumerate() {
             let mut line = String::new();
             for (cell, &width) in row.iter().zip(&widths) {
-                let right = cell.starts_with(|first: char| first.is_ascii_digit());
-                let cell = if right {
+                let is_number = cell.starts_with(|first: char| first.is_ascii_digit());
+                let cell = if is_number {
                     format!("{cell:>width$}")
                 } else {
                     format!("{cell:<width$}")
@@ -438,17 +418,17 @@ impl fmt::Display for Table {
     }
 }
 
-/// Bytes as hexadecimal digits.
+/// Encodes bytes as hexadecimal.
 pub fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Parses hexadecimal digits; white space is ignored.
+/// Decodes hexadecimal, ignoring whitespace.
 ///
 /// # Errors
-/// The text has another character, or an odd number of digits.
+/// Fails on any other character, or an odd number of digits.
 pub fn from_hex(text: &str) -> Result<Vec<u8>, Failure> {
-    let wrong = |why: String| {
+    let invalid = |why: String| {
         Failure::usage(why)
             .todo("With --hex, write two hexadecimal digits per byte, such as 00ff7a.")
     };
@@ -456,26 +436,27 @@ pub fn from_hex(text: &str) -> Result<Vec<u8>, Failure> {
     for digit in text.chars().filter(|digit| !digit.is_whitespace()) {
         let value = digit
             .to_digit(16)
-            .ok_or_else(|| wrong(format!("{digit:?} in {text:?} is not a hexadecimal digit")))?;
+            .ok_or_else(|| invalid(format!("{digit:?} in {text:?} is not a hexadecimal digit")))?;
         nibbles.push(value as u8);
     }
     if nibbles.len() % 2 != 0 {
-        return Err(wrong(format!(
+        return Err(invalid(format!(
             "{text:?} has an odd number of hexadecimal digits"
         )));
     }
+
     Ok(nibbles
         .chunks(2)
         .map(|pair| pair[0] << 4 | pair[1])
         .collect())
 }
 
-/// A duration with two or three digits: 96 µs, 1.3 ms, 12 s.
+/// Formats a duration compactly: 96 µs, 1.3 ms, 12 s.
 pub fn short_time(time: Duration) -> String {
     scaled(time.as_micros() as f64, 1000.0, &["µs", "ms", "s"])
 }
 
-/// A size with two to four digits: 1.5 GiB, 120 MiB.
+/// Formats a size compactly: 1.5 GiB, 120 MiB.
 pub fn short_bytes(bytes: u64) -> String {
     scaled(bytes as f64, 1024.0, &["B", "KiB", "MiB", "GiB", "TiB"])
 }
@@ -483,21 +464,20 @@ pub fn short_bytes(bytes: u64) -> String {
 fn scaled(mut number: f64, step: f64, units: &[&str]) -> String {
     let mut unit = 0;
     while number >= step && unit + 1 < units.len() {
-        (number, unit) = (number / step, unit + 1);
+        number /= step;
+        unit += 1;
     }
-    format!(
-        "{number:.*} {}",
-        usize::from(unit > 0 && number < 10.0),
-        units[unit]
-    )
+
+    let decimals = if unit > 0 && number < 10.0 { 1 } else { 0 };
+    format!("{number:.decimals$} {}", units[unit])
 }
 
-/// A number with its noun: 1 thread, 2 threads.
+/// Formats a count with its noun: 1 thread, 2 threads.
 pub fn counted(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-/// Groups digits by thousands: 12345678 becomes 12 345 678.
+/// Formats a number with spaces between the thousands.
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();

@@ -1,4 +1,4 @@
-//! Directory of a local cluster: configuration, logs and key. It is removed with the cluster.
+//! A local cluster's directory, which holds its configuration, logs and key.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -13,25 +13,20 @@ use crate::naming::short_name;
 use crate::output::Failure;
 use crate::processes::Role;
 
-/// File name of the configuration.
 const CONFIG_NAME: &str = "default.toml";
 
-/// The directory with the configuration, logs and key of one cluster that runs on this machine. It
-/// is removed with the cluster.
+/// A local cluster's directory. Dropping it removes the cluster's files.
 #[derive(Debug)]
 pub struct ClusterFiles {
     path: PathBuf,
-    /// The directory, locked while the cluster runs. The lock disappears with the process, so no
-    /// lock file can be left behind.
+    /// A lock on the directory itself, so that a crash can't leave a stale lock file.
     lock: File,
-    /// Whether the directory itself is deleted when the local cluster ends, and not only the
-    /// cluster's files in it.
+    /// Whether to remove the directory too.
     created: bool,
 }
 
 impl ClusterFiles {
-    /// Creates the directory if needed, and locks it. Removes the files of an earlier cluster that
-    /// was killed.
+    /// Creates and locks the directory, removing any files left by a cluster that was killed.
     pub fn take(path: &Path) -> Result<Self, Failure> {
         let cannot = |what: &str, error: io::Error| {
             Failure::new(format!(
@@ -43,6 +38,7 @@ impl ClusterFiles {
         };
         let created = !trusted::check(path).map_err(|error| cannot("use", error))?;
         trusted::create_directory(path).map_err(|error| cannot("create", error))?;
+
         let lock = File::open(path).map_err(|error| cannot("open", error))?;
         // SAFETY: the descriptor is open.
         if unsafe { libc::flock(lock.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
@@ -56,13 +52,15 @@ impl ClusterFiles {
                  Clients then need --config DIRECTORY/default.toml.",
             ));
         }
-        // The lock was free, so the files in the directory belong to a cluster that was killed.
+
+        // We got the lock, so any files are left over from a cluster that was killed.
         let leftover = !created && fs::symlink_metadata(path.join(CONFIG_NAME)).is_ok();
         let place = Self {
             path: path.to_owned(),
             lock,
             created: created || leftover || path == default_directory(),
         };
+
         place.remove_files();
         DirBuilder::new()
             .mode(0o700)
@@ -71,7 +69,7 @@ impl ClusterFiles {
         Ok(place)
     }
 
-    /// A new directory in the system's temporary directory.
+    /// Creates a new directory in the system's temporary directory.
     pub fn temporary() -> Result<Self, Failure> {
         // A benchmark may run several clusters at the same time.
         static CREATED: AtomicU32 = AtomicU32::new(0);
@@ -79,25 +77,26 @@ impl ClusterFiles {
         let prefix = format!("{}-{}-", short_name(), own_uid());
         remove_orphans(&prefix);
         let number = CREATED.fetch_add(1, Ordering::Relaxed);
-        Self::take(&std::env::temp_dir().join(format!("{prefix}{}.{number}", std::process::id())))
+        let name = format!("{prefix}{}.{number}", std::process::id());
+        Self::take(&std::env::temp_dir().join(name))
     }
 
-    /// Path of the cluster's configuration file.
+    /// Returns the path of the configuration file.
     pub fn config(&self) -> PathBuf {
         self.path.join(CONFIG_NAME)
     }
 
-    /// Returns the cluster's directory, which also holds the [logs](Role::log).
+    /// Also holds the [logs](Role::log).
     pub(crate) fn directory(&self) -> &Path {
         &self.path
     }
 
-    /// Directory that holds the key file of this local cluster.
+    /// Returns the directory that holds the key file.
     pub fn runtime_dir(&self) -> PathBuf {
         self.path.join("run")
     }
 
-    /// Removes only the files of a cluster: the directory may contain others.
+    /// Leaves unrelated files in the directory alone.
     fn remove_files(&self) {
         _ = fs::remove_file(self.config());
         _ = fs::remove_dir_all(self.runtime_dir());
@@ -118,36 +117,31 @@ impl Drop for ClusterFiles {
     }
 }
 
-/// Removes the temporary directories of clusters whose program was killed.
+/// Removes temporary directories whose owning process is gone.
 fn remove_orphans(prefix: &str) {
-    for entry in fs::read_dir(std::env::temp_dir())
-        .into_iter()
-        .flatten()
-        .flatten()
-    {
+    let Ok(entries) = fs::read_dir(std::env::temp_dir()) else {
+        return;
+    };
+    for entry in entries.flatten() {
         let name = entry.file_name();
         let owner = name.to_str().and_then(|name| {
-            name.strip_prefix(prefix)?
-                .split_once('.')?
-                .0
-                .parse::<u32>()
-                .ok()
+            let (pid, _) = name.strip_prefix(prefix)?.split_once('.')?;
+            pid.parse::<u32>().ok()
         });
         if owner.is_some_and(|pid| !hovercraft_platform::process::exists(pid)) {
-            // Taking the directory removes its files.
+            // `take` removes the leftover files.
             drop(ClusterFiles::take(&entry.path()));
             _ = fs::remove_dir(entry.path());
         }
     }
 }
 
-/// Default directory of the local cluster that the `up` command starts. Commands such as `kv`,
-/// `status` and `cluster` look for the configuration there.
+/// Where `up` puts its cluster by default, and where other commands look for it.
 pub(crate) fn default_directory() -> PathBuf {
     std::env::temp_dir().join(format!("{}-{}", short_name(), own_uid()))
 }
 
-/// The given configuration, or that of the cluster in the default directory.
+/// Returns `named`, or the configuration in the default directory.
 pub(crate) fn find_config(named: Option<&Path>) -> Result<PathBuf, Failure> {
     if let Some(path) = named {
         return Ok(path.to_owned());
@@ -156,9 +150,10 @@ pub(crate) fn find_config(named: Option<&Path>) -> Result<PathBuf, Failure> {
     if path.is_file() {
         return Ok(path);
     }
+
     Err(Failure::new("no cluster is running here")
         .means(format!(
-            "There is no configuration of `hovercraft up` at {}.",
+            "`hovercraft up` has not written a configuration to {}.",
             path.display()
         ))
         .todo(
@@ -167,10 +162,9 @@ pub(crate) fn find_config(named: Option<&Path>) -> Result<PathBuf, Failure> {
         ))
 }
 
-/// Creates or replaces a file that only this user can read, even if its directory is open to
-/// others.
+/// Creates or replaces a file that only this user can read.
 pub(crate) fn create_private(path: &Path) -> io::Result<File> {
-    // A file of an earlier cluster may have other permissions.
+    // An existing file may have other permissions.
     _ = fs::remove_file(path);
     File::options()
         .write(true)

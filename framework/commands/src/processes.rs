@@ -1,5 +1,4 @@
-//! The launcher of local clusters: [`Process`], the [`Role`] that it takes, and the signals that
-//! report its end.
+//! Launches and monitors the child processes of a local cluster.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -21,27 +20,26 @@ use crate::naming::short_name;
 use crate::output::{Failure, tell};
 use crate::signals::is_ignored;
 
-/// Time limit for a process to stop after SIGTERM.
+/// Grace period after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
-/// Number of bytes shown from the end of a process's log.
+/// Bytes to show from the end of a log.
 const LOG_TAIL: usize = 2000;
 
-/// The task of a process in a cluster. It displays as a name such as "node 3" or "the aggregator".
+/// A process's role in a cluster. Displays as, for example, "node 3" or "the aggregator".
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
     /// The node with this id.
     Node(u16),
-    /// The aggregator of mode `hovercraft++`.
+    /// The aggregator.
     Aggregator,
     /// The gateway.
     Gateway,
-    /// A front end: a TCP server through which clients use the service. The value is the name of
-    /// the subcommand that runs it.
+    /// A front end, with the name of its subcommand.
     FrontEnd(&'static str),
 }
 
 impl Role {
-    /// The arguments that make the program `hovercraft` take this role in the cluster of `config`.
+    /// Returns the arguments that run this role with `config`.
     pub fn arguments(self, config: &Path) -> Vec<OsString> {
         let words = match self {
             Self::Node(id) => &format!("node --id {id}"),
@@ -49,15 +47,14 @@ impl Role {
             Self::Gateway => "gateway",
             Self::FrontEnd(command) => command,
         };
-        words
-            .split(' ')
-            .chain(["--config"])
-            .map(OsString::from)
-            .chain([config.into()])
-            .collect()
+
+        let mut arguments: Vec<OsString> = words.split(' ').map(OsString::from).collect();
+        arguments.push("--config".into());
+        arguments.push(config.into());
+        arguments
     }
 
-    /// Path of the log of this role's processes in `directory`.
+    /// Returns the path of this role's log in `directory`.
     pub fn log(self, directory: &Path) -> PathBuf {
         directory.join(match self {
             Self::Node(id) => format!("node-{id}.log"),
@@ -79,30 +76,31 @@ impl fmt::Display for Role {
     }
 }
 
-/// A child process that never outlives this program. Dropping it kills the process.
-///
-/// All local clusters consist of these: those of `up`, `demo` and the benchmarks, and those of the
-/// system tests.
+/// A child process that is killed on drop and never outlives its parent.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
-    /// The guard that gets the child killed when this program ends. `None` once the child has been
-    /// waited for.
+    /// Kills the child if we exit. `None` once the child has been reaped.
     tether: Option<Tether>,
-    /// Path of the log, and its length when this process started.
-    log: Option<(PathBuf, u64)>,
+    log: Option<LogFile>,
     ended: Option<ExitStatus>,
 }
 
+#[derive(Debug)]
+struct LogFile {
+    path: PathBuf,
+    /// The file's length when the process started.
+    start: u64,
+}
+
 impl Process {
-    /// Starts a process with the standard streams that `command` has chosen. It gets a process
-    /// group of its own, so Ctrl-C in a terminal reaches only this program.
+    /// Starts a process in its own process group, so that Ctrl-C only reaches the parent.
     ///
-    /// The process does not remain even after `kill -9` of this program. Linux kills it when the
-    /// calling thread ends, so call this from a thread that outlives the process.
+    /// The child dies even if the parent gets `kill -9`. Linux kills it when the calling thread
+    /// exits, so call this from a thread that outlives it.
     ///
     /// # Errors
-    /// The program of `command` cannot be started.
+    /// Fails if the executable can't be started.
     pub fn spawn(command: &mut Command) -> io::Result<Self> {
         let (child, tether) = child::spawn(command.process_group(0))?;
         Ok(Self {
@@ -113,11 +111,11 @@ impl Process {
         })
     }
 
-    /// Starts a process of a cluster like [`spawn`](Self::spawn), and appends its output to the
-    /// [log of its role](Role::log) in `directory`. Without room for a log, it runs without one.
+    /// Like [`spawn`](Self::spawn), but appends the output to the role's [log](Role::log) in
+    /// `directory`, if that can be opened.
     ///
     /// # Errors
-    /// The program of `command` cannot be started.
+    /// Fails if the executable can't be started.
     pub fn launch(role: Role, command: &mut Command, directory: &Path) -> io::Result<Self> {
         let path = role.log(directory);
         let log = File::options()
@@ -125,103 +123,105 @@ impl Process {
             .append(true)
             .mode(0o600)
             .open(&path);
-        let (output, errors, begin) =
-            match log.and_then(|log| Ok((log.try_clone()?, log.metadata()?.len(), log))) {
-                Ok((output, begin, errors)) => (output.into(), errors.into(), begin),
-                Err(error) => {
-                    tell(format_args!(
-                        "{role} runs without a log: cannot create {}: {error}",
-                        path.display()
-                    ));
-                    (Stdio::null(), Stdio::null(), 0)
-                }
-            };
-        let mut process = Self::spawn(command.stdin(Stdio::null()).stdout(output).stderr(errors))?;
-        process.log = Some((path, begin));
+        let log = log.and_then(|log| Ok((log.try_clone()?, log.metadata()?.len(), log)));
+        let (stdout, stderr, start) = match log {
+            Ok((stdout, start, stderr)) => (stdout.into(), stderr.into(), start),
+            Err(error) => {
+                tell(format_args!(
+                    "{role} runs without a log: cannot create {}: {error}",
+                    path.display()
+                ));
+                (Stdio::null(), Stdio::null(), 0)
+            }
+        };
+
+        let mut process = Self::spawn(command.stdin(Stdio::null()).stdout(stdout).stderr(stderr))?;
+        process.log = Some(LogFile { path, start });
         Ok(process)
     }
 
-    /// The process id.
+    /// Returns the process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Takes the pipe to the standard input, if the command has asked for one.
+    /// Takes the child's stdin, if it's piped.
     pub fn take_stdin(&mut self) -> Option<ChildStdin> {
         self.child.stdin.take()
     }
 
-    /// Takes the pipe from the standard output, if the command has asked for one.
+    /// Takes the child's stdout, if it's piped.
     pub fn take_stdout(&mut self) -> Option<ChildStdout> {
         self.child.stdout.take()
     }
 
-    /// Takes the pipe that reads the child process's standard error. Returns `None` if stderr is
-    /// not piped, or was already taken.
+    /// Takes the child's stderr, if it's piped.
     pub fn take_stderr(&mut self) -> Option<ChildStderr> {
         self.child.stderr.take()
     }
 
-    /// Returns `true` until another method has noticed that the process has ended. Makes no system
-    /// call, so the result may be stale.
+    /// Whether no exit has been observed yet. Makes no system call, so this may be stale.
     pub fn alive(&self) -> bool {
         self.ended.is_none()
     }
 
-    /// Returns the exit status if the process has ended, without waiting.
+    /// Returns the exit status, if any, without blocking.
     pub fn status(&mut self) -> Option<ExitStatus> {
         self.just_ended().or(self.ended)
     }
 
-    /// Returns the exit status if this call is the first to notice that the process has ended.
+    /// Returns the exit status only if this call is the first to observe it.
     pub fn just_ended(&mut self) -> Option<ExitStatus> {
         if self.ended.is_some() {
             return None;
         }
         self.ended = self.child.try_wait().ok().flatten();
-        self.tether.take_if(|_| self.ended.is_some());
+        if self.ended.is_some() {
+            self.tether = None;
+        }
         self.ended
     }
 
-    /// Waits until the process has ended. Returns `None` only if the kernel does not report how.
+    /// Waits for the process to exit. Returns `None` if its status is unavailable.
     pub fn wait(&mut self) -> Option<ExitStatus> {
         self.ended = self.child.wait().ok();
         self.tether = None;
         self.ended
     }
 
-    /// Sends SIGKILL, and waits until the process is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         self.signal(libc::SIGKILL);
         self.wait();
     }
 
-    /// Sends a signal. Returns false if the process is known to have ended.
+    /// Sends a signal. Returns `false` if the process is known to have exited.
     pub fn signal(&self, signal: libc::c_int) -> bool {
-        // SAFETY: the process was not waited for, so the kernel cannot have reused its id.
+        // SAFETY: the process hasn't been reaped, so its id can't have been reused.
         self.ended.is_none() && unsafe { libc::kill(self.child.id() as libc::pid_t, signal) } == 0
     }
 
-    /// Sends SIGSTOP, and waits until no thread of the process runs.
+    /// Sends SIGSTOP and waits until all threads have stopped.
     pub fn pause(&self) {
         if self.signal(libc::SIGSTOP) {
-            // SAFETY: an all-zero `siginfo_t` is valid, and the kernel writes only into this one.
-            // With WNOWAIT the process can still be waited for afterwards.
+            // SAFETY: an all-zero `siginfo_t` is valid, and the kernel writes only to `info`.
+            // WNOWAIT leaves the process waitable.
             unsafe {
-                let mut how: libc::siginfo_t = std::mem::zeroed();
-                let what = libc::WSTOPPED | libc::WEXITED | libc::WNOWAIT;
-                libc::waitid(libc::P_PID, self.child.id(), &raw mut how, what);
+                let mut info: libc::siginfo_t = std::mem::zeroed();
+                let options = libc::WSTOPPED | libc::WEXITED | libc::WNOWAIT;
+                libc::waitid(libc::P_PID, self.child.id(), &raw mut info, options);
             }
         }
     }
 
-    /// The last lines that this process has written to its log; empty without a log.
+    /// Returns the last lines that this process logged, if any.
     pub fn log_tail(&self) -> String {
-        let Some((path, begin)) = &self.log else {
+        let Some(LogFile { path, start }) = &self.log else {
             return String::new();
         };
         let log = fs::read(path).unwrap_or_default();
-        let bytes = log.get(*begin as usize..).unwrap_or_default();
+        let bytes = log.get(*start as usize..).unwrap_or_default();
+
         let text =
             String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(LOG_TAIL)..]).into_owned();
         let whole_lines = match text.split_once('\n') {
@@ -231,13 +231,13 @@ impl Process {
         whole_lines.trim_end().to_owned()
     }
 
-    /// Tells the user if the process has just ended, and returns whether a signal ended it, so that
-    /// it should be restarted. A process that ended with an exit code would do so again, so it
-    /// stays down.
+    /// Reports a new exit, and returns whether to restart the process. Only one killed by a signal
+    /// qualifies, since one that exited by itself would do so again.
     pub(crate) fn needs_replacement(&mut self, role: Role) -> bool {
         let Some(status) = self.just_ended() else {
             return false;
         };
+
         let next = match status.code() {
             Some(_) => format!(
                 "the cluster continues without it; its log ends with:\n{}",
@@ -260,32 +260,31 @@ impl Drop for Process {
     }
 }
 
-/// Argument after which a [relaunched](relaunch_through_host) process finds its command.
+/// Precedes the command in a [relaunched](relaunch_through_host) process's arguments.
 const RELAUNCH: &str = "--hovercraft-run";
 
 static RELAUNCHES_THROUGH_HOST: AtomicBool = AtomicBool::new(false);
 
-/// Declares that the arguments of this process go to a host's parser, and not directly to ours.
+/// Declares that this process's arguments go through a host's parser.
 ///
-/// That parser may require options, have a `node` command of its own, or choose the service from
-/// its options. So [`this_program`] repeats all arguments of this process, which are known to lead
-/// here, and appends the child's command after `--`.
+/// That parser may require options, define its own `node` command, or pick the service from an
+/// option. [`this_program`] therefore repeats our own arguments, which are known to lead here, and
+/// appends the child's command after `--`.
 pub(crate) fn relaunch_through_host() {
     RELAUNCHES_THROUGH_HOST.store(true, Ordering::Relaxed);
 }
 
-/// Returns the command that the parent has appended, if it has [relaunched](relaunch_through_host)
-/// this program.
+/// Returns the command that the parent appended, if this process was
+/// [relaunched](relaunch_through_host).
 pub(crate) fn relaunched_command() -> Option<Vec<OsString>> {
-    // Without a parent, the marker is just a value that a user has passed.
+    // Without a parent, the marker is just a value that the user passed.
     std::env::var_os(PARENT)?;
     let mut arguments = std::env::args_os();
     arguments.find(|argument| argument == RELAUNCH)?;
     Some(arguments.collect())
 }
 
-/// Returns a command that runs this very program. The caller adds one of our commands, such as
-/// `node`, and its arguments.
+/// Returns a command that runs this binary, for the caller to add a subcommand to.
 pub(crate) fn this_program() -> Command {
     let mut command = child::this_program();
     command.env(PARENT, std::process::id().to_string());
@@ -301,8 +300,7 @@ pub(crate) fn this_program() -> Command {
     command
 }
 
-/// Returns a command that runs `program` through a `wrapper`, such as `ip netns exec n1`. The
-/// wrapper may be empty.
+/// Returns a command that runs `program` through an optional `wrapper`, such as `ip netns exec n1`.
 pub fn wrapped(wrapper: &[impl AsRef<OsStr>], program: &Path) -> Command {
     let mut words = wrapper
         .iter()
@@ -313,27 +311,24 @@ pub fn wrapped(wrapper: &[impl AsRef<OsStr>], program: &Path) -> Command {
     command
 }
 
-/// How a node is started.
+/// How to start a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NodeCommand {
-    /// The node runs in a new process of this same executable. The string is the name of the
-    /// service to run.
+    /// Run this binary with the named service.
     Own(&'static str),
-    /// Start the node from this same executable, with the named service. The node records all
-    /// writes for the `demo` command.
+    /// Like `Own`, but record all writes for `demo`.
     Recording(&'static str),
-    /// Another program runs the node. The strings are its path and its arguments.
+    /// Run another executable, given as its path and arguments.
     Other(Vec<String>),
 }
 
 impl NodeCommand {
-    /// Parses the command of another program. Its words are separated by spaces. `{config}` and
-    /// `{id}` stand for the configuration and the id of the node. A command without them gets the
-    /// arguments of `hovercraft node`.
+    /// Parses a space-separated command with `{config}` and `{id}` placeholders. Without either,
+    /// appends the arguments of `hovercraft node`.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut words: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
         if words.is_empty() {
-            return Err("expected the path of a program, such as ./book".to_owned());
+            return Err("expected the path of an executable, such as ./book".to_owned());
         }
         if !text.contains("{config}") && !text.contains("{id}") {
             words.extend(["node", "--config", "{config}", "--id", "{id}"].map(str::to_owned));
@@ -341,7 +336,6 @@ impl NodeCommand {
         Ok(Self::Other(words))
     }
 
-    /// Returns the command that starts the node `id` of the cluster of `config`.
     pub(crate) fn command(&self, id: u16, config: &Path) -> Command {
         match self {
             Self::Own(app) | Self::Recording(app) => {
@@ -365,7 +359,7 @@ impl NodeCommand {
                 };
                 let mut words = words.iter().map(fill);
                 let mut command =
-                    Command::new(words.next().expect("`parse` refuses an empty command"));
+                    Command::new(words.next().expect("`parse` rejects an empty command"));
                 command
                     .args(words)
                     .env(PARENT, std::process::id().to_string());
@@ -375,10 +369,10 @@ impl NodeCommand {
     }
 }
 
-/// Environment variable with the id of the `hovercraft` process that started this one.
+/// Environment variable that holds the launching process's id.
 const PARENT: &str = "HOVERCRAFT_PARENT";
 
-/// Makes sure that this process ends with its parent, if the parent is a `hovercraft` process.
+/// Ties this process's lifetime to its parent's, if one of our commands launched it.
 pub(crate) fn die_with_parent() {
     let parent = std::env::var(PARENT)
         .ok()
@@ -388,10 +382,10 @@ pub(crate) fn die_with_parent() {
     }
 }
 
-/// Asks all processes to stop, waits, and kills those that exceed the time limit. Returns the roles
-/// of the killed ones.
+/// Sends SIGTERM to all processes, then kills and returns those that don't exit in time.
 pub(crate) fn stop_all(mut processes: Vec<(Role, &mut Process)>, events: &Events) -> Vec<Role> {
     processes.retain(|(_, process)| process.signal(SIGTERM));
+
     let clock = Clock::new();
     let deadline = clock.now() + STOP_TIMEOUT;
     loop {
@@ -399,44 +393,50 @@ pub(crate) fn stop_all(mut processes: Vec<(Role, &mut Process)>, events: &Events
         if processes.is_empty() || clock.now() >= deadline {
             break;
         }
-        // An event arrives when a child ends.
+        // Wakes early when a child exits.
         events.wait(deadline.since(clock.now()).min(Duration::from_millis(100)));
     }
-    processes.iter_mut().for_each(|(_, process)| process.kill());
+
+    for (_, process) in &mut processes {
+        process.kill();
+    }
     processes.into_iter().map(|(role, _)| role).collect()
 }
 
-/// Describes how a process ended.
 pub(crate) fn describe(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(0), _) => "stopped".to_owned(),
-        (Some(code), _) => format!("ended with exit code {code}"),
+        (Some(code), _) => format!("exited with code {code}"),
         (None, Some(libc::SIGKILL)) => "was killed (signal 9)".to_owned(),
-        (None, Some(signal)) => format!("was ended by signal {signal}"),
-        (None, None) => "ended".to_owned(),
+        (None, Some(signal)) => format!("was terminated by signal {signal}"),
+        (None, None) => "exited".to_owned(),
     }
 }
 
-/// A signal to this program.
+/// A signal received by this process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Event {
-    /// This program is asked to end: Ctrl-C, SIGTERM, or the terminal was closed.
+    /// Ctrl-C, SIGTERM, or a closed terminal.
     Stop,
-    /// A child may have ended.
+    /// A child may have exited.
     Child,
 }
 
-/// Receiver of signals, in order.
+/// An ordered queue of signals.
 #[derive(Debug)]
 pub struct Events(Receiver<Event>);
 
 impl Events {
-    /// Starts to receive signals. From now on they no longer end this program.
+    /// Starts catching signals, so that they no longer terminate this process.
     pub fn listen() -> Result<Self, Failure> {
-        // With `nohup`, the processes outlive the terminal.
-        let hangup = (!is_ignored(SIGHUP)).then_some(SIGHUP);
-        let mut signals = Signals::new([SIGINT, SIGTERM, SIGCHLD].into_iter().chain(hangup))
+        let mut caught = vec![SIGINT, SIGTERM, SIGCHLD];
+        // Under `nohup`, keep running when the terminal closes.
+        if !is_ignored(SIGHUP) {
+            caught.push(SIGHUP);
+        }
+        let mut signals = Signals::new(caught)
             .map_err(|error| Failure::new(format!("cannot handle signals: {error}")))?;
+
         let (sender, events) = mpsc::channel();
         let forward = move || {
             for signal in signals.forever() {
@@ -457,7 +457,7 @@ impl Events {
         Ok(Self(events))
     }
 
-    /// The next event, if it arrives within `timeout`.
+    /// Waits up to `timeout` for the next event.
     pub fn wait(&self, timeout: Duration) -> Option<Event> {
         match self.0.recv_timeout(timeout) {
             Ok(event) => Some(event),
@@ -466,7 +466,7 @@ impl Events {
         }
     }
 
-    /// Takes the events that have arrived, and returns whether one asks this program to end.
+    /// Drains pending events up to the first [`Event::Stop`], and returns whether there was one.
     pub fn take_stop(&self) -> bool {
         std::iter::from_fn(|| self.wait(Duration::ZERO)).any(|event| event == Event::Stop)
     }

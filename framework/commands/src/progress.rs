@@ -1,4 +1,4 @@
-//! [`ProgressBar`].
+//! A terminal progress bar.
 
 use std::io::{self, IsTerminal};
 
@@ -6,7 +6,7 @@ use crate::output::tell_progress;
 
 const WIDTH: usize = 25;
 
-/// A progress bar on standard error. It is shown only on a terminal, and erased when it is dropped.
+/// Drawn on stderr if that's a terminal, and erased on drop.
 #[derive(Debug)]
 pub(crate) struct ProgressBar {
     label: &'static str,
@@ -16,7 +16,6 @@ pub(crate) struct ProgressBar {
 }
 
 impl ProgressBar {
-    /// Creates a bar for `total` units of work.
     pub(crate) fn new(label: &'static str, total: u64) -> Self {
         Self {
             label,
@@ -28,13 +27,16 @@ impl ProgressBar {
 
     pub(crate) fn set(&mut self, done: u64) {
         let percent = (done.min(self.total) as f64 / self.total.max(1) as f64 * 100.0) as usize;
-        if self.is_enabled && self.shown_percent.replace(percent) != Some(percent) {
-            let filled = "#".repeat(percent * WIDTH / 100);
-            tell_progress(format_args!(
-                "\r{} [{filled:WIDTH$}] {percent:3} %",
-                self.label
-            ));
+        if !self.is_enabled || self.shown_percent == Some(percent) {
+            return;
         }
+
+        self.shown_percent = Some(percent);
+        let filled = "#".repeat(percent * WIDTH / 100);
+        tell_progress(format_args!(
+            "\r{} [{filled:WIDTH$}] {percent:3} %",
+            self.label
+        ));
     }
 }
 

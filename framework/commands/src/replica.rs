@@ -1,12 +1,11 @@
-//! A copy of a service that runs without a node: [`Replica`]. `demo` and `record` execute recorded
-//! calls with it.
+//! Runs a service without a node, for `demo` and `record`.
 
 use bytes::Bytes;
 use hovercraft_core::service::{Descriptor, Effects, Machine, Reply, SessionEnd, Timers};
 use hovercraft_core::{Class, ClientId, Context, QueryContext};
 use serde::{Deserialize, Serialize};
 
-/// A call that a node makes to its service.
+/// A call from a node to its service.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Call {
     Write(Vec<u8>),
@@ -16,7 +15,7 @@ pub(crate) enum Call {
     SessionClosed(ClientId, SessionEnd),
 }
 
-/// The part of a node's snapshot that belongs to the service.
+/// The service's part of a node's snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Snapshot {
     pub(crate) state: Vec<u8>,
@@ -37,14 +36,12 @@ impl Replica {
         }
     }
 
-    /// Returns the pending timers, and the messages that the service sent to clients in the last
-    /// call.
+    /// The pending timers, and the events sent by the last call.
     pub(crate) fn effects(&self) -> &Effects {
         &self.effects
     }
 
-    /// Classifies `request` as a read or a write, as a node does while `version` is the service's
-    /// active version. Returns the corresponding call.
+    /// Turns `request` into a read or write call, as a node would under the active `version`.
     pub(crate) fn classify(&self, version: u32, request: &[u8]) -> Call {
         match self.machine.classifier()(version, request) {
             Class::Read => Call::Read(request.to_vec()),
@@ -52,14 +49,14 @@ impl Replica {
         }
     }
 
-    /// Executes a call, and returns its reply of at most `reply_max` bytes. The reply is empty for
-    /// timers and session callbacks.
+    /// The reply is empty for timers and session callbacks.
     pub(crate) fn execute(&mut self, at: QueryContext, call: &Call, reply_max: usize) -> Reply {
         let mut reply = Reply::new(reply_max);
         self.effects.messages.clear();
         if let Call::Timer(id) = call {
             self.effects.timers.cancel(*id);
         }
+
         let mut context = Context::new(at, &mut self.effects);
         match call {
             Call::Write(request) => {
@@ -79,12 +76,11 @@ impl Replica {
         reply
     }
 
-    /// Forgets how many tokens the callbacks of a parallel service have taken.
+    /// Resets the count of tokens taken by a parallel service's callbacks.
     pub(crate) fn reset_tokens(&mut self) {
         self.effects.tokens = Default::default();
     }
 
-    /// Writes the state as a node does for a snapshot.
     pub(crate) fn snapshot(&self) -> Result<Snapshot, String> {
         let mut state = Vec::new();
         self.machine
@@ -97,13 +93,12 @@ impl Replica {
         })
     }
 
-    /// Replaces the state and the timers. After an error the state is unspecified.
+    /// Replaces the state and timers. On error, the state is unspecified.
     pub(crate) fn restore(&mut self, snapshot: &Snapshot) -> Result<(), String> {
         self.effects.timers = snapshot.timers.clone();
         self.machine.restore_from(&mut &snapshot.state[..])
     }
 
-    /// Switches the service to the version `to`, as the log entry of an upgrade does.
     pub(crate) fn upgrade(&mut self, to: &Descriptor, at: &QueryContext) -> Result<(), String> {
         self.machine.upgrade(to, at)
     }

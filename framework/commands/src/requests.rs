@@ -1,4 +1,4 @@
-//! Random requests for a service, which `demo`, `bench`, `sim` and `record` send.
+//! Random requests for `demo`, `bench`, `sim` and `record`.
 
 use std::sync::Arc;
 
@@ -8,16 +8,16 @@ use rand::rngs::SmallRng;
 
 use crate::output::Failure;
 
-/// Draws a random request for the client with the given number.
+/// Generates a random request for the client with the given number.
 pub type Draw = Arc<dyn Fn(&mut SmallRng, u64) -> (Class, Bytes) + Send + Sync>;
 
-/// Returns the error for a `command` that needs random requests, in a program that defines no
-/// generator for them.
+/// Returns the error for a `command` that needs a request generator when there is none.
 pub fn missing_requests(command: &str) -> Failure {
     Failure::usage(format!(
-        "`hovercraft {command}` needs requests to send, and this program draws none"
+        "`hovercraft {command}` needs requests to send, but this application has no request \
+         generator"
     ))
-    .means("Only the author of a service knows which requests make sense.")
+    .means("Only the service's author knows which requests make sense.")
     .todo(
         "Give the service's `App` a generator: `hovercraft::App::new(name, new).requests(|rng, \
          client| …)`. `hovercraft::main(name, new)` is short for `App::new(name, new).run()`.",

@@ -1,4 +1,4 @@
-//! Services that a program can run, with requests that people can write: [`Runnable`].
+//! Conversions between a service's messages and text.
 
 use bytes::Bytes;
 use history::subject::Subject;
@@ -12,61 +12,44 @@ use serde_json::Value;
 
 use crate::audit::AuditForm;
 
-/// A [`Service`] or a [`StateMachine`], with conversions of its requests and replies to and from
-/// text.
+/// A [`Service`] or [`StateMachine`] whose requests and replies can be converted to and from text.
 ///
-/// Typed values are written as JSON, and raw bytes stay unchanged. The parameter `Kind` only tells
-/// the two traits apart, and the compiler infers it.
+/// Typed values become JSON, and raw bytes are passed through unchanged. `Kind` only distinguishes
+/// the two traits, and is always inferred.
 pub trait Runnable<Kind>: Subject<Kind> {
-    /// Media type (MIME type) of the external representation of requests and replies, such as JSON.
+    /// Media type of the text form.
     #[doc(hidden)]
     const MEDIA_TYPE: &'static str;
 
-    /// Parses a request that a person has written.
-    ///
-    /// # Errors
-    /// A sentence that says what is wrong with it.
+    /// Encodes a request given as text. The error is a message for the user.
     #[doc(hidden)]
     fn parse(text: &[u8]) -> Result<Bytes, String>;
 
-    /// Formats an encoded request as the text that `parse` accepts. `None` for a service whose
-    /// requests are raw bytes.
+    /// The inverse of `parse`, or `None` for raw bytes.
     #[doc(hidden)]
     fn show_request(request: &[u8]) -> Option<String>;
 
-    /// Returns a reply in a form that people and programs can read.
-    ///
-    /// # Errors
-    /// The bytes are not a reply of this service.
+    /// Formats a reply as text, failing if it doesn't decode.
     #[doc(hidden)]
     fn show_reply(reply: &Bytes) -> Result<Bytes, String>;
 
-    /// Converts an event (a message from the service to a client) to a form that people and
-    /// programs can read.
-    ///
-    /// # Errors
-    /// The bytes are not an event of this service.
+    /// Formats an event as text, failing if it doesn't decode.
     #[doc(hidden)]
     fn show_event(event: &Bytes) -> Result<Bytes, String>;
 
-    /// Adds an idempotency key to an encoded request. `None` if the service has no such keys.
+    /// Adds an idempotency key to an encoded request, if the service supports them.
     #[doc(hidden)]
     fn with_key(request: &[u8], key: &str) -> Option<Bytes>;
 
-    /// Returns the description of the types that a client exchanges with the service. It is empty
-    /// for a service that uses raw bytes.
-    ///
-    /// # Errors
-    /// A sentence that names a type which the encoding cannot carry.
+    /// Describes the message types, failing if one can't be encoded. Empty for raw bytes.
     #[doc(hidden)]
     fn client_hello() -> Result<ClientHello, String>;
 
-    /// Returns the JSON schemas of requests, replies and events, in this order. `None` for a
-    /// service that uses raw bytes.
+    /// Returns the request, reply and event schemas, or `None` for raw bytes.
     #[doc(hidden)]
     fn schemas() -> Option<[Schema; 3]>;
 
-    /// Returns the functions with which `cluster log` shows writes and their replies.
+    /// Returns the decoders for `cluster log`.
     #[doc(hidden)]
     fn audit_form() -> AuditForm;
 }
@@ -76,7 +59,7 @@ impl<S: Service> Runnable<Valuewise> for S {
 
     fn parse(text: &[u8]) -> Result<Bytes, String> {
         let request = encode(&from_text::<<S as Service>::Request>(text)?);
-        // JSON has a limit on nesting too, but options do not count for it.
+        // Check the nesting limit. JSON has one too, but it doesn't count options.
         decode_message::<<S as Service>::Request>(&request)?;
         Ok(request)
     }
@@ -157,8 +140,7 @@ pub(crate) fn to_json<T: serde::Serialize>(value: &T) -> Result<String, String> 
     serde_json::to_string(value).map_err(|error| format!("this value has no JSON form: {error}"))
 }
 
-/// Parses a value from JSON. If that fails, the text is taken as a JSON string. So the enum variant
-/// `Show` and the string `hello` need no quotes.
+/// Parses JSON, falling back to a bare string so that `Show` and `hello` need no quotes.
 pub(crate) fn from_text<T: DeserializeOwned>(text: &[u8]) -> Result<T, String> {
     let error = match serde_json::from_slice(text) {
         Ok(value) => return Ok(value),
@@ -167,7 +149,7 @@ pub(crate) fn from_text<T: DeserializeOwned>(text: &[u8]) -> Result<T, String> {
     let plain = std::str::from_utf8(text)
         .map_err(|error| error.to_string())?
         .trim();
-    // A number may also be the text of a string.
+    // Even valid JSON, such as a number, may be meant as a string.
     let as_text = serde_json::from_value(Value::String(plain.to_owned()));
     let is_json = plain.starts_with(['{', '[']) || serde_json::from_slice::<Value>(text).is_ok();
     as_text.map_err(|as_text| {

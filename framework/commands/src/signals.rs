@@ -1,4 +1,4 @@
-//! Signals to a node or a network role.
+//! Signal handling for nodes and network roles.
 
 use std::io;
 use std::sync::Arc;
@@ -9,25 +9,27 @@ use signal_hook::iterator::Signals;
 
 use crate::output::Failure;
 
-/// The signals that ask a process to stop. A signal that arrives between `listen` and `forward` is
-/// kept, so the process can be stopped while it starts.
+/// Catches the signals that ask a process to stop.
+///
+/// Signals that arrive between `listen` and `forward` are queued, so a process can be stopped while
+/// it's still starting.
 #[derive(Debug)]
 pub struct StopSignals(Signals);
 
 impl StopSignals {
-    /// Installs the handlers for the signals that ask this process to stop.
+    /// Installs the signal handlers.
     pub fn listen() -> Result<Self, Failure> {
         Signals::new([SIGINT, SIGTERM, SIGHUP])
             .map(Self)
-            .map_err(cannot)
+            .map_err(signal_failure)
     }
 
-    /// Takes the signals that have arrived so far. Returns whether one asks the process to stop.
+    /// Drains pending signals, and returns whether any asks the process to stop.
     pub fn take_pending(&mut self) -> bool {
         self.0.pending().any(|signal| signal != SIGHUP)
     }
 
-    /// Returns a flag that is set when a signal asks the process to stop.
+    /// Returns a flag that a stop signal sets.
     pub(crate) fn into_flag(self) -> Result<Arc<AtomicBool>, Failure> {
         let flag = Arc::new(AtomicBool::new(false));
         let shared = Arc::clone(&flag);
@@ -35,10 +37,10 @@ impl StopSignals {
         Ok(flag)
     }
 
-    /// Calls `stop` for each signal that asks the process to stop.
+    /// Calls `stop` for each SIGINT or SIGTERM.
     ///
-    /// SIGHUP does not stop the process. It arrives when the terminal is closed in which the
-    /// process was started, and some tools send it after they have rotated log files.
+    /// SIGHUP is ignored, because it's also sent when the terminal closes and by some log rotation
+    /// tools.
     pub fn forward(mut self, stop: impl Fn() + Send + 'static) -> Result<(), Failure> {
         let forward = move || {
             for signal in self.0.forever() {
@@ -53,16 +55,16 @@ impl StopSignals {
         std::thread::Builder::new()
             .name("signals".to_owned())
             .spawn(forward)
-            .map(|_| ())
-            .map_err(cannot)
+            .map_err(signal_failure)?;
+        Ok(())
     }
 }
 
-fn cannot(error: io::Error) -> Failure {
+fn signal_failure(error: io::Error) -> Failure {
     Failure::new(format!("cannot handle signals: {error}"))
 }
 
-/// Whether this process was started with a signal ignored, as by `nohup`.
+/// Whether this process was started with `signal` ignored, for example by `nohup`.
 pub fn is_ignored(signal: libc::c_int) -> bool {
     // SAFETY: an all-zero `sigaction` is valid, and the kernel only writes the current action to
     // it.

@@ -1,4 +1,4 @@
-//! The privileged part of the start of a node or a network role.
+//! The privileged phase of starting a node or network role.
 
 use hovercraft_config::ClusterConfig;
 use hovercraft_platform::capabilities::{self, were_granted_for_bypass};
@@ -7,13 +7,14 @@ use r2p2_udp::{Provider, SetupError};
 
 use crate::output::Failure;
 
-/// If the datapath bypasses the kernel, attaches it for the process at the address `own`, and then
-/// drops the capabilities that this needs. They are dropped with other datapaths too if they were
-/// granted for that purpose, because a systemd drop-in or file capabilities apply to all nodes of a
-/// host.
+/// Attaches a kernel-bypass datapath for the process at `own`, then drops the capabilities that
+/// this required.
 ///
-/// Capabilities belong to a thread, so this must come before any thread starts. The exceptions are
-/// those for logs, traces and host names, which drop them by themselves.
+/// Capabilities granted for bypass are dropped with other datapaths too, because a systemd drop-in
+/// or file capabilities apply to every node on the host.
+///
+/// Capabilities are per thread, so call this before spawning any. The logging, tracing and resolver
+/// threads are exempt because they drop their own.
 pub(super) fn attach_and_drop_capabilities(
     config: &ClusterConfig,
     own: Address,
@@ -34,7 +35,7 @@ pub(super) fn attach_and_drop_capabilities(
         .attach_datapath_at(Some(own))
         .map_err(|error| match error {
             SetupError::Unknown(_) => Failure::usage(error),
-            // As with a port that is in use, the same configuration may work at the next attempt.
+            // Like a port that's in use, this may succeed on the next attempt.
             _ => Failure::new(error),
         })?;
     drop_capabilities()
@@ -46,7 +47,8 @@ fn drop_capabilities() -> Result<(), Failure> {
             "cannot drop the capabilities for kernel bypass: {error}"
         ))
         .todo(
-            "Permit capget, capset and prctl in the sandbox. The systemd drop-in `xdp.conf` does.",
+            "Allow capget, capset and prctl in the sandbox, as the `xdp.conf` systemd drop-in \
+             does.",
         )
     })
 }

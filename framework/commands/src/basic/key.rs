@@ -10,20 +10,17 @@ use r2p2::wire::ClientKey;
 
 use crate::output::{Failure, say};
 
-/// Create and replace the keys of a cluster.
+/// Create and replace a cluster's keys.
 ///
-/// All nodes of a cluster have the same key file. Clusters on one machine create theirs by
-/// themselves. Clients on other machines get files of their own, which can be limited.
+/// All nodes share one key file, which a single-machine cluster creates automatically. Clients on
+/// other machines get their own key files, which can have restricted permissions.
 #[derive(clap::Args, Debug)]
-#[command(
-    after_help = "Examples:\n  hovercraft key new cluster.key                                \
-                        create the key of a cluster\n  hovercraft key client alice --cluster \
-                        cluster.key --read      a client that can only read\n  hovercraft key \
-                        gateway --cluster cluster.key                  for a gateway on another \
-                        machine\n\n\
-        Copy the files to their machines over a secure connection, and write `key_file = \"FILE\"` \
-                        into the configuration there."
-)]
+#[command(after_help = "Examples:\n  \
+    hovercraft key new cluster.key                                create a cluster's key\n  \
+    hovercraft key client alice --cluster cluster.key --read      a read-only client\n  \
+    hovercraft key gateway --cluster cluster.key                  a gateway on another machine\n\n\
+    Copy each file to its machine over a secure connection, and set `key_file = \"FILE\"` in the \
+    configuration there.")]
 pub(crate) struct Args {
     #[command(subcommand)]
     command: Command,
@@ -31,55 +28,54 @@ pub(crate) struct Args {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Create the key file of a new cluster.
+    /// Create the key file for a new cluster.
     New {
-        /// The new file.
+        /// File to create.
         #[arg(value_name = "FILE", default_value = CLUSTER)]
         file: PathBuf,
     },
-    /// Create the key file of a client. A new key of the same name continues its sessions, unless
-    /// `key replace` has run since.
+    /// Create a key file for a client. A new key with the same name can continue the client's
+    /// sessions, unless `key replace` was run in between.
     Client {
         /// Name of the client.
         #[arg(value_name = "NAME")]
         name: String,
-        /// The key file of the cluster.
+        /// The cluster's key file.
         #[arg(long, value_name = "FILE", default_value = CLUSTER)]
         cluster: PathBuf,
-        /// Permit only requests that change nothing.
+        /// Allow only reads.
         #[arg(long, conflicts_with = "operate")]
         read: bool,
-        /// Permit the commands of operators too.
+        /// Also allow operator commands.
         #[arg(long)]
         operate: bool,
-        /// Number of days after which the key expires [default: never].
+        /// Days until the key expires [default: never].
         #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..=36_500))]
         expires: Option<u32>,
-        /// The new file [default: NAME.key].
+        /// File to create [default: NAME.key].
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
     },
-    /// Create the key file of a gateway or router. It opens no requests and no replies.
+    /// Create a key file for a gateway or router. It cannot decrypt requests or replies.
     Gateway(RoleArgs),
-    /// Create the key file of an aggregator. It opens no requests, and commits nothing.
+    /// Create a key file for an aggregator. It cannot decrypt requests or commit entries.
     Aggregator(RoleArgs),
-    /// Print the bearer token with which Prometheus reads metrics.
+    /// Print the bearer token that Prometheus needs to read metrics.
     Metrics {
-        /// The key file of the cluster.
+        /// The cluster's key file.
         #[arg(long, value_name = "FILE", default_value = CLUSTER)]
         cluster: PathBuf,
     },
     /// Replace the keys of a running cluster, in three steps.
     ///
-    /// Take the steps `add`, `use` and `drop` in this order. After each step, copy the file to all
-    /// machines and restart the nodes one by one. Gateways and aggregators need new files after
-    /// each step too. Before `drop`, give new files to all clients: the old ones are worthless
-    /// after it.
+    /// Run `add`, `use` and `drop`, in that order. After each step, copy the key file to all
+    /// machines, restart the nodes one at a time, and issue new files to gateways and aggregators.
+    /// Issue new files to all clients before `drop`, because their old ones stop working.
     Replace {
-        /// The step.
+        /// Step to perform.
         #[arg(value_enum, value_name = "STEP")]
         step: Step,
-        /// The key file of the cluster.
+        /// The cluster's key file.
         #[arg(long, value_name = "FILE", default_value = CLUSTER)]
         cluster: PathBuf,
     },
@@ -87,23 +83,23 @@ enum Command {
 
 #[derive(clap::Args, Debug)]
 struct RoleArgs {
-    /// The key file of the cluster.
+    /// The cluster's key file.
     #[arg(long, value_name = "FILE", default_value = CLUSTER)]
     cluster: PathBuf,
-    /// The new file [default: gateway.key or aggregator.key].
+    /// File to create [default: gateway.key or aggregator.key].
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
 }
 
-/// Name of the cluster's key file, unless the command line has another.
+/// Default name of the cluster's key file.
 const CLUSTER: &str = "cluster.key";
 
-/// A step of the replacement of keys.
+/// A step of key replacement.
 #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 enum Step {
-    /// Add new keys, which are accepted and not used yet.
+    /// Add new keys, which are accepted but not used yet.
     Add,
-    /// Use the new keys, and accept the old ones.
+    /// Switch to the new keys, while still accepting the old ones.
     Use,
     /// Remove the old keys.
     Drop,
@@ -126,17 +122,19 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             let out = out
                 .clone()
                 .unwrap_or_else(|| PathBuf::from(format!("{name}.key")));
-            let rights = match (read, operate) {
-                (true, _) => 0,
-                (_, true) => ClientKey::WRITE | ClientKey::OPERATE,
-                _ => ClientKey::WRITE,
+            let permissions = if *read {
+                0
+            } else if *operate {
+                ClientKey::WRITE | ClientKey::OPERATE
+            } else {
+                ClientKey::WRITE
             };
             let lifetime = expires.map(|days| Duration::from_secs(u64::from(days) * 86_400));
-            let number =
-                keys::create_client(cluster, &out, name, rights, lifetime).map_err(Failure::new)?;
+            let number = keys::create_client(cluster, &out, name, permissions, lifetime)
+                .map_err(Failure::new)?;
             created(
                 &out,
-                &format!("the processes of this client (key number {number})"),
+                &format!("this client's processes (key number {number})"),
             );
         }
         Command::Gateway(RoleArgs { cluster, out }) => {
@@ -153,27 +151,30 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             let keys = KeySource::File(cluster.clone())
                 .load()
                 .map_err(Failure::new)?;
-            let token = keys.and_then(|keys| keys.metrics_token());
-            say(token.ok_or_else(|| {
-                Failure::new("this key file is for a client, which cannot read metrics")
-            })?);
+            let Some(token) = keys.and_then(|keys| keys.metrics_token()) else {
+                return Err(Failure::new(
+                    "this key file is for a client, which cannot read metrics",
+                ));
+            };
+            say(token);
         }
         Command::Replace { step, cluster } => {
             let (rotation, next) = match step {
-                Step::Add => (Rotation::Add, "`hovercraft key replace use`"),
+                Step::Add => (Rotation::Add, "run `hovercraft key replace use`"),
                 Step::Use => (
                     Rotation::Use,
-                    "give new files to clients, and run `hovercraft key replace drop`",
+                    "issue new files to clients and run `hovercraft key replace drop`",
                 ),
                 Step::Drop => (
                     Rotation::Drop,
-                    "take a new backup: those from before `use` need the old file, or --trust",
+                    "take a new backup, because those from before `use` need the old file or \
+                     --trust",
                 ),
             };
             keys::rotate(cluster, rotation).map_err(Failure::new)?;
             say(format_args!(
-                "{} is changed; copy it to all machines and restart the nodes one by one; give \
-                 new files to network roles, then {next}",
+                "updated {}; copy it to all machines, restart the nodes one at a time, issue new \
+                 files to network roles, then {next}",
                 cluster.display()
             ));
         }
@@ -184,7 +185,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
 fn created(file: &Path, owner: &str) {
     let path = file.display();
     say(format_args!(
-        "{path} is for {owner}; keep it secret, and write key_file = \"{path}\" into their \
+        "{path} is for {owner}; keep it secret, and set key_file = \"{path}\" in their \
          configuration"
     ));
 }

@@ -1,4 +1,4 @@
-//! `hovercraft completions` and `hovercraft manual`: the command line for shells and for `man`.
+//! `hovercraft completions` and `hovercraft manual`: generate shell completions and man pages.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -10,22 +10,21 @@ use hovercraft_config::trusted;
 use crate::naming::short_name;
 use crate::output::{Failure, say, say_bytes};
 
-/// Print the script with which a shell completes the commands and options of this program.
+/// Print a shell completion script.
 #[derive(clap::Args, Debug)]
-#[command(
-    after_help = "Examples:\n  hovercraft completions bash >> ~/.bash_completion\n  hovercraft \
-                  completions fish | source"
-)]
+#[command(after_help = "Examples:\n  \
+    hovercraft completions bash >> ~/.bash_completion\n  \
+    hovercraft completions fish | source")]
 pub(crate) struct Completions {
-    /// The shell.
+    /// Shell to generate the script for.
     shell: Shell,
 }
 
-/// Write a manual page for each command of this program.
+/// Write a man page for each command.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  hovercraft manual ~/.local/share/man/man1")]
 pub(crate) struct Pages {
-    /// Directory for the pages. It is created if it is missing.
+    /// Output directory, which is created if needed.
     directory: PathBuf,
 }
 
@@ -33,7 +32,7 @@ pub(crate) fn completions(
     Completions { shell }: Completions,
     mut program: clap::Command,
 ) -> Result<ExitCode, Failure> {
-    // The generator panics if it cannot write, so it gets a buffer.
+    // The generator panics on a write error, so give it a buffer.
     let mut script = Vec::new();
     generate(shell, &mut program, short_name(), &mut script);
     say_bytes(&script);
@@ -51,16 +50,16 @@ pub(crate) fn pages(
         Failure::new(format!("cannot write to {}: {error}", directory.display()))
     })?;
     say(format_args!(
-        "wrote the pages to {}; begin with {}.1",
+        "wrote the pages to {}; start with {}.1",
         directory.display(),
         short_name()
     ));
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes the pages of a command and of its visible subcommands.
+/// Writes the pages for a command and its visible subcommands.
 fn write(command: &clap::Command, directory: &Path) -> io::Result<()> {
-    // Long names fill the header and the footer, so nothing else has room there.
+    // Long command names need the whole header and footer.
     let man = clap_mangen::Man::new(command.clone())
         .source(short_name())
         .manual(" ")
@@ -71,20 +70,21 @@ fn write(command: &clap::Command, directory: &Path) -> io::Result<()> {
         directory.join(man.get_filename()),
         with_usual_sections(&String::from_utf8_lossy(&page)),
     )?;
-    command
-        .get_subcommands()
-        .filter(|sub| !sub.is_hide_set())
-        .try_for_each(|sub| write(sub, directory))
+
+    for subcommand in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
+        write(subcommand, directory)?;
+    }
+    Ok(())
 }
 
-/// Moves the paragraphs of a man page's EXTRA section into conventional sections, such as those for
-/// exit codes and examples. The man page generator fills EXTRA with all help text that follows the
-/// options.
+/// Splits the EXTRA section, where the generator puts all `after_help` text, into the conventional
+/// EXIT STATUS, NOTES and EXAMPLES sections.
 fn with_usual_sections(page: &str) -> String {
     let Some((before, rest)) = page.split_once(".SH EXTRA\n") else {
         return page.to_owned();
     };
     let (extra, after) = rest.split_at(rest.find("\n.SH ").map_or(rest.len(), |at| at + 1));
+
     let mut exit = Vec::new();
     let mut notes = Vec::new();
     let mut examples = Vec::new();
@@ -95,6 +95,7 @@ fn with_usual_sections(page: &str) -> String {
             _ => notes.push(paragraph),
         }
     }
+
     let sections = [
         ("\"EXIT STATUS\"", exit),
         ("NOTES", notes),

@@ -1,4 +1,4 @@
-//! The commands that every program has, one module each. No shared part of this crate imports them.
+//! The commands that every application has, one per module. The shared modules never import these.
 
 mod bypass;
 pub(crate) mod call;

@@ -1,4 +1,4 @@
-//! `hovercraft record`: writes the file of the present version.
+//! `hovercraft record`: records the current version of the service.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -7,24 +7,23 @@ use crate::args::ServiceArgs;
 use crate::output::{Failure, say};
 use crate::versions::{DIRECTORY, record};
 
-/// Record the present version of the service, so that a test can check later code against it.
+/// Record the current version of the service, so that tests can check later code against it.
 ///
-/// The file DIRECTORY/VERSION.txt gets the types of the service, a history of random requests with
-/// their replies, and snapshots. Commit it. The function `hovercraft::check_versions` replays all
-/// such files in a test. No cluster is needed.
+/// Writes DIRECTORY/VERSION.txt with the service's types, a history of random requests and their
+/// replies, and snapshots. Commit this file, and call `hovercraft::check_versions` in a test to
+/// replay every recorded version. No cluster is needed.
 ///
-/// An existing file of this version is kept. The command fails if today's code behaves differently
-/// from that file, because such a change needs a higher VERSION.
+/// An existing file for this version is kept. If the code no longer behaves as recorded there, the
+/// command fails, because that change needs a higher VERSION.
 #[derive(clap::Args, Debug)]
-#[command(
-    after_help = "Examples:\n  hovercraft record\n  hovercraft record --force    while no cluster \
-                  or backup has this version"
-)]
+#[command(after_help = "Examples:\n  \
+    hovercraft record\n  \
+    hovercraft record --force    only if no cluster or backup uses this version yet")]
 pub(crate) struct Args {
-    /// Directory of the recorded versions.
+    /// Directory that holds the recorded versions.
     #[arg(default_value = DIRECTORY)]
     directory: PathBuf,
-    /// Replace the file of this version.
+    /// Overwrite this version's file.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -36,13 +35,15 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let candidate = app
         .candidate
         .as_ref()
-        .ok_or_else(|| Failure::usage("this service runs only in a node"))?;
-    say(record(
+        .ok_or_else(|| Failure::usage("this service can only run inside a node"))?;
+
+    let summary = record(
         candidate,
         &app.name,
         app.requests.as_ref(),
         &args.directory,
         args.force,
-    )?);
+    )?;
+    say(summary);
     Ok(ExitCode::SUCCESS)
 }

@@ -1,5 +1,4 @@
-//! `hovercraft aggregator`, `hovercraft gateway` and `hovercraft router`: run the processes between
-//! clients and nodes in the foreground.
+//! `hovercraft aggregator`, `gateway` and `router`: run a network role in the foreground.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -13,52 +12,54 @@ use crate::logging;
 use crate::output::Failure;
 use crate::signals::StopSignals;
 
-/// Run the gateway of a cluster in the foreground, until Ctrl-C.
+/// Run a cluster's gateway in the foreground, until Ctrl-C.
 ///
-/// If the configuration has a section [gateway], clients send their requests to the gateway. It
-/// admits as many requests as the nodes can process, and refuses the others at once; their clients
-/// retry later. Clients with sessions slow down by themselves, so the gateway is for those without,
-/// such as the C implementation, and for floods (docs/internals/protocol/flow-control.md).
+/// If the configuration has a [gateway] section, clients send their requests through the gateway.
+/// It admits only as many as the nodes can handle and immediately rejects the rest, which their
+/// clients retry later. Clients with sessions throttle themselves, so you only need a gateway for
+/// sessionless clients, such as the C implementation, or as protection against floods (see
+/// docs/internals/protocol/flow-control.md).
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "The gateway keeps no durable state and can be restarted at any time. While it \
-                  is down, clients send to the nodes directly after about a second.\n\nExample:\n  \
-                  hovercraft gateway --config cluster.toml"
+    after_help = "The gateway keeps no durable state and can be restarted at any time. While \
+    it is down, clients fall back to sending directly to the nodes after about a second.\n\n\
+    Example:\n  \
+    hovercraft gateway --config cluster.toml"
 )]
 pub(crate) struct GatewayArgs {
-    /// The cluster's configuration file (TOML). It must have a section for the process that this
-    /// command runs.
+    /// Cluster configuration file (TOML), with a `[gateway]` section.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
 }
 
-/// Run the aggregator of a cluster in mode hovercraft++ in the foreground, until Ctrl-C.
+/// Run the aggregator for hovercraft++ mode in the foreground, until Ctrl-C.
 ///
-/// Followers send their acknowledgements to the aggregator, which announces commits to all nodes
-/// with one message. So the work of the leader does not grow with the number of nodes
-/// (docs/internals/protocol/aggregator.md).
+/// Followers send their acknowledgements to the aggregator, which announces each commit to all
+/// nodes in a single message, so the leader's work does not grow with the number of nodes (see
+/// docs/internals/protocol/aggregator.md).
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "The aggregator keeps no durable state and can be restarted at any time. While \
-                  it is down, the cluster works as in mode hovercraft.\n\nExamples:\n  hovercraft \
-                  aggregator --config cluster.toml\n  hovercraft aggregator --config one.toml \
-                  --config two.toml    for two groups"
+    after_help = "The aggregator keeps no durable state and can be restarted at any time. \
+    While it is down, the cluster falls back to hovercraft mode.\n\n\
+    Examples:\n  \
+    hovercraft aggregator --config cluster.toml\n  \
+    hovercraft aggregator --config one.toml --config two.toml    serve two groups"
 )]
 pub(crate) struct AggregatorArgs {
-    /// Configuration of the cluster (TOML); repeat the option for several groups.
+    /// Cluster configuration file (TOML). Repeat the option to serve several groups.
     #[arg(long, value_name = "FILE", required = true)]
     config: Vec<PathBuf>,
 }
 
-/// Run the router of a configuration in the foreground, until Ctrl-C.
+/// Run a router in the foreground, until Ctrl-C.
 ///
-/// The router distributes requests over independent servers: the nodes of a configuration with mode
-/// = "unreplicated" and a section [router]. The servers register with the router, and reply to the
-/// clients directly (docs/internals/protocol/flow-control.md).
+/// The router balances requests over independent servers, which are the nodes of a configuration
+/// with mode = "unreplicated" and a [router] section. The servers register with the router and
+/// reply directly to clients (see docs/internals/protocol/flow-control.md).
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Example:\n  hovercraft router --config workers.toml")]
 pub(crate) struct RouterArgs {
-    /// Configuration with the section of this process (TOML).
+    /// Configuration file (TOML), with a `[router]` section.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
 }
@@ -81,8 +82,7 @@ pub(crate) fn router(args: &RouterArgs) -> Result<ExitCode, Failure> {
     })
 }
 
-/// `address` returns `None` if the configuration does not have the role, which `start` then
-/// reports.
+/// `address` returns `None` if the role isn't configured, leaving `start` to report that.
 fn run(
     configs: &[PathBuf],
     address: fn(&ClusterConfig) -> Option<Address>,
@@ -94,10 +94,12 @@ fn run(
         .map(ClusterConfig::load)
         .collect::<Result<_, _>>()
         .map_err(Failure::usage)?;
+
     let signals = StopSignals::listen()?;
     if let Some(address) = address(&configs[0]) {
         bypass::attach_and_drop_capabilities(&configs[0], address)?;
     }
+
     let role = start(&configs).map_err(|error| match error {
         RoleStartError::Config(_)
         | RoleStartError::NoSection { .. }
@@ -107,6 +109,7 @@ fn run(
         | RoleStartError::DifferentInterfaces { .. } => Failure::usage(error),
         error => Failure::new(error.to_string()),
     })?;
+
     let name = role.name();
     let stopper = role.stopper();
     signals.forward(move || stopper.stop())?;

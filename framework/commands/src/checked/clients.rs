@@ -1,7 +1,7 @@
-//! [`Clients`]: threads that put a [`CheckedLoad`] on a cluster, and record what they observe.
+//! Client threads that run a [`CheckedLoad`] against a cluster and record what they observe.
 //!
-//! This one loop serves `demo`, the system tests and chaos. Each client keeps several operations in
-//! flight on one socket, and retries them across failovers. A run has one or more rounds:
+//! Shared by `demo`, the system tests and the chaos tests. Each client keeps several operations in
+//! flight on one socket, retrying them across failovers. A run consists of one or more rounds:
 //!
 //! 1. [`begin`](Clients::begin) starts the load, and the caller injects its faults.
 //! 2. [`pause`](Clients::pause) ends the load, and [`finish`](Clients::finish) returns the history.
@@ -28,89 +28,79 @@ use rand::{Rng, SeedableRng};
 use super::load::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
 use crate::output::Failure;
 
-/// Longest wait for completions before a client checks whether it may submit or has to pause.
-const PACE: Duration = Duration::from_millis(2);
-/// Maximum number of reads in flight while one client reads the final state, after the workload has
-/// stopped.
+/// How long a client waits for completions before checking whether to submit or pause.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Limit for the final reads.
 const READS_IN_FLIGHT: usize = 64;
-/// Shortest time without a reply that counts as a [`Gap`]. Shorter gaps are ignored, so that they
-/// need not take the mutex.
+/// Shorter [`Gap`]s are ignored, to keep the mutex off the fast path.
 const GAP_MIN: Duration = Duration::from_millis(10);
 
-/// How many clients there are, and how they behave.
+/// The number and behaviour of the clients.
 pub struct Plan {
-    /// The clock of all times in the histories.
+    /// Timestamps the histories.
     pub clock: Clock,
-    /// Number of clients, each with a thread of its own.
+    /// Number of clients, each on its own thread.
     pub clients: u64,
     /// Operations that each client keeps in flight.
     pub in_flight: usize,
-    /// Returns the options of the client with this number, from 0. It runs on that client's thread,
-    /// and may move the thread into a network namespace.
+    /// Returns the options for a client, numbered from 0. Runs on the client's thread, so it can
+    /// move that thread into a network namespace.
     pub options: Box<dyn Fn(u64) -> io::Result<ClientOptions> + Send + Sync>,
-    /// Whether a client may submit another operation now. This limits the rate.
+    /// Rate limit: whether a client may submit another operation now.
     pub may_submit: Box<dyn Fn(Progress) -> bool + Send + Sync>,
-    /// Simulated crashes of clients, as `(n, seed)`; `None` for no crashes. After each wait for
-    /// completions, a client crashes with probability 1/n. It then abandons its operations in
-    /// flight, and a new client replaces it.
+    /// Simulated crashes, as `(n, seed)`. After each wait for completions, a client abandons its
+    /// operations and is replaced with probability 1/n.
     pub crashes: Option<(u32, u64)>,
-    /// Whether each call of [`read`](Clients::read) sends its requests through a newly created
-    /// cluster client. Otherwise the workload's first client sends them. That client has learned
-    /// the current members and authentication keys, even if the options that it was created with
-    /// are outdated.
+    /// Whether each [`read`](Clients::read) connects a new client. Otherwise it reuses the first
+    /// client, which knows the current members and keys even if its options are stale.
     pub reads_with_new_client: bool,
 }
 
-/// The elapsed time and the submitted operations of a round of test load. From them
-/// [`Plan::may_submit`] decides whether a client may submit another operation.
+/// Progress of the current round, for [`Plan::may_submit`].
 #[derive(Clone, Copy, Debug)]
 pub struct Progress {
-    /// Time since the clients began the current round of submitting operations.
+    /// Time since the round started.
     pub elapsed: Duration,
-    /// Number of operations that this client has submitted in the current round of test load.
+    /// Operations submitted by this client.
     pub own: u64,
-    /// Operations that all clients have submitted in this round.
+    /// Operations submitted by all clients.
     pub all: u64,
 }
 
-/// The results that one or more clients of a test load have recorded, such as their operations with
-/// the replies and the count of each outcome.
+/// What one or more clients observed.
 #[derive(Debug, Default)]
 pub struct Record {
     /// The operations with their replies.
     pub history: ClientHistory,
-    /// Number of operations by the name of their outcome, such as "answered" or "unknown".
+    /// Operations per outcome, such as "answered" or "unknown".
     pub outcomes: BTreeMap<&'static str, u64>,
     /// One of the operations that ended without a reply.
     pub unanswered: Option<Completion>,
-    /// Descriptions of service errors, of requests that the cluster refused, and of failures of the
-    /// clients themselves.
+    /// Service errors, rejected requests, and failures of the clients themselves.
     pub errors: Vec<String>,
-    /// Number of replies by the address of their sender.
+    /// Replies per sender.
     pub replies: BTreeMap<Address, u64>,
     /// Number of retransmissions.
     pub retransmitted: u64,
-    /// Number of operations that were sent in a bundle (one request with several operations).
+    /// Operations that were sent in bundles.
     pub bundled: u64,
-    /// Number of simulated crashes, each of which replaced a client by a new one.
+    /// Number of simulated crashes.
     pub crashes: u64,
-    /// For each client, the epoch (version number) of the membership that it knew when it paused.
+    /// The membership epoch that each client knew when it paused.
     pub epochs: Vec<u64>,
 }
 
 impl Record {
     fn add(&mut self, other: Self) {
         self.history.append(other.history);
-        other
-            .outcomes
-            .into_iter()
-            .for_each(|(outcome, count)| *self.outcomes.entry(outcome).or_default() += count);
+        for (outcome, count) in other.outcomes {
+            *self.outcomes.entry(outcome).or_default() += count;
+        }
         self.unanswered = self.unanswered.take().or(other.unanswered);
         self.errors.extend(other.errors);
-        other
-            .replies
-            .into_iter()
-            .for_each(|(from, count)| *self.replies.entry(from).or_default() += count);
+        for (from, count) in other.replies {
+            *self.replies.entry(from).or_default() += count;
+        }
         self.retransmitted += other.retransmitted;
         self.bundled += other.bundled;
         self.crashes += other.crashes;
@@ -121,48 +111,44 @@ impl Record {
 /// A period in which no client got a reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Gap {
-    /// Length of the period in which no client got a reply.
+    /// How long it lasted.
     pub length: Duration,
-    /// Time of the reply that ended this period without replies.
+    /// When the next reply arrived.
     pub until: Instant,
 }
 
 enum Task {
-    /// Submit operations from this workload until the clients are paused. The `Instant` is the time
-    /// at which this round of work began.
+    /// Run a round, which started at the given time, until paused.
     Work(Arc<dyn CheckedLoad>, Instant),
     Read(Vec<Bytes>),
 }
 
-/// State that the clients share with their [`Clients`]. Times are in nanoseconds.
+/// Times are in nanoseconds.
 struct Shared {
     plan: Plan,
     is_paused: AtomicBool,
-    /// Whether the clients have to end without waiting for their operations in flight.
+    /// Tells the clients to exit without waiting for operations in flight.
     is_dropped: AtomicBool,
-    /// Whether the rate limit [`Plan::may_submit`] has ever kept a client from submitting an
-    /// operation.
     was_limited: AtomicBool,
     /// Operations submitted in this round.
     submitted: AtomicU64,
-    /// Number of answered operations, by client.
+    /// Indexed by client.
     answered: Vec<AtomicU64>,
-    /// Time of the last reply.
     last_reply: AtomicU64,
     longest_gap: Mutex<Gap>,
-    /// The time given to [`Clients::note_fault`]; `u64::MAX` before that call.
+    /// `u64::MAX` until [`Clients::note_fault`] is called.
     fault: AtomicU64,
-    /// Time in nanoseconds of the first reply to an operation that was submitted after the injected
-    /// fault; `u64::MAX` until then.
+    /// See [`Clients::recovered`]. `u64::MAX` until then.
     recovered: AtomicU64,
 }
 
 impl Shared {
-    fn note_reply(&self, client: u64, call: Instant, now: Instant) {
+    fn record_reply(&self, client: u64, call: Instant, now: Instant) {
         self.answered[client as usize].fetch_add(1, Ordering::Relaxed);
         if call.as_nanos() >= self.fault.load(Ordering::SeqCst) {
             self.recovered.fetch_min(now.as_nanos(), Ordering::SeqCst);
         }
+
         let last = self.last_reply.fetch_max(now.as_nanos(), Ordering::Relaxed);
         let length = Duration::from_nanos(now.as_nanos().saturating_sub(last));
         if length > GAP_MIN {
@@ -177,18 +163,17 @@ impl Shared {
     }
 }
 
-/// Running client threads. Dropping this value makes them end, with operations in flight.
+/// Running client threads. Dropping this stops them, abandoning any operations in flight.
 pub struct Clients {
     shared: Arc<Shared>,
     tasks: Vec<Sender<Task>>,
     records: Receiver<Record>,
-    /// Number of tasks (a round of load, or the final reads) given to client threads whose recorded
-    /// operations have not been received back yet.
+    /// Tasks whose record hasn't been received yet.
     working: usize,
 }
 
 impl Clients {
-    /// Starts the client threads. They send no requests until `begin` is called.
+    /// Starts the client threads, which stay idle until [`begin`](Self::begin).
     pub fn start(plan: Plan) -> Self {
         let shared = Arc::new(Shared {
             is_paused: AtomicBool::new(false),
@@ -202,6 +187,7 @@ impl Clients {
             recovered: AtomicU64::new(u64::MAX),
             plan,
         });
+
         let (results, records) = mpsc::channel();
         let start = |number| {
             let (tasks, queue) = mpsc::channel();
@@ -209,9 +195,11 @@ impl Clients {
             let results = results.clone();
             thread::spawn(move || {
                 let mut worker = Worker::new(number, &shared);
-                queue
-                    .iter()
-                    .try_for_each(|task| results.send(worker.execute(task)).map_err(drop))
+                for task in queue {
+                    if results.send(worker.execute(task)).is_err() {
+                        break;
+                    }
+                }
             });
             tasks
         };
@@ -223,40 +211,37 @@ impl Clients {
         }
     }
 
-    /// Begins a round in which all clients submit the operations of `load`.
+    /// Starts a round of `load` on all clients.
     pub fn begin(&mut self, load: &Arc<dyn CheckedLoad>) {
         self.shared.is_paused.store(false, Ordering::SeqCst);
         self.shared.submitted.store(0, Ordering::SeqCst);
         self.assign(self.tasks.len(), |now| Task::Work(Arc::clone(load), now));
     }
 
-    /// Makes the first of the test clients send these read requests. Must be called only while all
-    /// clients are idle.
+    /// Has the first client send these reads. All clients must be idle.
     pub fn read(&mut self, requests: &[Bytes]) {
         self.assign(1, |_| Task::Read(requests.to_vec()));
     }
 
     fn assign(&mut self, clients: usize, task: impl Fn(Instant) -> Task) {
-        // The time since the last task is not a gap.
+        // Idle time between tasks isn't a gap.
         let now = self.shared.plan.clock.now();
         self.shared
             .last_reply
             .store(now.as_nanos(), Ordering::SeqCst);
-        self.tasks
-            .iter()
-            .take(clients)
-            .for_each(|tasks| _ = tasks.send(task(now)));
+
+        for tasks in self.tasks.iter().take(clients) {
+            _ = tasks.send(task(now));
+        }
         self.working += clients.min(self.tasks.len());
     }
 
-    /// Asks the clients to stop submitting operations. Each returns the record of what it has
-    /// observed once it has no operation in flight.
+    /// Tells the clients to stop submitting. Each finishes once its operations have completed.
     pub fn pause(&self) {
         self.shared.is_paused.store(true, Ordering::SeqCst);
     }
 
-    /// Adds to `into` the observations of the load-generating clients that have finished their
-    /// work, without waiting. Returns whether all clients have finished.
+    /// Merges the records of finished clients without blocking, and returns whether all are done.
     pub fn collect(&mut self, into: &mut Record) -> bool {
         for record in self.records.try_iter() {
             into.add(record);
@@ -265,34 +250,32 @@ impl Clients {
         self.working == 0
     }
 
-    /// Pauses the load-generating clients and waits until they have finished their current work.
-    /// Returns their combined observations, such as operations, replies and errors.
+    /// Pauses the clients, waits for them to finish, and returns their merged records.
     pub fn finish(&mut self) -> Record {
         self.pause();
         let mut all = Record::default();
-        self.records
-            .iter()
-            .take(std::mem::take(&mut self.working))
-            .for_each(|record| all.add(record));
+        let working = std::mem::take(&mut self.working);
+        for record in self.records.iter().take(working) {
+            all.add(record);
+        }
         all
     }
 
-    /// Lets `load` check the history of a finished round, and sends the final reads that `load`
-    /// asks for.
+    /// Has `load` check a finished round's history, sending any final reads that it asks for.
     pub fn judge(&mut self, load: &dyn CheckedLoad, history: ClientHistory) -> Judgement {
         load.judge(history, &mut |requests| {
             self.read(&requests);
             let Record {
                 history, errors, ..
             } = self.finish();
-            errors
-                .into_iter()
-                .next()
-                .map_or(Ok(history), |error| Err(Failure::new(error)))
+            match errors.into_iter().next() {
+                Some(error) => Err(Failure::new(error)),
+                None => Ok(history),
+            }
         })
     }
 
-    /// Number of answered operations so far, by client.
+    /// Returns the number of answered operations per client.
     pub fn answered(&self) -> Vec<u64> {
         self.shared
             .answered
@@ -301,17 +284,17 @@ impl Clients {
             .collect()
     }
 
-    /// Number of answered operations of all clients so far.
+    /// Returns the total number of answered operations.
     pub fn total(&self) -> u64 {
         self.answered().iter().sum()
     }
 
-    /// Whether the rate limit [`Plan::may_submit`] has ever delayed an operation of a client.
+    /// Whether [`Plan::may_submit`] has ever delayed an operation.
     pub fn was_limited(&self) -> bool {
         self.shared.was_limited.load(Ordering::Relaxed)
     }
 
-    /// The longest period without a reply so far, if one was longer than 10 ms.
+    /// Returns the longest gap so far, ignoring those up to 10 ms.
     pub fn longest_gap(&self) -> Gap {
         *self
             .shared
@@ -325,12 +308,13 @@ impl Clients {
         self.shared.fault.store(at.as_nanos(), Ordering::SeqCst);
     }
 
-    /// Time of the first reply to an operation that was submitted after the
+    /// Returns the time of the first reply to an operation submitted after the
     /// [fault](Self::note_fault).
     pub fn recovered(&self) -> Option<Instant> {
-        Some(self.shared.recovered.load(Ordering::SeqCst))
-            .filter(|at| *at != u64::MAX)
-            .map(Instant::from_nanos)
+        match self.shared.recovered.load(Ordering::SeqCst) {
+            u64::MAX => None,
+            nanos => Some(Instant::from_nanos(nanos)),
+        }
     }
 }
 
@@ -340,19 +324,21 @@ impl Drop for Clients {
     }
 }
 
-/// One client, on its own thread.
+struct InFlight {
+    recorded: history::Ticket,
+    request: Bytes,
+    submitted_at: Instant,
+}
+
 struct Worker<'a> {
-    /// Number of the client, from 0. Its id in histories is one more.
+    /// Counts from 0, whereas ids in histories count from 1.
     number: u64,
     shared: &'a Shared,
     options: io::Result<ClientOptions>,
-    /// Decides when the client crashes.
     rng: SmallRng,
-    /// `None` before the first operation, and after a crash.
+    /// `None` before the first operation and after a crash.
     client: Option<PipelinedClient>,
-    /// The operations in flight, each with its handle in the history, its request and its
-    /// submission time.
-    waiting: BTreeMap<Ticket, (history::Ticket, Bytes, Instant)>,
+    waiting: BTreeMap<Ticket, InFlight>,
     record: Record,
 }
 
@@ -372,85 +358,87 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Runs this client's part of the workload, or a list of reads, and returns what the client has
-    /// observed. A panic becomes an error in the result, so that no caller waits for ever.
+    /// Runs a task. A panic is recorded as an error, so that the caller doesn't wait forever.
     fn execute(&mut self, task: Task) -> Record {
         let execute = std::panic::AssertUnwindSafe(|| match task {
-            Task::Work(load, began) => self.work(&mut *load.client(self.number + 1), began),
+            Task::Work(load, started) => self.work(&mut *load.client(self.number + 1), started),
             Task::Read(requests) => self.read(requests),
         });
-        if let Err(error) =
-            std::panic::catch_unwind(execute).unwrap_or_else(|_| Err(io::Error::other("panicked")))
-        {
+        let result =
+            std::panic::catch_unwind(execute).unwrap_or_else(|_| Err(io::Error::other("panicked")));
+        if let Err(error) = result {
             self.record
                 .errors
                 .push(format!("client {}: {error}", self.number + 1));
         }
+
         self.abandon_all();
         std::mem::take(&mut self.record)
     }
 
-    fn work(&mut self, load: &mut dyn CheckedClient, began: Instant) -> io::Result<()> {
+    fn work(&mut self, load: &mut dyn CheckedClient, started: Instant) -> io::Result<()> {
         let shared = self.shared;
         let plan = &self.shared.plan;
         let mut own = 0;
         while !shared.is_paused.load(Ordering::Relaxed) {
             while self.waiting.len() < plan.in_flight {
                 let all = shared.submitted.load(Ordering::Relaxed);
-                if !(plan.may_submit)(Progress {
-                    elapsed: plan.clock.now().since(began),
-                    own,
-                    all,
-                }) {
+                let elapsed = plan.clock.now().since(started);
+                if !(plan.may_submit)(Progress { elapsed, own, all }) {
                     shared.was_limited.store(true, Ordering::Relaxed);
                     break;
                 }
+
                 shared.submitted.fetch_add(1, Ordering::Relaxed);
                 own += 1;
                 let (class, request) = load.draw();
                 self.submit(class, request)?;
             }
+
             self.wait(|request, reply| load.answered(request, reply))?;
-            if plan
-                .crashes
-                .is_some_and(|(once_in, _)| self.rng.random_ratio(1, once_in))
+            if let Some((once_in, _)) = plan.crashes
+                && self.rng.random_ratio(1, once_in)
             {
                 self.abandon_all();
                 self.client = None;
                 self.record.crashes += 1;
             }
         }
+
         while !self.waiting.is_empty() {
             self.wait(|request, reply| load.answered(request, reply))?;
         }
-        self.record
-            .epochs
-            .extend(self.client.as_ref().map(PipelinedClient::epoch));
+        if let Some(client) = &self.client {
+            self.record.epochs.push(client.epoch());
+        }
         Ok(())
     }
 
     fn read(&mut self, requests: Vec<Bytes>) -> io::Result<()> {
-        let previous = self
-            .client
-            .take_if(|_| self.shared.plan.reads_with_new_client);
+        let previous = if self.shared.plan.reads_with_new_client {
+            self.client.take()
+        } else {
+            None
+        };
+
         let mut requests = requests.into_iter().peekable();
         while requests.peek().is_some() || !self.waiting.is_empty() {
-            let room = READS_IN_FLIGHT - self.waiting.len();
-            requests
-                .by_ref()
-                .take(room)
-                .try_for_each(|request| self.submit(Class::Read, request))?;
+            let free = READS_IN_FLIGHT - self.waiting.len();
+            for request in requests.by_ref().take(free) {
+                self.submit(Class::Read, request)?;
+            }
             self.wait(|_, _| {})?;
         }
-        // The previous client continues in the next round.
+
+        // Switch back to the previous client for the next round.
         self.client = previous.or(self.client.take());
         Ok(())
     }
 
-    /// Gives up all operations in flight. Their outcome stays unknown.
+    /// Abandons all operations in flight, leaving their outcome unknown.
     fn abandon_all(&mut self) {
-        *self.record.outcomes.entry("abandoned").or_default() +=
-            std::mem::take(&mut self.waiting).len() as u64;
+        let abandoned = std::mem::take(&mut self.waiting).len() as u64;
+        *self.record.outcomes.entry("abandoned").or_default() += abandoned;
     }
 
     fn client(&mut self) -> io::Result<&mut PipelinedClient> {
@@ -477,35 +465,47 @@ impl<'a> Worker<'a> {
             .record
             .history
             .call(self.number + 1, call, (class, request.clone()));
-        self.waiting.insert(ticket, (recorded, request, call));
+        let operation = InFlight {
+            recorded,
+            request,
+            submitted_at: call,
+        };
+        self.waiting.insert(ticket, operation);
         Ok(())
     }
 
-    /// Waits briefly for completions, and records them. `answered` gets each request that has a
-    /// reply, and that reply.
+    /// Waits briefly for completions and records them, passing each request and reply to
+    /// `answered`.
     fn wait(&mut self, mut answered: impl FnMut(&Bytes, &Bytes)) -> io::Result<()> {
         if self.shared.is_dropped.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::Interrupted.into());
         }
+
         let client = self.client()?;
         let before = client.counters().bundled;
-        let completions = client.wait(PACE)?;
+        let completions = client.wait(POLL_INTERVAL)?;
         let bundled = client.counters().bundled - before;
         self.record.bundled += bundled;
+
         let now = self.shared.plan.clock.now();
         let record = &mut self.record;
         for completion in completions {
-            let waiting = self.waiting.remove(&completion.ticket);
-            let (recorded, request, call) =
-                waiting.ok_or_else(|| io::Error::other("an operation completed twice"))?;
+            let Some(InFlight {
+                recorded,
+                request,
+                submitted_at,
+            }) = self.waiting.remove(&completion.ticket)
+            else {
+                return Err(io::Error::other("an operation completed twice"));
+            };
             record.retransmitted += u64::from(completion.attempts.saturating_sub(1));
-            completion
-                .from
-                .into_iter()
-                .for_each(|from| *record.replies.entry(from).or_default() += 1);
+            if let Some(from) = completion.from {
+                *record.replies.entry(from).or_default() += 1;
+            }
+
             let outcome = match &completion.result {
                 Ok(reply) => {
-                    self.shared.note_reply(self.number, call, now);
+                    self.shared.record_reply(self.number, submitted_at, now);
                     answered(&request, reply);
                     record.history.ret(recorded, now, reply.clone());
                     "answered"
@@ -518,13 +518,14 @@ impl<'a> Worker<'a> {
                     }
                     name_of_expected(error).unwrap_or_else(|| {
                         record.errors.push(format!(
-                            "the request {} has failed: {error}",
+                            "the request {} failed: {error}",
                             request.escape_ascii()
                         ));
                         "failed"
                     })
                 }
             };
+
             *record.outcomes.entry(outcome).or_default() += 1;
             if completion.result.is_err() {
                 record.unanswered.get_or_insert(completion);
@@ -534,8 +535,8 @@ impl<'a> Worker<'a> {
     }
 }
 
-/// Names an error that faults of a cluster can cause. Returns `None` for one that shows a bug of
-/// the service or the load.
+/// Names an error that cluster faults can cause. Any other indicates a bug in the service or the
+/// workload.
 fn name_of_expected(error: &CallError) -> Option<&'static str> {
     use CallErrorKind as Kind;
 

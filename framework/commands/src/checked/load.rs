@@ -6,21 +6,19 @@ use hovercraft_runtime::client::Class;
 
 use crate::output::Failure;
 
-/// Operations of the clients: class and body of each request, and the body of its reply.
+/// The clients' operations, as each request's class and body, and its reply.
 pub type ClientHistory = History<(Class, Bytes), Bytes>;
 
-/// A workload for the `demo` command: it generates the clients' requests, and checks that the
-/// service's replies are correct.
+/// A workload that generates requests and verifies the service's replies.
 pub trait CheckedLoad: Send + Sync {
-    /// Names the kinds of operations, such as "get, set, del".
+    /// Lists the kinds of operations, such as "get, set, del".
     fn operations(&self) -> String;
 
     /// Creates the request generator for client `id`. Ids start at 1.
     fn client(&self, id: u64) -> Box<dyn CheckedClient + '_>;
 
-    /// Decides whether a correct service could have given the replies that the clients have
-    /// recorded in `history`. `read` sends further reads to the cluster after the load has ended,
-    /// and returns their history.
+    /// Decides whether a correct service could have produced `history`. `read` sends further reads
+    /// to the now idle cluster and returns their history.
     fn judge(
         &self,
         history: ClientHistory,
@@ -28,43 +26,39 @@ pub trait CheckedLoad: Send + Sync {
     ) -> Judgement;
 }
 
-/// One client of a [`CheckedLoad`], a test workload whose replies are checked for correctness. It
-/// generates requests and observes their replies.
+/// One client's side of a [`CheckedLoad`].
 pub trait CheckedClient {
-    /// Draws the next request.
+    /// Generates the next request.
     fn draw(&mut self) -> (Class, Bytes);
 
-    /// Called with each reply that this client receives, and the request that it answers.
+    /// Called for each reply that this client receives.
     fn answered(&mut self, _request: &Bytes, _reply: &Bytes) {}
 }
 
 /// The verdict on a history.
 #[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize)]
 pub struct Judgement {
-    /// Number of acknowledged writes that were not executed.
+    /// Acknowledged writes that weren't executed.
     pub lost_acknowledged: i128,
-    /// Number of writes that were executed more than once.
+    /// Writes that were executed more than once.
     pub duplicated: i128,
     /// Whether one order of all operations explains every reply.
     pub linearizable: bool,
-    /// Whether the consistency check is inconclusive: it found no violation, but gave up on some
-    /// part of the history of operations.
+    /// Whether the check found no violation but couldn't finish part of the history.
     pub undecided: bool,
-    /// The first violation, or else why the check could not decide.
+    /// The first violation, or why the check was inconclusive.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Singular noun for the writes that `lost_acknowledged` and `duplicated` count, such as
-    /// "increment".
+    /// What the counted writes are called, in the singular, such as "increment".
     pub counted: &'static str,
     /// Number of independent parts of the history, such as keys.
     pub parts: usize,
-    /// Plural noun for the independent parts of the history that `parts` counts, such as "keys".
+    /// What the parts are called, in the plural, such as "keys".
     pub parts_name: &'static str,
 }
 
 impl Judgement {
-    /// Whether the history is linearizable, without lost or duplicated writes, and `reason` reports
-    /// neither a violation nor an inconclusive check.
+    /// Whether every check passed conclusively.
     pub fn passed(&self) -> bool {
         self.linearizable
             && self.lost_acknowledged == 0

@@ -1,5 +1,6 @@
-//! Load whose history is checked afterwards. A [`CheckedLoad`] draws the requests and judges the
-//! replies. [`Clients`] send them, for `demo`, the system tests and chaos.
+//! Workloads whose history is verified afterwards.
+//!
+//! A [`CheckedLoad`] generates requests and checks the replies, and [`Clients`] sends them.
 
 mod clients;
 mod load;

@@ -1,4 +1,4 @@
-//! A service that records its calls, so that a copy can execute them again.
+//! A service wrapper that records its calls so that they can be replayed.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use hovercraft_core::service::{
@@ -9,26 +9,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::replica::Call;
 
-/// First byte of a request that carries a client's operation for the recorded service. The
-/// operation's 8-byte number and the service's own request follow.
+/// Request kind for a client operation, followed by its number and the service's own request.
 pub(super) const OPERATION: u8 = 0;
-/// First byte of a request that fetches the recorded calls of the service. After this byte comes
-/// the number of the first call to fetch.
+/// Request kind that fetches the recorded calls, followed by the number of the first.
 pub(super) const RECORD: u8 = 1;
-/// Length of a request's header in bytes: one byte for the kind, and an 8-byte number.
+/// A kind byte and an 8-byte number.
 pub(super) const HEAD_LEN: usize = 9;
-/// Bytes of each reply that are reserved for the context of the call, and for the length of the
-/// service's own reply.
+/// Reply bytes reserved for the call's context and the length of the service's own reply.
 const RESERVED: usize = RecordedContext::LEN_MAX + 5;
 
-/// Record of a call that changed the service's state, kept so that another copy of the service can
-/// replay it.
+/// A recorded call that changed the service's state.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Executed {
     pub(super) context: RecordedContext,
     pub(super) call: Call,
-    /// If this call executed a client's write: the number with which the client has tagged that
-    /// write.
+    /// The client's tag, if this call was a write.
     pub(super) operation: Option<u64>,
 }
 
@@ -38,9 +33,9 @@ impl Executed {
     }
 }
 
-/// Wraps a service and records every call that changes its state, so that a copy can replay them.
-/// The record grows with each call, so this suits only a demo, whose clients limit the number of
-/// calls.
+/// Records every call that changes the service's state.
+///
+/// The record grows without bound, so this only suits the demo, whose clients limit their calls.
 pub(crate) struct Recorded<M> {
     pub(super) machine: M,
     pub(super) executed: Vec<Executed>,
@@ -62,8 +57,7 @@ impl<M> Recorded<M> {
         });
     }
 
-    /// Writes the recorded calls of the service into `reply`, starting with call number `first`,
-    /// for as long as they fit.
+    /// Writes as many recorded calls as fit into `reply`, starting at `first`.
     fn report(&self, first: u64, reply: &mut Reply) {
         let first = usize::try_from(first).unwrap_or(usize::MAX);
         for executed in self.executed.iter().skip(first) {
@@ -77,9 +71,7 @@ impl<M> Recorded<M> {
     }
 }
 
-/// Splits a request to the recording test service into its kind byte, a 64-bit number and its body.
-/// The number is that of the operation, or of the first recorded call to fetch. `None` if the
-/// request is too short.
+/// Splits a request into its kind, number and body.
 pub(super) fn split(request: &[u8]) -> Option<(u8, u64, &[u8])> {
     let (head, body) = request.split_first_chunk::<HEAD_LEN>()?;
     let [kind, number @ ..] = *head;
@@ -94,8 +86,7 @@ pub(super) fn join(kind: u8, number: u64, body: &[u8]) -> Bytes {
     request.freeze()
 }
 
-/// Calls `execute` to produce the service's reply, and writes that reply to `reply`. A successful
-/// reply is prefixed with `at`, the context of the call.
+/// Runs `execute`, prefixing a successful reply with the call's context.
 fn reply_at(at: &QueryContext, reply: &mut Reply, execute: impl FnOnce(&mut Reply)) {
     let mut own = Reply::new(reply.remaining().saturating_sub(RESERVED));
     execute(&mut own);
@@ -104,7 +95,7 @@ fn reply_at(at: &QueryContext, reply: &mut Reply, execute: impl FnOnce(&mut Repl
     } else if own.failed() {
         reply.fail(&String::from_utf8_lossy(own.as_bytes()));
     } else if own.overflowed() {
-        // The service's reply is too long. Exceed this limit too, so that the node reports it.
+        // Overflow the outer reply too, so that the node reports it.
         reply.write(&vec![0; reply.remaining() + 1]);
     } else {
         reply.write(&encode(&(RecordedContext(*at), own.as_bytes())));
@@ -128,8 +119,10 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         let Some((OPERATION, number, body)) = split(request) else {
-            return reply.refuse("only `demo` uses this cluster");
+            reply.refuse("only `demo` uses this cluster");
+            return;
         };
+
         context.set_reply_max(context.reply_max().saturating_sub(RESERVED));
         let at = **context;
         self.record(&at, Call::Write(body.to_vec()), Some(number));

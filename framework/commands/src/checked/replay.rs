@@ -1,9 +1,9 @@
-//! The load of `demo` for a service that has random requests and no check of its own.
+//! The `demo` workload for a service that has random requests but no checker of its own.
 //!
-//! The nodes record all calls that change the state (`Recorded`). After the load, a new copy of the
-//! service executes them again. At each log index, it must give the reply that the client got.
-//! Also, no operation may be ordered before another one that had ended before it began. Together
-//! these checks prove that the history is linearizable, and they need no model of the service.
+//! The nodes record every call that changes the state. Afterwards, a fresh copy of the service
+//! replays them, and must produce the reply that the client saw at each log index. The log order
+//! must also respect real time. Together, these checks prove linearizability without needing a
+//! model of the service.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,14 +22,12 @@ use crate::output::Failure;
 use crate::replica::{Call, Replica};
 use crate::requests::Draw;
 
-/// The workload of `demo` for a service without a check of its own. It sends random requests, and
-/// verifies the replies by replaying the recorded calls on a new copy of the service.
 pub(crate) struct Replay {
     draw: Draw,
     replica: Box<dyn Fn() -> Replica + Send + Sync>,
     show_request: fn(&[u8]) -> String,
     show_reply: fn(&[u8]) -> String,
-    /// Number of operations that the demo's clients have generated so far.
+    /// Operations generated so far.
     operations: AtomicU64,
 }
 
@@ -49,7 +47,7 @@ impl CheckedClient for Client<'_> {
 
 impl CheckedLoad for Replay {
     fn operations(&self) -> String {
-        "requests of this program".to_owned()
+        "the service's random requests".to_owned()
     }
 
     fn client(&self, id: u64) -> Box<dyn CheckedClient + '_> {
@@ -78,17 +76,15 @@ impl CheckedLoad for Replay {
 }
 
 fn judgement(entries: usize) -> Judgement {
-    let parts_name = "log entries executed again";
     Judgement {
         linearizable: true,
         counted: "write",
         parts: entries,
-        parts_name,
+        parts_name: "log entries executed again",
         ..Judgement::default()
     }
 }
 
-/// Fetches all recorded calls of the service from the cluster.
 fn fetch(
     read: &mut dyn FnMut(Vec<Bytes>) -> Result<ClientHistory, Failure>,
 ) -> Result<Vec<Executed>, String> {
@@ -99,22 +95,21 @@ fn fetch(
         let reply = history
             .operations()
             .find_map(|operation| operation.output.clone());
-        let mut reply =
-            reply.ok_or("the cluster did not return the writes that it has executed")?;
+        let mut reply = reply.ok_or("the cluster did not return the writes that it executed")?;
         if reply.is_empty() {
             return Ok(all);
         }
+
         while reply.remaining() >= 4 {
             let len = reply.get_u32() as usize;
             if len > reply.len() {
-                return Err("the record of the cluster is malformed".to_owned());
+                return Err("the cluster's record of writes is malformed".to_owned());
             }
             all.push(decode(&reply.split_to(len))?);
         }
     }
 }
 
-/// An answered operation, and its position in the log.
 struct Answered {
     call: Instant,
     ret: Instant,
@@ -126,17 +121,23 @@ struct Answered {
 }
 
 impl Answered {
-    /// Returns a sort key for the order in which operations took effect: the log index, and whether
-    /// this is a read. A read sees the write at its own index, so it sorts after it.
-    fn position(&self) -> (u64, bool) {
-        (self.context.index(), !self.writes)
+    fn position(&self) -> Position {
+        Position {
+            index: self.context.index(),
+            is_read: !self.writes,
+        }
     }
 }
 
+/// The order in which operations took effect. A read sees the write at its own index, so it sorts
+/// after it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+struct Position {
+    index: u64,
+    is_read: bool,
+}
+
 impl Replay {
-    /// Creates a test load whose replies are checked by replaying the requests on a new copy of the
-    /// service. `draw` generates the requests, `replica` creates that copy, and `show_request` and
-    /// `show_reply` format values for error messages.
     pub(crate) fn new(
         draw: Draw,
         replica: impl Fn() -> Replica + Send + Sync + 'static,
@@ -152,8 +153,6 @@ impl Replay {
         }
     }
 
-    /// Replays the recorded calls on a new copy of the service, and compares the results with the
-    /// clients' `history`.
     fn replay(&self, history: &ClientHistory, executed: &[Executed]) -> Judgement {
         let writes = || {
             executed
@@ -161,40 +160,42 @@ impl Replay {
                 .filter_map(|executed| Some((executed.operation?, executed.index())))
         };
         let mut judgement = judgement(writes().count());
+
         let mut answered = Vec::new();
         for operation in history.operations() {
-            let (Some(ret), Some(reply)) = (operation.ret, &operation.output) else {
+            let Some((ret, reply)) = operation.ret.zip(operation.output.as_ref()) else {
                 continue;
             };
             let (class, request) = &operation.input;
             let decoded: Result<(RecordedContext, Vec<u8>), _> = decode(reply);
-            let (Some((_, number, _)), Ok((RecordedContext(context), reply))) =
-                (split(request), decoded)
+            let Some(((_, number, _), (RecordedContext(context), reply))) =
+                split(request).zip(decoded.ok())
             else {
                 judgement.reason.get_or_insert_with(|| {
                     format!("a reply of {} bytes is malformed", reply.len())
                 });
                 continue;
             };
-            let call = operation.call;
-            let writes = *class == Class::Write;
+
             answered.push(Answered {
-                call,
+                call: operation.call,
                 ret,
                 context,
                 number,
                 request: request.slice(HEAD_LEN..),
                 reply,
-                writes,
+                writes: *class == Class::Write,
             });
         }
 
-        let mut places: BTreeMap<u64, u64> = BTreeMap::new();
+        let mut indexes: BTreeMap<u64, u64> = BTreeMap::new();
         for (number, index) in writes() {
-            judgement.duplicated += i128::from(places.insert(number, index).is_some());
+            if indexes.insert(number, index).is_some() {
+                judgement.duplicated += 1;
+            }
         }
         let is_lost = |write: &&Answered| {
-            write.writes && places.get(&write.number) != Some(&write.context.index())
+            write.writes && indexes.get(&write.number) != Some(&write.context.index())
         };
         judgement.lost_acknowledged = answered.iter().filter(is_lost).count() as i128;
 
@@ -206,15 +207,16 @@ impl Replay {
         judgement
     }
 
-    /// Replays the `executed` calls on a new copy of the service, and compares its replies with
-    /// those that clients got (`answered`). Returns a description of the first difference, if any.
+    /// Replays `executed` on a fresh copy of the service, and describes the first reply that
+    /// differs from what the client saw.
     fn wrong_reply(&self, answered: &mut [Answered], executed: &[Executed]) -> Option<String> {
         answered.sort_unstable_by_key(Answered::position);
         let mut replica = (self.replica)();
-        // A service may fill its reply up to the limit, so that has to be the node's.
+        // Use the node's reply limit, since a service may fill its reply up to it.
         let mut execute = |context: QueryContext, call: &Call| {
             replica.execute(context, call, context.reply_max())
         };
+
         let mut calls = executed.iter().peekable();
         let mut last = None;
         for operation in answered.iter() {
@@ -224,12 +226,13 @@ impl Replay {
                     last = Some((call.index(), reply));
                 }
             }
+
             let read;
             let expected = match &last {
                 Some((index, reply)) if operation.writes && *index == operation.context.index() => {
                     reply
                 }
-                // The write is not in the record, so it counts as lost.
+                // Not in the record, so already counted as lost.
                 _ if operation.writes => continue,
                 _ => {
                     read = execute(operation.context, &Call::Read(operation.request.to_vec()));
@@ -238,10 +241,10 @@ impl Replay {
             };
             if expected.as_bytes() != operation.reply {
                 return Some(format!(
-                    "the reply to {} at log entry {} was {}, but a new copy of the service that \
-                     has executed the same writes replies {}. A service may depend only on its \
-                     state, the request and the context: look for the order of a HashMap, a \
-                     clock, random numbers, or a global variable",
+                    "the reply to {} at log entry {} was {}, but a fresh copy of the service \
+                     replies {} after the same writes. A service may depend only on its state, the \
+                     request and the context, so look for HashMap iteration order, clocks, random \
+                     numbers or global variables",
                     (self.show_request)(&operation.request),
                     operation.context.index(),
                     (self.show_reply)(&operation.reply),
@@ -252,15 +255,18 @@ impl Replay {
         None
     }
 
-    /// Describes the first violation of real-time order: an operation that took effect before
-    /// another, although it began after the other had ended. `None` if there is none.
+    /// Describes the first operation that took effect before one that had already completed when it
+    /// started.
     fn wrong_order(&self, answered: &mut [Answered]) -> Option<String> {
-        let mut by_end: Vec<(Instant, (u64, bool))> =
-            answered.iter().map(|it| (it.ret, it.position())).collect();
+        let mut by_end: Vec<(Instant, Position)> = answered
+            .iter()
+            .map(|operation| (operation.ret, operation.position()))
+            .collect();
         by_end.sort_unstable();
         answered.sort_unstable_by_key(|operation| operation.call);
+
         let mut ended = by_end.into_iter().peekable();
-        let mut latest = (0, false);
+        let mut latest = Position::default();
         for operation in answered.iter() {
             while let Some((_, position)) = ended.next_if(|(ret, _)| *ret < operation.call) {
                 latest = latest.max(position);
@@ -271,7 +277,7 @@ impl Replay {
                      before it began",
                     (self.show_request)(&operation.request),
                     operation.context.index(),
-                    latest.0
+                    latest.index
                 ));
             }
         }
@@ -289,8 +295,7 @@ mod tests {
     use super::*;
     use crate::checked::recorded::Recorded;
 
-    /// Adds the requested number, and returns the sum. A write also returns what it knows of its
-    /// caller.
+    /// Adds the requested number and returns the sum. A write also returns its context.
     #[derive(Default)]
     struct Sum(u64);
 
@@ -324,7 +329,7 @@ mod tests {
         }
     }
 
-    /// A cluster that executes each operation at once, unless the test does something else.
+    /// A fake cluster that normally executes each operation immediately.
     struct Run {
         load: Replay,
         machine: Recorded<Sum>,
@@ -352,7 +357,6 @@ mod tests {
             Instant::from_nanos(self.time)
         }
 
-        /// Executes a request, and returns the reply.
         fn execute(&mut self, request: &Bytes) -> Bytes {
             const REPLY_MAX: usize = 300;
             let mut reply = Reply::new(REPLY_MAX);
@@ -386,7 +390,7 @@ mod tests {
             (class, join(OPERATION, number, body))
         }
 
-        /// An operation whose reply arrives before the next one begins.
+        /// Runs an operation to completion.
         fn done(&mut self, body: &'static [u8]) -> Bytes {
             let request = self.request(body);
             let call = self.at();

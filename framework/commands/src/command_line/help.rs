@@ -1,4 +1,4 @@
-//! The help of the whole program, and the messages about wrong arguments.
+//! Top-level help and usage errors.
 
 use std::io::{self, IsTerminal, Write as _};
 use std::process::ExitCode;
@@ -10,8 +10,14 @@ use crate::definition::{Command, Section};
 use crate::naming::program_name;
 use crate::output;
 
-/// Makes the help of `program` list its `commands` under the headings of their sections. Clap has
-/// only one heading for all subcommands, so a template replaces its list.
+struct Row {
+    section: Section,
+    name: &'static str,
+    about: String,
+}
+
+/// Groups the commands in the help by section. clap only supports one heading for subcommands, so
+/// this replaces its list with a template.
 pub(super) fn with_sections(program: clap::Command, commands: &[Command]) -> clap::Command {
     let mut rows = Vec::new();
     for command in commands {
@@ -23,34 +29,33 @@ pub(super) fn with_sections(program: clap::Command, commands: &[Command]) -> cla
                 .get_about()
                 .map(ToString::to_string)
                 .unwrap_or_default();
-            rows.push((command.section(), command.name(), about));
+            rows.push(Row {
+                section: command.section(),
+                name: command.name(),
+                about,
+            });
         }
     }
-    // Clap adds this command only when it parses.
-    rows.push((
-        Section::Other,
-        "help",
-        "Print this message, or the help of a command".to_owned(),
-    ));
+    // clap only adds this command while parsing.
+    rows.push(Row {
+        section: Section::Other,
+        name: "help",
+        about: "Print this message, or the help for a command".to_owned(),
+    });
 
     let header = *program.get_styles().get_header();
     let literal = *program.get_styles().get_literal();
-    let width = rows
-        .iter()
-        .map(|(_, name, _)| name.len())
-        .max()
-        .unwrap_or(0);
+    let width = rows.iter().map(|row| row.name.len()).max().unwrap_or(0);
     let mut sections = Vec::new();
-    for rows in rows.chunk_by(|one, next| one.0 == next.0) {
-        let mut text = format!("{header}{}:{header:#}", heading(rows[0].0));
-        for (_, name, about) in rows {
+    for rows in rows.chunk_by(|row, next| row.section == next.section) {
+        let mut text = format!("{header}{}:{header:#}", heading(rows[0].section));
+        for Row { name, about, .. } in rows {
             text += &format!("\n  {literal}{name:<width$}{literal:#}  {about}");
         }
         sections.push(text);
     }
 
-    // With its `wrap_help` feature, clap would wrap any text outside of the template, without
-    // regard for the columns.
+    // Keep the list in the template: with `wrap_help`, clap would wrap it and break the columns.
     let head = "{about-with-newline}\n{usage-heading} {usage}";
     let options = format!("{header}Options:{header:#}\n{{options}}{{after-help}}");
     program.help_template(format!("{head}\n\n{}\n\n{options}", sections.join("\n\n")))
@@ -66,24 +71,26 @@ const fn heading(section: Section) -> &'static str {
     }
 }
 
-/// Returns the text at the end of the help: the examples and the exit codes.
+/// Returns the examples and exit codes that end the help.
 pub(super) fn examples() -> String {
     let catalog = catalog();
     let built_in = [
         ("up", "run 3 nodes on this machine until Ctrl-C"),
-        ("status", "the state of every node"),
+        ("status", "show the state of every node"),
     ];
     let own = catalog
         .examples
         .iter()
-        .map(|(arguments, does)| (arguments.as_str(), does.as_str()));
+        .map(|(arguments, description)| (arguments.as_str(), description.as_str()));
     let mut all: Vec<(&str, &str)> = own.collect();
     if all.is_empty() {
         all.extend(built_in);
     }
-    let lines = all.iter().map(|(arguments, does)| {
+    let lines = all.iter().map(|(arguments, description)| {
         let command = format!("{} {arguments}", program_name());
-        format!("  {command:<35}  {does}").trim_end().to_owned()
+        format!("  {command:<35}  {description}")
+            .trim_end()
+            .to_owned()
     });
     format!(
         "Examples:\n{}\n\nExit codes: 0 success, 1 the command or a check failed, 2 invalid \
@@ -92,7 +99,7 @@ pub(super) fn examples() -> String {
     )
 }
 
-/// Prints the help or version that was asked for, or what is wrong with the arguments.
+/// Prints the requested help or version, or a usage error.
 pub(super) fn explain_usage(message: clap::Error) -> ExitCode {
     if !message.use_stderr() {
         output::say_bytes(render_help(&message, &io::stdout()).as_bytes());
@@ -108,7 +115,7 @@ pub(super) fn explain_usage(message: clap::Error) -> ExitCode {
     output::EXIT_USAGE.into()
 }
 
-/// Wraps the help to the width of the terminal, and colours it if `stream` is one.
+/// Wraps the help, and colours it if `stream` is a terminal.
 fn render_help(message: &clap::Error, stream: &impl IsTerminal) -> String {
     let text = message.render();
     let has_colours = stream.is_terminal() && std::env::var_os("NO_COLOR").is_none();
@@ -120,18 +127,18 @@ fn render_help(message: &clap::Error, stream: &impl IsTerminal) -> String {
     wrap(&text)
 }
 
-/// Wraps help to the width of the terminal, but to at most 100 columns, which are still easy to
-/// read.
+/// Wraps to the terminal's width, capped at 100 columns for readability.
 pub(super) fn wrap(help: &str) -> String {
     output::wrapped(help, output::terminal_width().min(100))
 }
 
-/// Points to the right command if the user has looked for it elsewhere, as in `cluster members`, or
-/// under the name that it has in other systems.
+/// Suggests the right command for likely guesses, such as `cluster members` or names from other
+/// systems.
 pub(super) fn with_tip(mut error: clap::Error) -> clap::Error {
     let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else {
         return error;
     };
+
     let program = program_name();
     let tip = match name.as_str() {
         "status" | "members" | "member" | "endpoint" | "health" => {

@@ -1,4 +1,4 @@
-//! The list of all commands: parses the arguments of this process, and runs the one that they name.
+//! Lists all commands, parses the command line, and dispatches.
 
 mod help;
 pub mod nested;
@@ -18,13 +18,12 @@ use crate::naming::{self, program_name};
 use crate::output::{self, Failure};
 use crate::processes;
 
-/// Name and version of this library, as `--version` prints them.
 const LIBRARY: &str = concat!("HovercRaft ", env!("CARGO_PKG_VERSION"));
 
-/// All commands of this process. They are set once, when the program starts.
+/// Set once, at startup.
 static COMMANDS: OnceLock<Vec<Command>> = OnceLock::new();
 
-/// Returns the basic commands and the program's `additional` ones, in the order of the help.
+/// Returns the basic and `additional` commands, in help order.
 fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
     let [sim, bench, http, top] = ["sim", "bench", "http", "top"].map(|name| {
         match additional.iter().position(|command| command.name() == name) {
@@ -32,18 +31,16 @@ fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
             None => Command::left_out(name),
         }
     });
-    // Without a checked load, `demo` explains that if it is used, but is not advertised.
+    // Hide `demo` if no service supports it. Running it anyway explains what's missing.
     let demo = Command::new("demo", |args| demo::run(&args))
         .adapted(|demo| demo.hide(catalog().apps.iter().all(|app| app.checked.is_none())));
 
     let mut all = vec![demo, Command::new("up", |args| up::run(&args))];
     all.append(&mut additional);
     let mut add = |section, commands: Vec<Command>| {
-        all.extend(
-            commands
-                .into_iter()
-                .map(|command| command.in_section(section)),
-        );
+        for command in commands {
+            all.push(command.in_section(section));
+        }
     };
     add(Section::Try, vec![Command::new("call", call::run)]);
     add(
@@ -84,18 +81,19 @@ fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
         ],
     );
 
-    // The sort is stable, so the program's own commands come first in their section, except for
-    // `demo` and `up`.
+    // A stable sort keeps the application's commands first in their section, apart from `demo` and
+    // `up`.
     all.sort_by_key(Command::section);
     all
 }
 
-/// Runs the command that `arguments` name, and returns its exit code. `name` is the name of the
-/// program in all texts. The first argument is the path of the executable file, as in
-/// [`std::env::args_os`].
+/// Parses `arguments`, runs the command, and returns its exit code.
+///
+/// `name` is what messages call the binary. As in [`std::env::args_os`], the first argument is the
+/// path of the executable.
 ///
 /// # Panics
-/// If a program already runs in this process.
+/// Panics if called more than once in a process.
 pub fn run(name: &str, catalog: Catalog, arguments: Vec<OsString>) -> ExitCode {
     naming::set_program_name(name, name);
     if !std::env::args_os().eq(arguments.iter().cloned()) {
@@ -107,7 +105,7 @@ pub fn run(name: &str, catalog: Catalog, arguments: Vec<OsString>) -> ExitCode {
 /// Like [`run`], for a command that a host's parser has recognized.
 ///
 /// # Panics
-/// If a program already runs in this process.
+/// Panics if called more than once in a process.
 pub fn run_nested(name: &str, catalog: Catalog, invocation: &Invocation) -> ExitCode {
     naming::set_program_name(name, invocation.path());
     processes::relaunch_through_host();
@@ -117,7 +115,10 @@ pub fn run_nested(name: &str, catalog: Catalog, invocation: &Invocation) -> Exit
 
 fn execute(mut catalog: Catalog, mut arguments: Vec<OsString>) -> ExitCode {
     let commands = COMMANDS.get_or_init(|| all_commands(std::mem::take(&mut catalog.commands)));
-    assert!(CATALOG.set(catalog).is_ok(), "a process runs one program");
+    assert!(
+        CATALOG.set(catalog).is_ok(),
+        "a process can only run one `Program`"
+    );
     processes::die_with_parent();
     if let Some(command) = processes::relaunched_command() {
         arguments = [vec![naming::short_name().into()], command].concat();
@@ -132,7 +133,6 @@ fn execute(mut catalog: Catalog, mut arguments: Vec<OsString>) -> ExitCode {
     output::finish(result.unwrap_or_else(|failure: Failure| failure.report()))
 }
 
-/// Runs the command that the parsed arguments name.
 fn dispatch(commands: &[Command], matches: &ArgMatches) -> Result<ExitCode, Failure> {
     let (name, matches) = matches
         .subcommand()
@@ -141,6 +141,7 @@ fn dispatch(commands: &[Command], matches: &ArgMatches) -> Result<ExitCode, Fail
         .iter()
         .find(|command| command.name() == name)
         .expect("the definition has only these commands");
+
     let mut levels = std::iter::successors(Some(matches), |level| Some(level.subcommand()?.1));
     let is_json = levels.any(|level| matches!(level.try_get_one("json"), Ok(Some(true))));
     command.run(matches).inspect_err(|failure| {
@@ -150,32 +151,32 @@ fn dispatch(commands: &[Command], matches: &ArgMatches) -> Result<ExitCode, Fail
     })
 }
 
-/// Returns the clap definition of the running program's command line.
 fn own_definition() -> clap::Command {
     definition(COMMANDS.get().map_or(&[], Vec::as_slice))
 }
 
-/// Builds the clap definition of the command line for a program with these commands.
 fn definition(commands: &[Command]) -> clap::Command {
     let catalog = catalog();
-    let version = catalog
-        .version
-        .as_ref()
-        .map_or_else(String::new, |version| format!("{version} "));
+    let version = match &catalog.version {
+        Some(version) => format!("{version} "),
+        None => String::new(),
+    };
     let version = format!("{version}({LIBRARY}, {})", Format::NEWEST);
+
     let layouts = hovercraft_core::LAYOUTS
         .iter()
         .chain(&hovercraft_runtime::storage::LAYOUTS);
     let layouts: Vec<String> = layouts
         .map(|(name, number)| format!("{name} {number}"))
         .collect();
+
     let mut command = clap::Command::new(naming::short_name())
         .long_version(format!("{version}\nlayouts: {}", layouts.join(", ")))
         .version(version)
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommands(commands.iter().map(Command::definition));
-    // By default the usage starts with the name of the executable file.
+    // By default, the usage line starts with the executable's file name.
     if program_name() != naming::short_name() {
         command = command.bin_name(program_name());
     }
@@ -184,10 +185,9 @@ fn definition(commands: &[Command]) -> clap::Command {
             .about(about.lines().next().unwrap_or_default().to_owned())
             .long_about(about.to_owned());
     }
-    help::with_sections(
-        naming::rename_in_help(command.after_help(help::examples()), program_name()),
-        commands,
-    )
+
+    let command = naming::rename_in_help(command.after_help(help::examples()), program_name());
+    help::with_sections(command, commands)
 }
 
 #[cfg(test)]
@@ -219,7 +219,7 @@ mod tests {
         let names: Vec<&str> = list
             .filter_map(|line| line.split_whitespace().next())
             .collect();
-        // `demo` is hidden, because this program has no service.
+        // `demo` is hidden because there is no service.
         let expected = "Try: up kv lock call Develop: new sim bench record Run: node aggregator \
                         gateway router http Operate: status top doctor cluster key Other: \
                         completions manual help";
@@ -302,7 +302,7 @@ mod tests {
                 .expect(name);
             let failure = dispatch(&commands, &matches).expect_err(name);
             assert!(
-                format!("{failure:?}").contains(&format!("the feature `{name}`")),
+                format!("{failure:?}").contains(&format!("the `{name}` feature")),
                 "{failure:?}"
             );
             assert!(!help.contains(&format!("\n  {name} ")), "{help}");

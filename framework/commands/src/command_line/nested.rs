@@ -1,9 +1,9 @@
-//! The commands as subcommands of an application's own clap parser, called the *host*.
+//! Embeds the commands in an application's own clap parser, the *host*.
 //!
-//! The host's parser gets a stub for each command, which collects its arguments verbatim. They are
-//! parsed later with the real definition, for two reasons. That definition depends on the services,
-//! which the host names only after parsing. And clap merges global options by id across all levels,
-//! so our `--config` would overwrite a `config` of the host with a value of another type.
+//! The host gets a stub for each command, which collects its arguments verbatim to be parsed later.
+//! The real definitions can't be used directly, because they depend on the services, which the host
+//! only supplies after parsing. clap also merges global options by id across all levels, so our
+//! `--config` would overwrite the host's `config` with a value of another type.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -17,20 +17,20 @@ use super::{all_commands, help};
 use crate::definition::{Command, Section};
 use crate::naming;
 
-/// Id of a hidden option that marks a stub. Its default value carries the path of the commands from
-/// the parser to the matches.
+/// A hidden option that marks a stub. Its default value passes the command path from the parser to
+/// the matches.
 const PATH: &str = "hovercraft-path";
-/// Id of the positional argument that collects everything after the first [`WORDS`] arguments.
+/// Collects everything after the first [`WORDS`] arguments.
 const REST: &str = "hovercraft-rest";
-/// Id of the positional argument that collects everything after `--`.
+/// Collects everything after `--`.
 const ESCAPED: &str = "hovercraft-escaped";
-/// Number of arguments among which the host's global options are recognized. Each needs its own
-/// positional argument, because clap stops looking for options inside one with several values.
+/// The host's global options are recognized among this many arguments. Each needs its own
+/// positional, because clap stops looking for options inside a multi-value one.
 const WORDS: usize = 32;
 
 thread_local! {
-    /// Names of commands that the host defines itself. A derived parser asks a flattened variant
-    /// first, through `has_subcommand`, which gets nothing but the name.
+    /// Commands that the host defines itself. This is global because a derived parser first asks a
+    /// flattened variant's `has_subcommand`, which only receives the name.
     static SHADOWED: RefCell<BTreeSet<String>> = const { RefCell::new(BTreeSet::new()) };
 }
 
@@ -42,10 +42,10 @@ pub struct Invocation {
 }
 
 impl Invocation {
-    /// Reads the invocation from the matches of the command that contains the stubs.
+    /// Extracts the invocation from the matches of the command that contains the stubs.
     ///
     /// # Errors
-    /// If there is no subcommand, or if it is one of the host's.
+    /// Fails if there is no subcommand, or it's one of the host's.
     pub fn from_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let Some((name, stub)) = matches.subcommand() else {
             return Err(clap::Error::raw(
@@ -61,18 +61,13 @@ impl Invocation {
         };
 
         let mut arguments = Vec::new();
-        for (name, level) in
-            std::iter::successors(Some((name, stub)), |(_, level)| level.subcommand())
-        {
+        let levels = std::iter::successors(Some((name, stub)), |(_, level)| level.subcommand());
+        for (name, level) in levels {
             arguments.push(name.into());
             for id in word_ids().chain([REST.to_owned()]) {
-                arguments.extend(
-                    level
-                        .get_raw(&id)
-                        .into_iter()
-                        .flatten()
-                        .map(OsStr::to_owned),
-                );
+                if let Some(values) = level.get_raw(&id) {
+                    arguments.extend(values.map(OsStr::to_owned));
+                }
             }
             if let Some(escaped) = level.get_raw(ESCAPED) {
                 arguments.push("--".into());
@@ -85,34 +80,35 @@ impl Invocation {
         })
     }
 
-    /// Returns what a user types before the name of a command, such as `shop admin`.
+    /// Returns what the user types before a command's name, such as `shop admin`.
     pub fn path(&self) -> &str {
         &self.path
     }
 
-    /// Returns the name of the command, followed by its arguments.
+    /// Returns the command's name followed by its arguments.
     pub fn arguments(&self) -> &[OsString] {
         &self.arguments
     }
 }
 
-/// Returns the commands that a host offers. `optional` are those of the enabled features.
-///
-/// `completions` and `manual` are left out, because they do not know the host's command line.
+/// Returns the commands to offer in a host, including the `optional` ones from enabled features.
+/// `completions` and `manual` are omitted because they can't see the host's command line.
 fn offered(optional: Vec<Command>) -> impl Iterator<Item = Command> {
     all_commands(optional)
         .into_iter()
         .filter(|command| command.section() != Section::Other && !command.is_left_out())
 }
 
-/// Returns whether `name` is one of our commands in the parser that this thread has used last.
+/// Whether `name` is one of our commands in the parser that this thread used last.
 pub fn has_command(name: &str, optional: Vec<Command>) -> bool {
     let is_shadowed = SHADOWED.with_borrow(|names| names.contains(name));
     !is_shadowed && offered(optional).any(|command| command.name() == name)
 }
 
-/// Adds a stub for each command to `host`. `expand` must call [`expand_stub`] with the same
-/// `optional` commands; it is a parameter because clap's deferred functions cannot capture.
+/// Adds a stub for each command to `host`.
+///
+/// `expand` must call [`expand_stub`] with the same `optional` commands. The caller supplies it
+/// because clap's deferred functions can't capture.
 pub fn add_stubs(
     mut host: clap::Command,
     optional: Vec<Command>,
@@ -144,8 +140,8 @@ fn shadow(name: &str) {
     SHADOWED.with_borrow_mut(|names| names.insert(name.to_owned()));
 }
 
-/// Hides the stubs whose names the host has reused for subcommands that it added later. Clap cannot
-/// remove a subcommand, so such a stub is replaced with an empty, hidden one under another name.
+/// Hides stubs that clash with subcommands the host added later. clap can't remove a subcommand, so
+/// each is replaced with an empty, hidden one under another name.
 fn hide_shadowed_stubs(host: clap::Command) -> clap::Command {
     let is_stub = |command: &clap::Command| command.get_arguments().any(|arg| arg.get_id() == PATH);
     let taken: BTreeSet<String> = host
@@ -164,8 +160,8 @@ fn hide_shadowed_stubs(host: clap::Command) -> clap::Command {
     })
 }
 
-/// Completes a stub. Clap calls this when it reaches the stub, and only then does the stub have its
-/// full path and the host's global options.
+/// Completes a stub when clap reaches it, since only then does it have its full path and the host's
+/// global options.
 pub fn expand_stub(stub: clap::Command, optional: Vec<Command>) -> clap::Command {
     let name = stub.get_name().to_owned();
     let Some(command) = offered(optional).find(|command| command.name() == name) else {
@@ -179,7 +175,7 @@ pub fn expand_stub(stub: clap::Command, optional: Vec<Command>) -> clap::Command
         None => path_in(std::env::args_os(), &name),
     };
 
-    // The usage of a command includes its path only if it was built as a subcommand.
+    // A command's usage only includes its path if it was built as a subcommand.
     let real = naming::rename_in_help(command.definition(), &path);
     let mut parent = clap::Command::new("parent")
         .bin_name(&path)
@@ -206,8 +202,8 @@ pub fn expand_stub(stub: clap::Command, optional: Vec<Command>) -> clap::Command
     mirror(stub, real)
 }
 
-/// Finds the path of the `name` command in the arguments of a process. This is the fallback for a
-/// parser on which the host has called `build`, which expands the stubs before it names them.
+/// Finds the path to command `name` in the process's arguments. This is a fallback for hosts that
+/// call `build`, which expands the stubs before naming them.
 fn path_in(mut arguments: impl Iterator<Item = OsString>, name: &str) -> String {
     let executable = arguments.next().unwrap_or_default();
     let executable = Path::new(&executable)
@@ -220,7 +216,7 @@ fn path_in(mut arguments: impl Iterator<Item = OsString>, name: &str) -> String 
     for argument in arguments {
         match argument.to_string_lossy().as_ref() {
             word if word == name => return path,
-            // The value of an option looks like a subcommand, and may be a secret.
+            // An option's value would look like a subcommand, and may be a secret.
             word if word.starts_with('-') => break,
             "help" => {}
             word => path = format!("{path} {word}"),
@@ -253,8 +249,8 @@ fn collect_flags(command: &clap::Command, all: &mut BTreeSet<String>) {
     }
 }
 
-/// Renames a global option of the host and removes its aliases, so that our option of the same name
-/// gets the value. Clap cannot remove an argument.
+/// Renames one of the host's global options so that ours gets the value, since clap can't remove an
+/// argument.
 fn disable_option(arg: Arg) -> Arg {
     let long = format!("hovercraft-host-{}", arg.get_id());
     arg.long(long)
@@ -268,8 +264,8 @@ fn word_ids() -> impl Iterator<Item = String> {
     (0..WORDS).map(|index| format!("hovercraft-word-{index}"))
 }
 
-/// Makes `stub` accept any arguments. It also gets the help and the subcommands of `real`, because
-/// the host's parser answers `help cluster init` itself.
+/// Makes `stub` accept any arguments, and copies the help and subcommands from `real` because the
+/// host's parser handles `help cluster init` itself.
 fn mirror(stub: clap::Command, real: &mut clap::Command) -> clap::Command {
     let help = help::wrap(&real.render_long_help().ansi().to_string());
     let usage = real.render_usage().to_string();
@@ -291,7 +287,7 @@ fn mirror(stub: clap::Command, real: &mut clap::Command) -> clap::Command {
         )
         .arg(positional(ESCAPED.to_owned()).num_args(1..).last(true));
 
-    // Clap adds `help` to the stub as it did to the real command.
+    // clap adds `help` to the stub by itself.
     for real in real
         .get_subcommands_mut()
         .filter(|real| real.get_name() != "help")

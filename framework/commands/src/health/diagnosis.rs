@@ -1,4 +1,4 @@
-//! The rules that find a cluster's problems. Their thresholds are those of the Prometheus alerts.
+//! Rules for diagnosing a cluster. The thresholds match the Prometheus alerts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,17 +16,16 @@ use super::outage::{FIND_OUT_WHY, halt_remedy, outage};
 use crate::output::{counted, short_bytes, short_time};
 use crate::reports::{counter, describe_quota, waits};
 
-/// Longest median time of a sync on a healthy disk.
+/// The highest median sync time for a healthy disk.
 pub(crate) const SYNC_MAX: Duration = Duration::from_millis(25);
-/// Minimum number of requests that a node must have missed before `diagnose` reports it. With
-/// fewer, their share of all requests may be due to chance.
+/// With fewer missed requests than this, the loss rate may be noise.
 const MISSED_MIN: u64 = 3;
-/// Largest harmless difference between two clocks, in seconds.
+/// The largest harmless clock skew, in seconds.
 const SKEW_MAX: f64 = 2.0;
 
-/// Name under which the health diagnosis reports an overload.
+/// Name of the overload finding.
 pub const OVERLOADED: &str = "Overloaded";
-/// Findings that an outage replaces, because it lists their facts or implies them.
+/// Findings that an outage already covers or implies.
 const PART_OF_OUTAGE: [&str; 7] = [
     "NodeDown",
     "NodeWaiting",
@@ -37,99 +36,92 @@ const PART_OF_OUTAGE: [&str; 7] = [
     OVERLOADED,
 ];
 
-/// Whether less than a tenth of a disk is available.
 pub(crate) fn is_nearly_full(available: u64, size: u64) -> bool {
     available < size / 10
 }
 
-/// Returns the problems of the cluster during `interval`, the most urgent first. A healthy cluster
-/// has none, except for the advice [`OVERLOADED`].
+/// Returns the cluster's problems during `interval`, most urgent first.
+///
+/// The only finding that a healthy cluster can have is the [`OVERLOADED`] advice.
 pub fn diagnose(interval: &Interval) -> Vec<Finding> {
-    let mut findings = Vec::from_iter(two_clusters(interval.nodes.iter().map(|node| &node.now)));
-    findings.extend(
-        interval
-            .nodes
-            .iter()
-            .find_map(|node| unsafe_rollback(&node.now)),
-    );
+    let reports: Vec<_> = interval.nodes.iter().map(|node| &node.now).collect();
+    let mut findings = Vec::from_iter(two_clusters(reports.iter().copied()));
+    findings.extend(reports.iter().copied().find_map(unsafe_rollback));
     findings.extend(interval.leader().and_then(quota_nearly_full));
     for node in &interval.nodes {
-        if node.now.is_waiting() {
-            findings.push(waiting(node));
-            continue;
-        }
-        let rules = [
-            diverged,
-            halted,
-            slow_disk,
-            full_disk,
-            damaged_disk,
-            failed_snapshot,
-            clock_jump,
-            clock,
-            wrong_key,
-        ];
-        findings.extend(rules.iter().filter_map(|rule| rule(node)));
-        findings.extend(missing_room(&node.now));
-        findings.extend(quota_too_large(node));
-        findings.extend(missed_requests(interval, node));
-        findings.extend(
-            interval
-                .leader()
-                .and_then(|leader| outdated(leader, node).or_else(|| behind(node))),
-        );
+        diagnose_node(interval, node, &mut findings);
     }
+
     let down = |name: String| {
         Warning
             .of("NodeDown", format!("{name} does not answer"))
             .todo(FIND_OUT_WHY)
     };
     findings.extend(interval.silent.iter().map(|id| down(format!("n{id}"))));
-    findings.extend(
-        interval
-            .leader()
-            .iter()
-            .flat_map(|leader| &leader.awaited)
-            .map(|id| {
-                Warning
-                    .of(
-                        "NodeDown",
-                        format!("n{id} has lost its state and has not joined again"),
-                    )
-                    .todo(format!(
-                        "Read its log, and start it if it does not run. If it is gone for good, \
-                         run `hovercraft cluster remove {id}`."
-                    ))
-            }),
-    );
-    findings.extend(
-        [
-            elections,
-            overload,
-            slow_operations,
-            upgrade,
-            unused_aggregator,
-        ]
-        .iter()
-        .filter_map(|rule| rule(interval)),
-    );
-    // Under overload operations are slow, and nodes fetch requests that a full queue has dropped.
+    if let Some(leader) = interval.leader() {
+        for id in &leader.awaited {
+            let what = format!("n{id} has lost its state and has not rejoined");
+            let todo = format!(
+                "Read its log, and start it if it is not running. If it is gone for good, run \
+                 `hovercraft cluster remove {id}`."
+            );
+            findings.push(Warning.of("NodeDown", what).todo(todo));
+        }
+    }
+
+    let rules = [
+        elections,
+        overload,
+        slow_operations,
+        upgrade,
+        unused_aggregator,
+    ];
+    findings.extend(rules.iter().filter_map(|rule| rule(interval)));
+
+    // An overload already explains slow operations, and fetches of requests dropped by a full
+    // queue.
     if overload(interval).is_some() {
         findings.retain(|finding| !matches!(finding.check, "PacketLoss" | "OperationsSlow"));
     }
 
-    let reports: Vec<_> = interval.nodes.iter().map(|node| &node.now).collect();
     if let Some(outage) = outage(&reports, &interval.silent) {
         findings.retain(|finding| !PART_OF_OUTAGE.contains(&finding.check));
         findings.insert(0, outage);
     }
+
     let silent_roles = interval.roles.iter().filter(|(_, reply)| reply.is_none());
     findings.extend(silent_roles.map(|(name, _)| down(format!("the {name}"))));
     findings.sort_by_key(|finding| finding.severity);
     findings
 }
 
-/// Reports a problem if the addresses in `config` lead to a node of another group.
+fn diagnose_node(interval: &Interval, node: &Activity, findings: &mut Vec<Finding>) {
+    if node.now.is_waiting() {
+        findings.push(waiting(node));
+        return;
+    }
+
+    let rules = [
+        diverged,
+        halted,
+        slow_disk,
+        full_disk,
+        damaged_disk,
+        failed_snapshot,
+        clock_jump,
+        clock,
+        wrong_key,
+    ];
+    findings.extend(rules.iter().filter_map(|rule| rule(node)));
+    findings.extend(low_disk_space(&node.now));
+    findings.extend(quota_too_large(node));
+    findings.extend(missed_requests(interval, node));
+    if let Some(leader) = interval.leader() {
+        findings.extend(outdated(leader, node).or_else(|| behind(node)));
+    }
+}
+
+/// Reports a configured address that leads to a node of another group.
 pub(crate) fn other_group<'a>(
     config: &ClusterConfig,
     reports: impl IntoIterator<Item = &'a StatusReport>,
@@ -141,23 +133,21 @@ pub(crate) fn other_group<'a>(
         "n{node} belongs to group {group}, but this file is for group {}",
         config.group
     );
-    let todo =
-        "Correct `group` or the addresses. Clients and commands with this file ignore that node.";
+    let todo = "Correct `group` or the addresses. Clients and commands that use this file ignore \
+                that node.";
     Some(Critical.of("configuration", what).todo(todo))
 }
 
-/// Reports a problem if nodes from the same configuration belong to different clusters.
-/// Unreplicated nodes behind a router are ignored, because each of them is a separate cluster by
-/// design.
+/// Reports nodes that belong to different clusters. Unreplicated nodes are exempt, since each is
+/// its own cluster by design.
 pub(crate) fn two_clusters<'a>(
     reports: impl IntoIterator<Item = &'a StatusReport>,
 ) -> Option<Finding> {
     let mut clusters: BTreeMap<u64, Vec<&StatusReport>> = BTreeMap::new();
-    for report in reports
-        .into_iter()
-        .filter(|report| report.cluster != 0 && report.mode != Mode::Unreplicated.name())
-    {
-        clusters.entry(report.cluster).or_default().push(report);
+    for report in reports {
+        if report.cluster != 0 && report.mode != Mode::Unreplicated.name() {
+            clusters.entry(report.cluster).or_default().push(report);
+        }
     }
     if clusters.len() < 2 {
         return None;
@@ -176,60 +166,50 @@ pub(crate) fn two_clusters<'a>(
         "the nodes belong to different clusters, and clients may reach any of them: {}",
         listed.join("; ")
     );
-    let todo = "Stop the nodes of the cluster that you do not want, and let them join with empty \
+    let todo = "Stop the nodes of the cluster that you do not want, and have them join with empty \
                 data directories.";
     Some(Critical.of("TwoClusters", what).todo(todo))
 }
 
-/// Returns the diagnosis for a node without data, which is waiting to be added to a cluster or for
-/// a new cluster to start. The suggested remedy comes from the node's own status report.
+/// Reports a node that is waiting for a cluster. Its own status supplies the remedy.
 fn waiting(node: &Activity) -> Finding {
     let reason = node.now.unready().unwrap_or_default();
     let (what, todo) = reason
         .split_once(". ")
-        .unwrap_or((&reason, "Read the log of the node"));
-    Warning
-        .of(
-            "NodeWaiting",
-            format!("n{} waits, because {what}", node.now.node),
-        )
-        .todo(format!("{todo}."))
+        .unwrap_or((&reason, "Read the node's log"));
+    let what = format!("n{} is waiting because {what}", node.now.node);
+    Warning.of("NodeWaiting", what).todo(format!("{todo}."))
 }
 
 fn diverged(node: &Activity) -> Option<Finding> {
     let id = node.now.node;
-    let (severity, what) = match (
-        node.now.diverged_at,
-        node.now.disputed_at,
-        node.value("node.states_diverged"),
-    ) {
-        (Some(index), ..) => (
-            Critical,
-            format!("the state of n{id} differs from that of the majority at entry {index}"),
-        ),
-        (_, Some(index), _) => (
-            Critical,
-            format!("n{id} finds no majority for any state at entry {index}"),
-        ),
-        (.., 0) => return None,
-        (.., times) => (
-            Warning,
-            format!(
-                "the state of n{id} has diverged {} since its start",
-                counted(times, "time")
-            ),
-        ),
+    let (severity, what) = if let Some(index) = node.now.diverged_at {
+        let what = format!("the state of n{id} differs from the majority's at entry {index}");
+        (Critical, what)
+    } else if let Some(index) = node.now.disputed_at {
+        let what = format!("n{id} finds no majority for any state at entry {index}");
+        (Critical, what)
+    } else {
+        let times = node.value("node.states_diverged");
+        if times == 0 {
+            return None;
+        }
+        let times = counted(times, "time");
+        let what = format!("the state of n{id} has diverged {times} since it started");
+        (Warning, what)
     };
+
     let Some(difference) = &node.now.difference else {
         return Some(
             severity
                 .of("ReplicaDiverged", what)
-                .todo("Read the log of the node."),
+                .todo("Read the node's log."),
         );
     };
     let choice = match node.now.disputed_at {
         Some(_) => {
-            " If all nodes run, choose the right state with `hovercraft cluster accept-state NODE`."
+            " If all nodes are running, choose the correct state with `hovercraft cluster \
+             accept-state NODE`."
         }
         None if node.now.is_repair_held => {
             " The node keeps its state. `hovercraft cluster wait` lists the choices."
@@ -237,86 +217,72 @@ fn diverged(node: &Activity) -> Option<Finding> {
         None => "",
     };
     let what = format!("{what}. {}", difference.summary());
-    Some(
-        severity
-            .of("ReplicaDiverged", what)
-            .todo(format!("{}.{choice}", difference.remedy())),
-    )
+    let todo = format!("{}.{choice}", difference.remedy());
+    Some(severity.of("ReplicaDiverged", what).todo(todo))
 }
 
 fn halted(node: &Activity) -> Option<Finding> {
     let index = node.now.halted?;
     let what = format!(
-        "the service on n{} has panicked on entry {index}, and executes nothing",
+        "the service on n{} panicked on entry {index} and has stopped executing",
         node.now.node
     );
-    Some(
-        Critical
-            .of("ServiceHalted", what)
-            .todo(halt_remedy(&node.now, index)),
-    )
+    let todo = halt_remedy(&node.now, index);
+    Some(Critical.of("ServiceHalted", what).todo(todo))
 }
 
-/// Reports a node whose program is too old for the cluster's active data format. Such a node may no
-/// longer understand the leader, and then cannot learn of the format change.
+/// Reports a binary that is too old for the active format. It may no longer understand the leader,
+/// and so can't find that out itself.
 fn outdated(leader: &StatusReport, node: &Activity) -> Option<Finding> {
-    let has = node.now.program_format;
-    let needed = leader.format_in_force;
-    (1..needed).contains(&has).then(|| {
-        let what = format!(
-            "n{} has a program of format {has}, but format {needed} is in force",
-            node.now.node
-        );
-        Warning
-            .of("NodeBehind", what)
-            .todo("Restart it with the program of the other nodes.")
-    })
+    let supported = node.now.program_format;
+    let active = leader.format_in_force;
+    if !(1..active).contains(&supported) {
+        return None;
+    }
+
+    let what = format!(
+        "n{} runs a binary for format {supported}, but format {active} is active",
+        node.now.node
+    );
+    let todo = "Restart it with the same binary as the other nodes.";
+    Some(Warning.of("NodeBehind", what).todo(todo))
 }
 
-/// Returns a finding if the aggregator (which merges the followers' acknowledgements) was running
-/// during `interval`, but answered none of the leader's setup requests.
+/// Reports a running aggregator that answered none of the leader's attempts to arm it.
 fn unused_aggregator(interval: &Interval) -> Option<Finding> {
-    let runs = interval
+    let is_running = interval
         .roles
         .iter()
         .any(|(name, reply)| *name == "aggregator" && reply.is_some());
     let [unanswered, confirmed, late] = ["unanswered", "confirmed", "confirmed_late"]
         .map(|end| interval.increase(&format!("node.aggregator_arms_{end}")));
-    (runs && unanswered > 0 && confirmed + late == 0).then(|| {
-        let todo = "Check that it has the program and the keys of the nodes, and that the leader \
-                    reaches it.";
-        Advice
-            .of(
-                "aggregator",
-                "the aggregator does not answer the leader, which works without it",
-            )
-            .todo(todo)
-    })
+    if !is_running || unanswered == 0 || confirmed + late > 0 {
+        return None;
+    }
+
+    let what = "the aggregator does not answer the leader, which is working without it";
+    let todo = "Check that it has the same binary and keys as the nodes, and that the leader can \
+                reach it.";
+    Some(Advice.of("aggregator", what).todo(todo))
 }
 
 fn behind(node: &Activity) -> Option<Finding> {
     let has_other_cause = node.now.halted.or(node.now.diverged_at).is_some();
-    let reason = node
-        .before
-        .unready()
-        .and(node.now.unready())
-        .filter(|_| !has_other_cause)?;
-    let todo = match node.now.leader {
-        _ if node.now.damage.is_some() => "Read its log, which shows the progress of the repair.",
-        0 => "Read its log, and check the network between this node and the leader.",
-        _ => {
-            "Wait if it has just started. If its lag grows, reduce the load, and run `hovercraft \
-             status --verbose`."
-        }
+    if has_other_cause || node.before.unready().is_none() {
+        return None;
+    }
+    let reason = node.now.unready()?;
+
+    let what = format!("n{} is not ready: {reason}", node.now.node);
+    let todo = if node.now.damage.is_some() {
+        "Read its log, which shows the progress of the repair."
+    } else if node.now.leader == 0 {
+        "Read its log, and check the network between this node and the leader."
+    } else {
+        "Wait if it has just started. If its lag keeps growing, reduce the load and run \
+         `hovercraft status --verbose`."
     };
-    Some(
-        Warning
-            .of(
-                "NodeBehind",
-                format!("n{} is not ready: {reason}", node.now.node),
-            )
-            .todo(todo),
-    )
+    Some(Warning.of("NodeBehind", what).todo(todo))
 }
 
 fn slow_disk(node: &Activity) -> Option<Finding> {
@@ -325,47 +291,47 @@ fn slow_disk(node: &Activity) -> Option<Finding> {
     let hangs = has_waited
         && node.increase("process.uptime_us") > 0
         && node.increase("disk.batches_written") == 0;
+
     let what = match node.histogram("disk.sync_duration").quantile(0.5) {
         Some(median) if median > SYNC_MAX => {
             format!("a sync takes {} on the disk of n{id}", short_time(median))
         }
         None if hangs && node.value("disk.batches_waiting") > 0 => {
-            format!("the disk of n{id} has finished no write")
+            format!("the disk of n{id} has not completed any writes")
         }
         _ => return None,
     };
-    Some(
-        Warning
-            .of("DiskSlow", what)
-            .todo("Stop other programs that use this disk, or move `data_dir` to a faster one."),
-    )
+    let todo = "Stop other processes that use this disk, or move `data_dir` to a faster one.";
+    Some(Warning.of("DiskSlow", what).todo(todo))
 }
 
-/// Returns a finding if the node that sent `report` lacks disk space. It says how much is missing,
-/// and the effect.
-pub(crate) fn missing_room(report: &StatusReport) -> Option<Finding> {
+pub(crate) fn low_disk_space(report: &StatusReport) -> Option<Finding> {
     let MissingRoom { bytes, effect } = report.missing_room.as_ref()?;
     let what = format!(
-        "the disk of n{} lacks at least {} of room, so {effect}",
+        "n{} needs at least {} more disk space, so {effect}",
         report.node,
         short_bytes(*bytes)
     );
-    let todo = "Make room or enlarge the disk; the node then goes on by itself. Delete nothing in \
-                its data directory.";
+    let todo = "Free up space or enlarge the disk, and the node resumes automatically. Do not \
+                delete anything in its data directory.";
     Some(Warning.of("DiskLacksRoom", what).todo(todo))
 }
 
 fn full_disk(node: &Activity) -> Option<Finding> {
     let available = node.value("disk.available_bytes");
     let size = node.value("disk.size_bytes");
+    if !is_nearly_full(available, size) {
+        return None;
+    }
+
     let what = format!(
         "the disk of n{} has {} of {} left",
         node.now.node,
         short_bytes(available),
         short_bytes(size)
     );
-    let todo = "Make room before the node stops. Delete nothing in its data directory.";
-    is_nearly_full(available, size).then(|| Warning.of("DiskNearlyFull", what).todo(todo))
+    let todo = "Free up space before the node stops. Do not delete anything in its data directory.";
+    Some(Warning.of("DiskNearlyFull", what).todo(todo))
 }
 
 fn quota_nearly_full(leader: &StatusReport) -> Option<Finding> {
@@ -373,17 +339,15 @@ fn quota_nearly_full(leader: &StatusReport) -> Option<Finding> {
     if quota.used == 0 || quota.used < quota.bytes - quota.bytes / 5 {
         return None;
     }
+
     let todo = if quota.is_explicit {
         "Delete data, or raise the quota with `hovercraft cluster quota SIZE` if the disks can \
          hold more."
     } else {
         "Delete data, or enlarge the disks; the default quota follows their size."
     };
-    Some(
-        Warning
-            .of("QuotaNearlyFull", describe_quota(quota))
-            .todo(todo),
-    )
+    let what = describe_quota(quota);
+    Some(Warning.of("QuotaNearlyFull", what).todo(todo))
 }
 
 /// Reports a node that would run out of disk space before the tables reach the quota.
@@ -393,6 +357,7 @@ pub(crate) fn quota_too_large(node: &Activity) -> Option<Finding> {
         available: node.value("disk.available_bytes"),
         size: node.value("disk.size_bytes"),
     };
+
     // Tables take up to twice their logical size.
     let needed = quota
         .bytes
@@ -403,8 +368,7 @@ pub(crate) fn quota_too_large(node: &Activity) -> Option<Finding> {
         return None;
     }
 
-    // The default assumes a dedicated disk. A shared one, as in a laptop, is fine while the data is
-    // small.
+    // The default assumes a dedicated disk, but a shared one is fine while there's little data.
     let is_ample = disk.size >= needed && disk.available.saturating_sub(1 << 30) / 10 >= quota.used;
     if !quota.is_explicit && (quota.used == 0 || is_ample) {
         return None;
@@ -417,78 +381,84 @@ pub(crate) fn quota_too_large(node: &Activity) -> Option<Finding> {
         short_bytes(needed),
         short_bytes(quota.bytes)
     );
-    let todo = "Free space on this disk, enlarge it, or lower the quota with `hovercraft cluster \
-                quota SIZE`.";
+    let todo = "Free up space on this disk, enlarge it, or lower the quota with `hovercraft \
+                cluster quota SIZE`.";
     Some(Warning.of("QuotaTooLarge", what).todo(todo))
 }
 
 fn damaged_disk(node: &Activity) -> Option<Finding> {
     let times = node.value("node.snapshots_damaged") + node.value("node.journal_damaged");
+    if times == 0 {
+        return None;
+    }
+
     let what = format!(
-        "n{} has found damaged data on its disk {} since its start",
+        "n{} has found damaged data on its disk {} since it started",
         node.now.node,
         counted(times, "time")
     );
-    let todo = "Read its log, which says whether it could replace the data. Read `dmesg`, and \
-                replace a failing disk.";
-    (times > 0).then(|| Warning.of("DiskDamaged", what).todo(todo))
+    let todo = "Read its log to see whether it could replace the data. Check `dmesg`, and replace \
+                the disk if it is failing.";
+    Some(Warning.of("DiskDamaged", what).todo(todo))
 }
 
 fn failed_snapshot(node: &Activity) -> Option<Finding> {
     let id = node.now.node;
     let times = node.value("node.snapshots_failed");
+    if times == 0 {
+        return None;
+    }
+
     let what = format!(
-        "the service on n{id} has failed to write its state {} since its start",
+        "the service on n{id} has failed to write its state {} since it started",
         counted(times, "time")
     );
-    let todo = "Read its log, which has the service's error. If an upgrade is under way, complete \
-                it or go back.";
-    (times > 0).then(|| Warning.of("SnapshotFailed", what).todo(todo))
+    let todo = "Read its log for the service's error. If an upgrade is in progress, complete it or \
+                roll back.";
+    Some(Warning.of("SnapshotFailed", what).todo(todo))
 }
 
 fn clock_jump(node: &Activity) -> Option<Finding> {
-    let (id, side) = (
-        node.now.node,
-        |seconds: i64, [ahead, behind]: [&'static str; 2]| if seconds > 0 { ahead } else { behind },
-    );
+    let id = node.now.node;
     let what = match (node.now.clock_jump_s, node.now.median_jump_s) {
         (Some(by), _) => {
-            let side = side(by, ["ahead", "back"]);
+            let side = if by > 0 { "ahead" } else { "back" };
             format!(
-                "the clock of n{id} has jumped {side} by {} s, and the node refuses that time",
+                "the clock of n{id} has jumped {side} by {} s, and the node rejects that time",
                 by.unsigned_abs()
             )
         }
         (None, Some(by)) => {
-            let side = side(by, ["ahead of", "behind"]);
+            let side = if by > 0 { "ahead of" } else { "behind" };
             format!(
-                "most clocks are {} s {side} the cluster's time of day, and n{id} refuses them",
+                "most clocks are {} s {side} the cluster's time of day, and n{id} rejects them",
                 by.unsigned_abs()
             )
         }
         (None, None) => return None,
     };
-    let todo = "Check `date` on all nodes. Correct wrong clocks. If all are right, run \
+    let todo = "Check `date` on all nodes and correct any wrong clocks. If they are all right, run \
                 `hovercraft cluster accept-time`.";
     Some(Warning.of("ClockJumped", what).todo(todo))
 }
 
 fn clock(node: &Activity) -> Option<Finding> {
     let seconds = node.clock_ahead.abs();
+    if seconds <= SKEW_MAX {
+        return None;
+    }
+
     let side = if node.clock_ahead > 0.0 {
         "ahead of"
     } else {
         "behind"
     };
     let what = format!(
-        "the clock of n{} is {seconds:.1} s {side} that of this machine",
+        "the clock of n{} is {seconds:.1} s {side} this machine's",
         node.now.node
     );
-    (seconds > SKEW_MAX).then(|| {
-        Warning
-            .of("ClockSkew", what)
-            .todo("Run `timedatectl set-ntp true` on both machines.")
-    })
+    let todo = "Run `timedatectl set-ntp true` on both machines.";
+    Some(Warning.of("ClockSkew", what).todo(todo))
 }
 
 fn wrong_key(node: &Activity) -> Option<Finding> {
@@ -497,56 +467,66 @@ fn wrong_key(node: &Activity) -> Option<Finding> {
         .iter()
         .map(|reason| node.increase(&format!("protector.packets_refused_{reason}")))
         .sum();
+    if refused == 0 {
+        return None;
+    }
+
     let what = format!(
         "n{} has refused {} with a wrong or expired key",
         node.now.node,
         counted(refused, "packet")
     );
-    let todo = "Compare the key files of all nodes and clients. Give each cluster multicast \
-                addresses of its own.";
-    (refused > 0).then(|| Warning.of("WrongKey", what).todo(todo))
+    let todo = "Compare the key files of all nodes and clients. Give each cluster its own \
+                multicast addresses.";
+    Some(Warning.of("WrongKey", what).todo(todo))
 }
 
 fn missed_requests(interval: &Interval, node: &Activity) -> Option<Finding> {
     let id = node.now.node;
     let fetched = node.increase("node.bodies_fetched");
-    // A node that catches up fetches requests without any fault of the network.
+    // A node that is catching up fetches requests even on a healthy network.
     if node.before.unready().or(node.now.unready()).is_some() {
         return None;
     }
-    let share = fetched as f64
-        / node
-            .now
-            .last
-            .saturating_sub(node.before.last)
-            .max(fetched)
-            .max(1) as f64;
-    let share = if fetched < MISSED_MIN { 0.0 } else { share };
-    // A deaf node fetches nothing while the clients send it copies.
+
+    let appended = node.now.last.saturating_sub(node.before.last);
+    let share = if fetched < MISSED_MIN {
+        0.0
+    } else {
+        fetched as f64 / appended.max(fetched) as f64
+    };
+
+    // A deaf node doesn't need to fetch anything while clients are sending it copies.
     let arrived = |node: &Activity| node.increase("socket.received_datagrams.group_requests");
-    let is_left_out = arrived(node) == 0 && node.increase("node.requests_received") >= MISSED_MIN;
-    if share > 0.9
-        || is_left_out
-            && interval
-                .nodes
-                .iter()
-                .any(|other| arrived(other) >= MISSED_MIN)
-    {
-        let what = format!("requests to all nodes do not reach n{id}, so it needs a copy of each");
+    let is_left_out = arrived(node) == 0
+        && node.increase("node.requests_received") >= MISSED_MIN
+        && interval
+            .nodes
+            .iter()
+            .any(|other| arrived(other) >= MISSED_MIN);
+    if share > 0.9 || is_left_out {
+        let what =
+            format!("requests sent to all nodes do not reach n{id}, so it needs a copy of each");
         let todo = "Check its `request_group`, `interface`, firewall and switch (IGMP), or set \
                     fan_out = \"unicast\".";
         return Some(Warning.of("NodeDeaf", what).todo(todo));
     }
-    let todo = match node.increase_of_all(&["socket.datagrams_dropped_kernel"]) {
-        0 => "Check its link and the MTU of the path (`ip -s link`).",
-        _ => "Its receive buffer overflows. Raise net.core.rmem_max and `limits.receive_buffer`.",
-    };
+    if share <= 0.02 {
+        return None;
+    }
+
     let what = format!("n{id} has missed {:.0} % of the requests", share * 100.0);
-    (share > 0.02).then(|| Warning.of("PacketLoss", what).todo(todo))
+    let todo = match node.increase_of_all(&["socket.datagrams_dropped_kernel"]) {
+        0 => "Check its link and the path MTU (`ip -s link`).",
+        _ => {
+            "Its receive buffer is overflowing. Raise net.core.rmem_max and \
+             `limits.receive_buffer`."
+        }
+    };
+    Some(Warning.of("PacketLoss", what).todo(todo))
 }
 
-/// Reports a pending change of the service's version. If an operator holds the change on purpose,
-/// the finding is only advice; otherwise it is a warning.
+/// Reports a pending upgrade, as mere advice if an operator is holding it on purpose.
 fn upgrade(interval: &Interval) -> Option<Finding> {
     let leader = interval.leader()?;
     let reason = leader.upgrade_waits.as_ref()?;
@@ -557,36 +537,32 @@ fn upgrade(interval: &Interval) -> Option<Finding> {
     } else {
         Warning
             .of("UpgradeWaiting", reason)
-            .todo("Run the same program on all members; see `hovercraft cluster upgrade`.")
+            .todo("Run the same binary on all members; see `hovercraft cluster upgrade`.")
     })
 }
 
-/// Warns against a rollback to the previous program, if `report` names a key-value pair of a table
-/// that the previous program cannot decode.
+/// Warns against a rollback if a table has a row that the previous binary can't decode.
 pub(crate) fn unsafe_rollback(report: &StatusReport) -> Option<Finding> {
     let pair = report.premature_pair.as_ref()?;
     let version = report.version_in_force;
-    let what = format!("the program of version {version} cannot decode {pair}");
-    let todo = "Do not go back to that program. Complete the upgrade with `hovercraft cluster \
+    let what = format!("the binary for version {version} cannot decode {pair}");
+    let todo = "Do not roll back to that binary. Complete the upgrade with `hovercraft cluster \
                 upgrade release`.";
     Some(Warning.of("RollbackUnsafe", what).todo(todo))
 }
 
 fn elections(interval: &Interval) -> Option<Finding> {
     let won = interval.increase("node.elections_won");
-    let todo = "Read the logs of the former leaders and of their successors.";
-    (won > 1).then(|| {
-        Warning
-            .of(
-                "LeaderFlapping",
-                format!("the leader has changed {won} times"),
-            )
-            .todo(todo)
-    })
+    if won <= 1 {
+        return None;
+    }
+
+    let what = format!("the leader has changed {won} times");
+    let todo = "Read the logs of the former leaders and their successors.";
+    Some(Warning.of("LeaderFlapping", what).todo(todo))
 }
 
-/// Returns a finding if one of `reports` shows an overload. It has a line with the waits of each
-/// node, because the leader also waits for its followers.
+/// Reports an overload, listing every node's waits because the leader also waits for its followers.
 pub(crate) fn overload_of<'a>(
     reports: impl Iterator<Item = &'a StatusReport> + Clone,
 ) -> Option<Finding> {
@@ -598,28 +574,30 @@ pub(crate) fn overload_of<'a>(
     Some(Advice.of(OVERLOADED, lines.join("\n")).todo(todo))
 }
 
-/// Reports an overload of the cluster. The finding is only advice, because the cluster still serves
-/// as fast as it can.
+/// An overload is only advice, because the cluster is still serving as fast as it can.
 fn overload(interval: &Interval) -> Option<Finding> {
     interval.leader()?;
-    // Behind a router, each unreplicated node judges for itself.
-    overload_of(interval.nodes.iter().map(|node| &node.now)).or_else(|| {
-        let (role, refused) = interval
-            .roles
-            .iter()
-            .find_map(|(role, refused)| Some((role, refused.filter(|n| *n > 0)?)))?;
-        let what = format!("the {role} has refused {}", counted(refused, "request"));
-        Some(
-            Advice
-                .of(OVERLOADED, what)
-                .todo("Reduce the load. If the nodes are idle, raise the limit of that process."),
-        )
-    })
+    // Check every node, because behind a router each unreplicated node decides for itself.
+    if let Some(finding) = overload_of(interval.nodes.iter().map(|node| &node.now)) {
+        return Some(finding);
+    }
+
+    let (role, refused) = interval
+        .roles
+        .iter()
+        .find_map(|(role, refused)| Some((role, refused.filter(|n| *n > 0)?)))?;
+    let what = format!("the {role} has refused {}", counted(refused, "request"));
+    let todo = "Reduce the load. If the nodes are idle, raise that process's limit.";
+    Some(Advice.of(OVERLOADED, what).todo(todo))
 }
 
 fn slow_operations(interval: &Interval) -> Option<Finding> {
     let slow = interval.increase("operation.slow");
     let all = interval.histogram(TOTAL).count();
+    if slow <= all / 100 {
+        return None;
+    }
+
     let remedies = [
         "Check the load on the leader.",
         "Check the disks, and the network between the nodes.",
@@ -631,8 +609,8 @@ fn slow_operations(interval: &Interval) -> Option<Finding> {
         .into_iter()
         .zip(remedies)
         .max_by_key(|(stage, _)| time(stage))?;
-    let what = format!("{slow} of {all} operations were slow, mostly in the stage `{stage}`");
-    (slow > all / 100).then(|| Warning.of("OperationsSlow", what).todo(todo))
+    let what = format!("{slow} of {all} operations were slow, mostly in the `{stage}` stage");
+    Some(Warning.of("OperationsSlow", what).todo(todo))
 }
 
 #[cfg(test)]
@@ -642,7 +620,7 @@ mod tests {
     use super::*;
     use crate::health::outage::NOT_SERVING;
 
-    /// The causes after a change of a healthy cluster, which n1 leads.
+    /// Applies `change` to a healthy cluster led by n1, and returns the names of the findings.
     fn causes(change: impl FnOnce(&mut Interval)) -> Vec<&'static str> {
         let healthy = StatusReport {
             is_serving: true,
@@ -674,7 +652,9 @@ mod tests {
     }
 
     fn cut_off(node: &mut Activity) {
-        (node.before.leader, node.now.leader, node.now.role) = (0, 0, "follower".into());
+        node.before.leader = 0;
+        node.now.leader = 0;
+        node.now.role = "follower".into();
         node.now.is_serving = false;
     }
 
@@ -687,10 +667,9 @@ mod tests {
             [NOT_SERVING]
         );
         let split = |all: &mut Interval| {
-            all.nodes
-                .iter_mut()
-                .zip([7, 7, 8])
-                .for_each(|(node, id)| node.now.cluster = id)
+            for (node, id) in all.nodes.iter_mut().zip([7, 7, 8]) {
+                node.now.cluster = id;
+            }
         };
         assert_eq!(causes(split), ["TwoClusters"]);
         assert_eq!(
@@ -702,10 +681,8 @@ mod tests {
     #[test]
     fn programs_that_have_missed_a_change_of_the_format_are_named() {
         let missed = |all: &mut Interval| {
-            (
-                all.nodes[0].now.format_in_force,
-                all.nodes[2].now.program_format,
-            ) = (2, 1)
+            all.nodes[0].now.format_in_force = 2;
+            all.nodes[2].now.program_format = 1;
         };
         assert_eq!(causes(missed), ["NodeBehind"]);
         let unanswered = |all: &mut Interval, reply| {

@@ -10,13 +10,13 @@ use crate::naming::own;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// The cluster does not serve, its data is in danger, or a node cannot start.
+    /// The cluster isn't serving, its data is at risk, or a node can't start.
     Critical,
-    /// The cluster serves, but is slower or survives fewer failures than it should.
+    /// The cluster is serving, but is slower or less fault tolerant than it should be.
     Warning,
     /// Nothing has failed, but a setting could be better, or the cluster needs more capacity.
     Advice,
-    /// The check has found nothing wrong.
+    /// Nothing is wrong.
     Ok,
 }
 
@@ -25,7 +25,7 @@ pub enum Severity {
 pub struct Finding {
     /// How urgently an operator must act.
     pub severity: Severity,
-    /// Name of the check, or of the entry in the runbook.
+    /// Name of the check or runbook entry.
     pub check: &'static str,
     /// The observation, with its values.
     pub what: String,
@@ -34,8 +34,7 @@ pub struct Finding {
 }
 
 impl Severity {
-    /// Creates a finding of this severity. `check` is the name of the check, and `what` is its
-    /// observation.
+    /// Creates a finding with this severity.
     pub fn of(self, check: &'static str, what: impl Display) -> Finding {
         Finding {
             severity: self,
@@ -45,7 +44,7 @@ impl Severity {
         }
     }
 
-    /// Returns the word with which the output of `doctor` and `top` marks this severity.
+    /// Returns the label that `doctor` and `top` print.
     pub fn name(self) -> &'static str {
         match self {
             Self::Critical => "CRITICAL",
@@ -57,7 +56,7 @@ impl Severity {
 }
 
 impl Finding {
-    /// Adds the remedy to the finding.
+    /// Sets the remedy.
     pub fn todo(self, todo: impl Display) -> Self {
         Self {
             todo: own(&todo.to_string()).into_owned(),

@@ -1,38 +1,35 @@
-//! The activity of a cluster between two rounds of reports.
+//! A cluster's activity between two rounds of reports.
 
 use hovercraft_core::node::{Histogram, StatusReport};
 
 use crate::reports::counter;
 
-/// The activity of a cluster between two successive polls of its status reports.
+/// A cluster's activity between two polls.
 #[derive(Clone, Debug, Default)]
 pub struct Interval {
-    /// The nodes that have answered, by id.
+    /// The nodes that answered, sorted by id.
     pub nodes: Vec<Activity>,
-    /// Ids of the nodes that have not answered.
+    /// Ids of the nodes that didn't answer.
     pub silent: Vec<u32>,
-    /// One pair for each auxiliary process (aggregator, gateway or router): its name, and the
-    /// number of requests that it has refused during the interval. The number is `None` if that
-    /// process has not answered the status poll.
+    /// Each network role's name and how many requests it rejected, or `None` if it didn't answer.
     pub roles: Vec<(&'static str, Option<u64>)>,
 }
 
-/// The activity of one node between two of its status reports.
+/// One node's activity between two reports.
 #[derive(Clone, Debug, Default)]
 pub struct Activity {
-    /// The node's report at the start of the interval. It is empty if the node has restarted.
+    /// The report at the start of the interval, or an empty one if the node has restarted.
     pub before: StatusReport,
-    /// The node's report at the end of the interval.
+    /// The report at the end of the interval.
     pub now: StatusReport,
-    /// Seconds by which the node's clock is ahead of this machine's; negative if it is behind. The
-    /// magnitude is a lower bound on the real difference.
+    /// Seconds by which the node's clock is at least ahead of ours, or behind it if negative.
     pub clock_ahead: f64,
 }
 
 const UPTIME: &str = "process.uptime_us";
 
 impl Interval {
-    /// The leader with the highest term, or an unreplicated node.
+    /// Returns the leader with the highest term, or an unreplicated node.
     pub fn leader(&self) -> Option<&StatusReport> {
         let reports = self.nodes.iter().map(|node| &node.now);
         reports
@@ -40,29 +37,29 @@ impl Interval {
             .max_by_key(|report| report.term)
     }
 
-    /// Returns the activity of the node with this id, if it has answered.
+    /// Returns a node's activity, if it answered.
     pub fn node(&self, id: u32) -> Option<&Activity> {
         self.nodes.iter().find(|node| node.now.node == id)
     }
 
-    /// Increase of a counter on all nodes together.
+    /// Returns a counter's increase, summed over all nodes.
     pub fn increase(&self, name: &str) -> u64 {
         self.nodes.iter().map(|node| node.increase(name)).sum()
     }
 
-    /// Returns the durations that all nodes together have added to a histogram during the interval.
+    /// Returns the samples that all nodes added to a histogram.
     pub fn histogram(&self, name: &str) -> Histogram {
         let mut sum = Histogram::default();
-        self.nodes
-            .iter()
-            .for_each(|node| sum.add(&node.histogram(name)));
+        for node in &self.nodes {
+            sum.add(&node.histogram(name));
+        }
         sum
     }
 }
 
 impl Activity {
-    /// Compares two reports of a node. Without the report `before`, no counter counts as increased.
-    /// If the node has restarted in between, its counters count from 0.
+    /// Compares two reports. Without `before` nothing has increased, and after a restart the
+    /// counters are measured from 0.
     pub fn new(before: Option<&StatusReport>, now: StatusReport, clock_ahead: f64) -> Self {
         let before = before.unwrap_or(&now);
         let has_restarted = counter(&now, UPTIME) < counter(before, UPTIME);
@@ -77,17 +74,17 @@ impl Activity {
         }
     }
 
-    /// Current value of a counter or gauge; 0 if the node has none of this name.
+    /// Returns the current value of a counter or gauge, or 0 if there is none.
     pub fn value(&self, name: &str) -> u64 {
         counter(&self.now, name)
     }
 
-    /// Increase of a counter during the interval.
+    /// Returns a counter's increase.
     pub fn increase(&self, name: &str) -> u64 {
         self.value(name).saturating_sub(counter(&self.before, name))
     }
 
-    /// Increase of all counters whose names begin with one of the prefixes.
+    /// Returns the total increase of the counters that match any of `prefixes`.
     pub fn increase_of_all(&self, prefixes: &[&str]) -> u64 {
         let names = self.now.counters.iter().map(|counter| &counter.name);
         names
@@ -96,7 +93,7 @@ impl Activity {
             .sum()
     }
 
-    /// Whether the node has a counter whose name begins with `prefix`.
+    /// Whether any counter's name starts with `prefix`.
     pub fn has(&self, prefix: &str) -> bool {
         self.now
             .counters
@@ -104,7 +101,7 @@ impl Activity {
             .any(|counter| counter.name.starts_with(prefix))
     }
 
-    /// Increase of a counter per second.
+    /// Returns a counter's increase per second.
     pub fn rate(&self, name: &str) -> f64 {
         match self.increase(UPTIME) {
             0 => 0.0,
@@ -112,7 +109,7 @@ impl Activity {
         }
     }
 
-    /// Returns the durations that the node has added to a histogram during the interval.
+    /// Returns the samples that the node added to a histogram.
     pub fn histogram(&self, name: &str) -> Histogram {
         let find = |report: &StatusReport| {
             report

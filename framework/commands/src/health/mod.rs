@@ -1,8 +1,8 @@
-//! Observation and diagnosis of a running cluster, for `status`, `top` and `doctor`.
+//! Observes and diagnoses a running cluster, for `status`, `top` and `doctor`.
 //!
-//! An [`Observer`] asks all nodes for their reports. Two rounds of reports make an [`Interval`],
-//! and [`diagnose`] names what is wrong in it. Each finding has an entry in
-//! `docs/operations/runbook.md`, and each that the metrics show has an alert of the same name in
+//! An [`Observer`] collects reports from all nodes. Two rounds of reports form an [`Interval`],
+//! which [`diagnose`] turns into findings. Each finding has an entry in
+//! `docs/operations/runbook.md` and, if metrics can detect it, an alert of the same name in
 //! `deploy/prometheus/alerts.yml`.
 
 mod diagnosis;
@@ -13,7 +13,7 @@ mod outage;
 
 pub use diagnosis::{OVERLOADED, diagnose};
 pub(crate) use diagnosis::{
-    SYNC_MAX, is_nearly_full, missing_room, other_group, overload_of, quota_too_large,
+    SYNC_MAX, is_nearly_full, low_disk_space, other_group, overload_of, quota_too_large,
     two_clusters, unsafe_rollback,
 };
 pub use finding::{Finding, Severity};

@@ -1,4 +1,4 @@
-//! Asks all processes of a cluster for their reports.
+//! Polls a cluster's processes for their reports.
 
 use std::collections::BTreeMap;
 use std::thread;
@@ -15,34 +15,64 @@ use super::interval::{Activity, Interval};
 use crate::output::Failure;
 use crate::reports::counter;
 
-/// Time limit for a report.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Asks all processes of a cluster for their reports. It follows changes of the members.
+/// Polls all of a cluster's processes, following membership changes.
 #[derive(Debug)]
 pub struct Observer {
     options: ClientOptions,
-    /// The address of each node and a separate connection to it, by node id. An unresponsive node
-    /// therefore does not delay queries to the others.
-    nodes: BTreeMap<u32, (Address, Operator)>,
-    /// The cluster's helper processes: aggregator, gateway and router. Each has its name, its
-    /// address, and the number of refused requests in its last status report.
-    roles: Vec<(&'static str, Address, Option<u64>)>,
-    /// Epoch (version number) of the membership that `nodes` reflects; 0 while the nodes come from
-    /// the configuration file.
+    /// A connection per node id, so that an unresponsive node doesn't delay the others.
+    nodes: BTreeMap<u32, NodeConnection>,
+    roles: Vec<ObservedRole>,
+    /// Epoch of the membership behind `nodes`, or 0 while they come from the configuration.
     epoch: u64,
     last: Interval,
 }
 
+#[derive(Debug)]
+struct NodeConnection {
+    address: Address,
+    operator: Operator,
+}
+
+#[derive(Debug)]
+struct ObservedRole {
+    name: &'static str,
+    address: Address,
+    /// Total rejected requests as of the last poll, if it was answered.
+    refused: Option<u64>,
+}
+
+impl ObservedRole {
+    /// Returns the number of requests rejected since the last poll, or `None` without a reply.
+    fn poll(&mut self, options: &ClientOptions) -> Option<u64> {
+        let before = self.refused.take();
+        let status = admin::role_status(options, self.address).ok()?;
+        let now = status
+            .counters
+            .iter()
+            .filter(|counter| counter.name.contains(".requests_refused"))
+            .map(|counter| counter.value)
+            .sum::<u64>();
+
+        self.refused = Some(now);
+        Some(now.saturating_sub(before.unwrap_or(now)))
+    }
+}
+
 impl Observer {
-    /// Opens a socket for each node of the configuration, and sends nothing yet.
+    /// Opens a socket for each configured node, without sending anything.
     pub fn new(config: &ClusterConfig) -> Result<Self, Failure> {
         let options = ClientOptions {
             timeout: TIMEOUT,
             ..config.client_options()
         };
         let roles = roles(config)
-            .map(|(name, address)| (name, address, None))
+            .map(|(name, address)| ObservedRole {
+                name,
+                address,
+                refused: None,
+            })
             .collect();
         let mut observer = Self {
             options,
@@ -55,7 +85,7 @@ impl Observer {
         Ok(observer)
     }
 
-    /// Asks all processes for their reports, and returns their activity since the last call.
+    /// Polls all processes and returns their activity since the last call.
     pub fn observe(&mut self) -> Result<Interval, Failure> {
         let mut interval = self.ask()?;
         if self.learn_members(&interval) {
@@ -69,27 +99,26 @@ impl Observer {
     fn connect(&mut self) -> Result<(), Failure> {
         self.nodes.clear();
         for (node, address) in &self.options.nodes {
-            self.nodes.insert(
-                node.0.into(),
-                (
-                    *address,
-                    Operator::connect(&self.options).map_err(Failure::new)?,
-                ),
-            );
+            let connection = NodeConnection {
+                address: *address,
+                operator: Operator::connect(&self.options).map_err(Failure::new)?,
+            };
+            self.nodes.insert(node.0.into(), connection);
         }
         Ok(())
     }
 
-    /// Asks for the membership if the reports suggest that members have changed or moved. Returns
-    /// whether the observer now has other members or addresses.
+    /// Refreshes the membership if the reports suggest that it's stale, and returns whether any
+    /// members or addresses changed.
     fn learn_members(&mut self, interval: &Interval) -> bool {
-        // The membership of one cluster would hide the nodes of the other.
+        // Adopting one cluster's membership would hide the other's nodes.
         if two_clusters(interval.nodes.iter().map(|node| &node.now)).is_some() {
             return false;
         }
         let Some(leader) = interval.leader().filter(|leader| !leader.voters.is_empty()) else {
             return false;
         };
+
         let is_reached_by_leader = |id: &u32| {
             leader
                 .peers
@@ -99,66 +128,50 @@ impl Observer {
         if leader.epoch == self.epoch && !interval.silent.iter().any(is_reached_by_leader) {
             return false;
         }
-        let asked = self.nodes.get_mut(&leader.node).map(|(_, operator)| {
-            operator.forget_cluster();
-            operator.members(TIMEOUT)
-        });
-        let Some(Ok(report)) = asked else {
+
+        let Some(NodeConnection { operator, .. }) = self.nodes.get_mut(&leader.node) else {
+            return false;
+        };
+        operator.forget_cluster();
+        let Ok(report) = operator.members(TIMEOUT) else {
             return false;
         };
         self.epoch = report.membership.epoch;
-        // An address that works is kept: behind NAT, the one in the membership may not.
-        let works = |id: u32| {
-            self.nodes
-                .get(&id)
-                .filter(|_| !interval.silent.contains(&id))
-                .map(|(at, _)| *at)
-        };
-        let members = report
-            .membership
-            .members
-            .iter()
-            .map(|(id, member)| (id.node(), member.addresses.requests));
-        let members = members
-            .map(|(node, address)| (node, works(node.0.into()).unwrap_or(address)))
-            .collect();
-        self.options.nodes = members;
-        let connected = self.nodes.iter().map(|(id, (address, _))| (*id, *address));
-        connected.ne(self
-            .options
-            .nodes
-            .iter()
-            .map(|(node, address)| (u32::from(node.0), *address)))
+
+        let members = report.membership.members.iter().map(|(id, member)| {
+            let node = u32::from(id.node().0);
+            let address = match self.nodes.get(&node) {
+                // Keep an address that works, because behind NAT the membership's may not.
+                Some(connection) if !interval.silent.contains(&node) => connection.address,
+                _ => member.addresses.requests,
+            };
+            (id.node(), address)
+        });
+        self.options.nodes = members.collect();
+
+        let connected = self.nodes.iter().map(|(id, node)| (*id, node.address));
+        let wanted = self.options.nodes.iter();
+        connected.ne(wanted.map(|(node, address)| (u32::from(node.0), *address)))
     }
 
-    /// Asks every process for its report once. Fails if no node reports and at least one refuses
-    /// this client's key, because running nodes would otherwise be shown as silent.
+    /// Polls every process once. Fails if no node reports and any rejects our key, rather than
+    /// showing running nodes as silent.
     fn ask(&mut self) -> Result<Interval, Failure> {
         let mut interval = Interval::default();
         let last = &self.last;
         let mut replies = BTreeMap::new();
         let mut forbidden = None;
         thread::scope(|scope| {
-            let asked = self.nodes.iter_mut().map(|(id, (address, operator))| {
-                (*id, scope.spawn(move || ask_node(operator, *address, last)))
+            let asked = self.nodes.iter_mut().map(|(id, node)| {
+                let ask = move || ask_node(&mut node.operator, node.address, last);
+                (*id, scope.spawn(ask))
             });
             let asked: Vec<_> = asked.collect();
-            for (name, address, before) in &mut self.roles {
-                let now = admin::role_status(&self.options, *address)
-                    .ok()
-                    .map(|status| {
-                        let refusals = status
-                            .counters
-                            .iter()
-                            .filter(|found| found.name.contains(".requests_refused"));
-                        refusals.map(|found| found.value).sum::<u64>()
-                    });
-                interval.roles.push((
-                    *name,
-                    now.map(|now| now.saturating_sub(before.unwrap_or(now))),
-                ));
-                *before = now;
+
+            for role in &mut self.roles {
+                interval.roles.push((role.name, role.poll(&self.options)));
             }
+
             for (id, thread) in asked {
                 let reply = thread
                     .join()
@@ -170,19 +183,25 @@ impl Observer {
                 }
             }
         });
-        if let Some(error) = forbidden.filter(|_| replies.is_empty()) {
+
+        if let Some(error) = forbidden
+            && replies.is_empty()
+        {
             return Err(Failure::new(error));
         }
-        // With one name for all nodes, only its report tells which node has an address.
+
+        // If all nodes share one host name, only the reports say which address is whose.
         let mut rest = std::mem::take(&mut self.nodes);
         for (node, (asked, activity)) in replies {
-            self.nodes
-                .extend(rest.remove(&asked).map(|connection| (node, connection)));
+            if let Some(connection) = rest.remove(&asked) {
+                self.nodes.insert(node, connection);
+            }
             interval.nodes.push(activity);
             if node != asked {
                 self.epoch = 0;
             }
         }
+
         rest.retain(|id, _| !self.nodes.contains_key(id));
         interval.silent.extend(rest.keys());
         self.nodes.extend(rest);
@@ -190,8 +209,7 @@ impl Observer {
     }
 }
 
-/// Names and addresses of the aggregator, the gateway and the router, if the configuration has
-/// them.
+/// Yields the name and address of each configured network role.
 pub(crate) fn roles(config: &ClusterConfig) -> impl Iterator<Item = (&'static str, Address)> {
     let aggregator = config.aggregator().map(|address| ("aggregator", address));
     let gateway = config.gateway.map(|gateway| ("gateway", gateway.address));
@@ -209,14 +227,12 @@ fn ask_node(
 ) -> Result<Activity, OperatorError> {
     let asked = wall_time();
     let report = operator.status(address, TIMEOUT)?;
-    // An equal clock shows a time between question and reply.
+    // A synchronised clock would read between the times of our query and its reply.
     let ahead = match counter(&report, "process.time_us") {
         0 => 0.0,
         time => (time as f64 - time.max(asked).min(wall_time()) as f64) / 1e6,
     };
-    Ok(Activity::new(
-        last.node(report.node).map(|last| &last.now),
-        report,
-        ahead,
-    ))
+
+    let before = last.node(report.node).map(|last| &last.now);
+    Ok(Activity::new(before, report, ahead))
 }

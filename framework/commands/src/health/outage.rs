@@ -1,7 +1,7 @@
-//! The finding that the cluster does not serve.
+//! Detects and explains an outage.
 //!
-//! It rests on one symptom, [`StatusReport::is_serving`], so it also covers unforeseen failures.
-//! The rest of this module only lists what each node reports, and what to do about it.
+//! Detection relies on a single symptom, [`StatusReport::is_serving`], so it also catches
+//! unforeseen failures. The rest of this module only lists what each node reports and what to do.
 
 use std::time::Duration;
 
@@ -11,27 +11,25 @@ use super::finding::{Finding, Severity};
 use crate::output::short_time;
 use crate::reports::waits;
 
-/// Name of the finding that the cluster does not serve.
 pub(super) const NOT_SERVING: &str = "NotServing";
-/// The remedy for a process that does not answer. It may well run: an embedded node that restarts
-/// after a failure is silent, and only its log and `/readyz` have the reason.
+/// The remedy for a silent process, which may well be running: an embedded node is silent while it
+/// restarts after a failure, and only its log and `/readyz` say why.
 pub(super) const FIND_OUT_WHY: &str = "Read its log, or `/readyz` at its `metrics` address, for \
-                                       the reason. If it does not run, start it. If it reports no \
-                                       fault, check its address, its key file and the firewall.";
-/// The same remedy for all nodes.
+    the reason. If it is not running, start it. If it reports no fault, check its address, its key \
+    file and the firewall.";
 const FIND_OUT_WHY_ALL: &str = "Read their logs, or `/readyz` at their `metrics` addresses, for \
-                                the reason. Start those that do not run. If they report no fault, \
-                                check their addresses, the key file and the firewall.";
+    the reason. Start those that are not running. If they report no fault, check their addresses, \
+    the key file and the firewall.";
 
-/// Returns a finding if the cluster does not serve. Its first line is a summary, and each node has
-/// a further line, with indented details. `silent` has the nodes that sent no report.
+/// Returns a finding if the cluster isn't serving, with a summary line and then details for each
+/// node.
 pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Finding> {
     if serves(reports) {
         return None;
     }
     let Some(newest) = reports.iter().max_by_key(|report| report.epoch) else {
         let finding =
-            Severity::Critical.of(NOT_SERVING, "the cluster does not serve: no node answers");
+            Severity::Critical.of(NOT_SERVING, "the cluster is not serving: no node answers");
         return Some(finding.todo(FIND_OUT_WHY_ALL));
     };
 
@@ -41,11 +39,12 @@ pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Findin
         .filter(|report| voters.contains(&report.node) && can_vote(report))
         .count();
     let summary = match voters.len() {
-        0 => "the cluster does not serve".to_owned(),
+        0 => "the cluster is not serving".to_owned(),
         all => {
-            format!("the cluster does not serve: {intact} of {all} voters answer with their data")
+            format!("the cluster is not serving: {intact} of {all} voters answer with their data")
         }
     };
+
     let mut lines = vec![summary];
     for report in reports {
         lines.push(match first_with_same_wait(reports, report) {
@@ -56,30 +55,28 @@ pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Findin
             None => describe(report),
         });
     }
-    lines.extend(
-        silent
-            .iter()
-            .map(|id| format!("n{id} does not answer\n  {FIND_OUT_WHY}")),
-    );
+    for id in silent {
+        lines.push(format!("n{id} does not answer\n  {FIND_OUT_WHY}"));
+    }
 
     let finding = Severity::Critical.of(NOT_SERVING, lines.join("\n"));
     Some(if !voters.is_empty() && intact <= voters.len() / 2 {
         finding.todo(remedy_without_majority(reports, voters))
     } else if !voters.is_empty() && reports.iter().all(|report| report.leader == 0) {
         finding.todo(
-            "Read the logs, and check that the nodes reach each other by UDP at their peer \
+            "Read the logs, and check that the nodes can reach each other over UDP at their peer \
              addresses.",
         )
     } else if reports.iter().all(|report| report.is_waiting()) {
-        // The reason for which a node waits includes the remedy.
+        // A waiting node's reason already includes the remedy.
         finding
     } else {
-        finding.todo("Read the logs of the nodes.")
+        finding.todo("Read the nodes' logs.")
     })
 }
 
-/// A leader that orders nothing looks idle to its followers, so they count only if no leader
-/// answers. It may be out of reach only from this machine.
+/// A stalled leader looks idle to its followers, so their word only counts if no leader answers. In
+/// that case, it may be unreachable only from this machine.
 fn serves(reports: &[&StatusReport]) -> bool {
     let term = reports.iter().map(|report| report.term).max();
     match reports
@@ -91,8 +88,8 @@ fn serves(reports: &[&StatusReport]) -> bool {
     }
 }
 
-/// Returns an earlier node that waits for the same reason as the node of `report`. Such a reason is
-/// several sentences long, and before `cluster init` all nodes have the same one.
+/// Finds an earlier node that is waiting for the same reason, to avoid repeating several sentences
+/// for every node before `cluster init`.
 fn first_with_same_wait(reports: &[&StatusReport], report: &StatusReport) -> Option<u32> {
     if !report.is_waiting() {
         return None;
@@ -107,7 +104,7 @@ fn first_with_same_wait(reports: &[&StatusReport], report: &StatusReport) -> Opt
     }
 }
 
-/// Returns what a node reports, and the remedy if it concerns only this node.
+/// Describes a node's report, with any remedy that's specific to it.
 fn describe(report: &StatusReport) -> String {
     let StatusReport {
         node,
@@ -121,11 +118,10 @@ fn describe(report: &StatusReport) -> String {
     let stalled = Duration::from_micros(report.stalled_us);
     let position =
         format!("{role} in term {term}; last entry {last}, committed {commit}, executed {applied}");
+
     if let Some(index) = report.halted {
         let remedy = halt_remedy(report, index);
-        return format!(
-            "n{node} is not ready: its service has panicked on entry {index}\n  {remedy}"
-        );
+        return format!("n{node} is not ready: its service panicked on entry {index}\n  {remedy}");
     }
     if stalled >= STALL_MAX && report.not_ready.is_none() {
         let waits = waits(report);
@@ -143,8 +139,7 @@ fn describe(report: &StatusReport) -> String {
 
 pub(super) fn halt_remedy(report: &StatusReport, index: u64) -> String {
     if report.has_upgrade_failed() {
-        "This entry changes the version. Read the log, and install a program with a corrected \
-         migration."
+        "This entry changes the version. Read the log, and install a binary with a fixed migration."
             .to_owned()
     } else {
         format!("Read the log. If all nodes have panicked, run `hovercraft cluster skip {index}`.")
@@ -166,6 +161,7 @@ fn remedy_without_majority(reports: &[&StatusReport], voters: &[u32]) -> String 
             .damage
             .map_or(report.last, |lost| lost.index.saturating_sub(1))
     };
+
     let last_resort =
         match survivors().max_by_key(|report| (readable(report), voters.contains(&report.node))) {
             Some(best) => format!(
@@ -177,16 +173,18 @@ fn remedy_without_majority(reports: &[&StatusReport], voters: &[u32]) -> String 
             None => RESTORE.to_owned(),
         };
 
-    if voters.iter().any(|id| {
+    let is_missing = |id: &u32| {
         reports
             .iter()
             .all(|report| report.node != *id || report.is_waiting())
-    }) {
+    };
+    if voters.iter().any(is_missing) {
         return format!(
             "Read the logs of the missing voters, and bring them back with their data. Only if it \
              is lost for good, {last_resort}."
         );
     }
+
     let lost_states = reports
         .iter()
         .filter_map(|report| report.damage)

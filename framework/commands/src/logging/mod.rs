@@ -1,4 +1,4 @@
-//! Log lines of nodes and network roles, on standard error.
+//! Logging to standard error.
 
 #[cfg(feature = "opentelemetry")]
 pub(crate) mod otlp;
@@ -16,15 +16,16 @@ use hovercraft_runtime::metrics::telemetry::TRACE_TARGET;
 
 use crate::naming::own;
 
-/// Starts logging. The variable `RUST_LOG` sets the levels, such as `debug` or
-/// `info,hovercraft_core=trace`. A value that cannot be used never keeps a process from starting.
+/// Starts logging to standard error.
+///
+/// `RUST_LOG` sets the levels, such as `debug` or `info,hovercraft_core=trace`. An invalid value
+/// only causes a warning.
 pub fn start() {
     start_output();
     subscribe(LevelFilter::INFO);
 }
 
-/// Installs the `tracing` subscriber for log lines and spans. `level` applies if `RUST_LOG` is
-/// unset or invalid. Later calls do nothing.
+/// Installs the `tracing` subscriber, once. `level` applies if `RUST_LOG` is unset or invalid.
 pub(super) fn subscribe(level: LevelFilter) {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| install(level));
@@ -32,21 +33,23 @@ pub(super) fn subscribe(level: LevelFilter) {
 
 fn install(level: LevelFilter) {
     log_output::start();
+
     let wanted = std::env::var("RUST_LOG").unwrap_or_default();
     let parsed = wanted.parse::<Targets>();
-    let default = || Targets::new().with_default(level);
     let filter = match &parsed {
         Ok(levels) if !wanted.is_empty() => levels.clone(),
-        _ => default(),
+        _ => Targets::new().with_default(level),
     };
-    // The configuration decides whether there are spans, whatever the level of the log.
+
+    // Spans are controlled by the configuration, regardless of the log level.
     let has_spans = filter.would_enable(TRACE_TARGET, &tracing::Level::INFO);
     let filter = if has_spans {
         filter
     } else {
         filter.with_target(TRACE_TARGET, LevelFilter::INFO)
     };
-    // The layer would report its own errors with `eprintln!`, which panics if standard error fails.
+
+    // The layer reports internal errors with `eprintln!`, which panics if stderr fails.
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(Line::default)
         .with_ansi(false)
@@ -57,15 +60,19 @@ fn install(level: LevelFilter) {
         crate::output::tell(format_args!("warning: traces are not exported: {error}"));
         None
     }));
-    // The program may have installed a subscriber of its own.
+
+    // The application may have installed its own subscriber.
     _ = subscriber.try_init();
     if let Err(error) = parsed {
-        tracing::warn!(RUST_LOG = wanted, %error, "using the level `info`; set RUST_LOG to a level such as `debug`");
+        tracing::warn!(
+            RUST_LOG = wanted,
+            %error,
+            "using the level `info`; set RUST_LOG to a level such as `debug`"
+        );
     }
 }
 
-/// Buffer for one log line, which is written when it is dropped. In commands that the line quotes,
-/// `hovercraft` is replaced by this program's name.
+/// Buffers one log line and writes it on drop, substituting the binary's name.
 #[derive(Debug, Default)]
 struct Line(Vec<u8>);
 
@@ -83,21 +90,16 @@ impl Write for Line {
 impl Drop for Line {
     fn drop(&mut self) {
         if !self.0.is_empty() {
-            log_output::write(
-                own(&String::from_utf8_lossy(&self.0))
-                    .into_owned()
-                    .into_bytes(),
-            );
+            let line = own(&String::from_utf8_lossy(&self.0)).into_owned();
+            log_output::write(line.into_bytes());
         }
     }
 }
 
-/// Keeps a failing standard error from affecting the process. From now on, log lines that cannot be
-/// written are dropped and counted.
+/// Isolates the process from a failing stderr, by dropping and counting unwritable log lines.
 pub(super) fn start_output() {
     log_output::start();
-    // A log file that reaches the limit on file sizes (`ulimit -f`) would otherwise end the
-    // process.
+    // Otherwise, a log file that hits `ulimit -f` would kill the process.
     // SAFETY: ignoring a signal has no preconditions.
     unsafe { libc::signal(libc::SIGXFSZ, libc::SIG_IGN) };
 }

@@ -1,7 +1,7 @@
-//! Sends the spans of sampled operations to an OpenTelemetry collector, as JSON over HTTP (OTLP).
+//! Exports sampled spans to an OpenTelemetry collector, using OTLP with JSON over HTTP.
 //!
-//! The spans bring their own ids and times, and are sampled already. That leaves little to do for
-//! the OpenTelemetry SDK, which would bring a second HTTP client and a protobuf stack.
+//! The spans are already sampled and carry their own ids and times, so the OpenTelemetry SDK would
+//! add little beyond a second HTTP client and a protobuf stack.
 
 use std::error::Error;
 use std::sync::OnceLock;
@@ -23,12 +23,11 @@ use tracing_subscriber::registry::LookupSpan;
 
 use crate::naming::short_name;
 
-/// Maximum number of spans that wait for the collector. Further ones are dropped and counted.
+/// Spans beyond this backlog are dropped and counted.
 const QUEUE_MAX: usize = 4096;
-/// Maximum number of spans in a request.
+/// Spans per request.
 const BATCH_MAX: usize = 512;
-/// Time limit for one HTTP request to the collector, and for flushing the last spans when the
-/// process ends.
+/// Applies to each request, and to the final flush.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 static QUEUE: OnceLock<SyncSender<Item>> = OnceLock::new();
@@ -36,30 +35,33 @@ static DROPPED: AtomicU64 = AtomicU64::new(0);
 
 enum Item {
     Span(Fields),
-    /// Asks the exporting thread to send all earlier spans. The thread drops the enclosed sender
-    /// when it has done so.
+    /// The export thread drops the sender once all earlier spans have been sent.
     Flush {
         _done: SyncSender<()>,
     },
 }
 
-/// The `tracing` layer that collects the spans of sampled operations for export to an OpenTelemetry
-/// collector.
+/// The `tracing` layer that queues spans for export.
 pub(super) struct Exporter(&'static SyncSender<Item>);
 
 impl Exporter {
-    /// Starts the export if `OTEL_EXPORTER_OTLP_ENDPOINT` is set.
+    /// Starts exporting if `OTEL_EXPORTER_OTLP_ENDPOINT` is set.
     pub(super) fn start() -> Result<Option<Self>, Box<dyn Error>> {
         let endpoint = env::var("OTEL_EXPORTER_OTLP_ENDPOINT").unwrap_or_default();
         if endpoint.is_empty() {
             return Ok(None);
         }
-        let uri = format!("{}/v1/traces", endpoint.trim_end_matches('/'))
-            .parse::<Uri>()
-            .ok();
-        let uri = uri.filter(|uri| uri.scheme_str() == Some("http")).ok_or_else(|| {
-            format!("OTEL_EXPORTER_OTLP_ENDPOINT is {endpoint}; set it to an address such as http://localhost:4318")
-        })?;
+
+        let uri = match format!("{}/v1/traces", endpoint.trim_end_matches('/')).parse::<Uri>() {
+            Ok(uri) if uri.scheme_str() == Some("http") => uri,
+            _ => {
+                let error = format!(
+                    "OTEL_EXPORTER_OTLP_ENDPOINT is {endpoint}; set it to an address such as \
+                     http://localhost:4318"
+                );
+                return Err(error.into());
+            }
+        };
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
@@ -71,13 +73,11 @@ impl Exporter {
     }
 }
 
-/// Waits until all queued spans have been sent to the collector, for at most [`TIMEOUT`]. Does not
-/// wait if the queue is full.
+/// Waits up to [`TIMEOUT`] for the queued spans to be sent, unless the queue is full.
 pub(crate) fn flush() {
     let (done, is_done) = mpsc::sync_channel(0);
-    if QUEUE
-        .get()
-        .is_some_and(|queue| queue.try_send(Item::Flush { _done: done }).is_ok())
+    if let Some(queue) = QUEUE.get()
+        && queue.try_send(Item::Flush { _done: done }).is_ok()
     {
         _ = is_done.recv_timeout(TIMEOUT);
     }
@@ -85,9 +85,8 @@ pub(crate) fn flush() {
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Exporter {
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
-        if let Some(span) = context
-            .span(id)
-            .filter(|span| span.metadata().target() == TRACE_TARGET)
+        if let Some(span) = context.span(id)
+            && span.metadata().target() == TRACE_TARGET
         {
             let mut fields = Fields::default();
             attributes.record(&mut fields);
@@ -107,7 +106,9 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Exporter {
         let fields = context
             .span(&id)
             .and_then(|span| span.extensions_mut().remove::<Fields>());
-        if fields.is_some_and(|fields| self.0.try_send(Item::Span(fields)).is_err()) {
+        if let Some(fields) = fields
+            && self.0.try_send(Item::Span(fields)).is_err()
+        {
             DROPPED.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -117,6 +118,7 @@ fn export(runtime: &Runtime, uri: &Uri, items: &Receiver<Item>) {
     hovercraft_platform::capabilities::drop_in_helper_thread();
     let service = env::var("OTEL_SERVICE_NAME").unwrap_or_else(|_| short_name().to_owned());
     let resource = json!({ "attributes": [attribute("service.name", &service.into())] });
+
     let mut reported = 0;
     while let Ok(first) = items.recv() {
         let mut batch: Vec<Item> = [first]
@@ -124,28 +126,32 @@ fn export(runtime: &Runtime, uri: &Uri, items: &Receiver<Item>) {
             .chain(items.try_iter())
             .take(BATCH_MAX)
             .collect();
-        let span = |item: &mut Item| {
-            if let Item::Span(fields) = item {
-                Some(fields.take_span())
-            } else {
-                None
-            }
+        let span = |item: &mut Item| match item {
+            Item::Span(fields) => Some(fields.take_span()),
+            Item::Flush { .. } => None,
         };
         let spans: Vec<Value> = batch.iter_mut().filter_map(span).collect();
         if spans.is_empty() {
             continue;
         }
+
         let scope = json!({ "scope": { "name": "hovercraft" }, "spans": spans });
         let body = json!({ "resourceSpans": [{ "resource": resource, "scopeSpans": [scope] }] });
         let sent = runtime
             .block_on(async { tokio::time::timeout(TIMEOUT, post(uri, body.to_string())).await? });
+
         let lost = if sent.is_err() { spans.len() as u64 } else { 0 };
         let dropped = DROPPED.fetch_add(lost, Ordering::Relaxed) + lost;
-        // A collector that stays away must not fill the log.
+        // Back off exponentially, so that an unreachable collector can't flood the log.
         if dropped > 2 * reported {
             reported = dropped;
             let error = sent.err().unwrap_or_else(|| "too many spans".into());
-            tracing::warn!(dropped, %uri, %error, "spans are lost; check the collector, or raise `telemetry.trace_one_in`");
+            tracing::warn!(
+                dropped,
+                %uri,
+                %error,
+                "spans are lost; check the collector, or raise `telemetry.trace_one_in`"
+            );
         }
     }
 }
@@ -159,16 +165,17 @@ async fn post(uri: &Uri, body: String) -> Result<(), Box<dyn Error>> {
     let stream = TokioIo::new(tokio::net::TcpStream::connect(&host).await?);
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
     tokio::spawn(connection);
+
     let request = Request::post(uri.path())
         .header("host", host)
         .header("content-type", "application/json");
     match sender.send_request(request.body(body)?).await?.status() {
         status if status.is_success() => Ok(()),
-        status => Err(format!("the collector answers with {status}").into()),
+        status => Err(format!("the collector responded with {status}").into()),
     }
 }
 
-/// The fields of one sampled tracing span, as JSON values by name. See [`TRACE_TARGET`].
+/// A sampled span's fields. See [`TRACE_TARGET`].
 #[derive(Default)]
 struct Fields(Map<String, Value>);
 
@@ -177,6 +184,7 @@ impl Fields {
         const INTERNAL: u8 = 1;
         const SERVER: u8 = 2;
         const CLIENT: u8 = 3;
+
         let [name, trace] = ["name", "trace_id"].map(|name| self.0.remove(name));
         let [id, parent, start, duration] =
             ["span_id", "parent_id", "start_unix_ns", "duration_ns"].map(|name| {
@@ -190,9 +198,17 @@ impl Fields {
             .iter()
             .map(|(key, value)| attribute(&format!("hovercraft.{key}"), value))
             .collect();
+        let kind = if parent == 0 {
+            CLIENT
+        } else if self.0.contains_key("replier") {
+            SERVER
+        } else {
+            INTERNAL
+        };
+
         json!({
             "name": name,
-            "kind": if parent == 0 { CLIENT } else if self.0.contains_key("replier") { SERVER } else { INTERNAL },
+            "kind": kind,
             "traceId": trace,
             "spanId": format!("{id:016x}"),
             "parentSpanId": if parent == 0 { String::new() } else { format!("{parent:016x}") },

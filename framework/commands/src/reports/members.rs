@@ -1,4 +1,4 @@
-//! The membership of a cluster as text and as JSON.
+//! Formats a membership as text and JSON.
 
 use hovercraft_core::admin::MembersReport;
 use hovercraft_core::membership::HostName;
@@ -7,8 +7,7 @@ use serde_json::{Value, json};
 
 use crate::output::Table;
 
-/// Returns a member's display name: its node id, such as `n2`. A node that has rejoined with new
-/// storage also shows the number of that storage (its incarnation), as in `n2.3`.
+/// Returns a name such as `n2`, or `n2.3` for a later incarnation.
 pub(crate) fn name(id: MemberId) -> String {
     match id.incarnation() {
         Incarnation(1) => id.node().to_string(),
@@ -16,14 +15,13 @@ pub(crate) fn name(id: MemberId) -> String {
     }
 }
 
-/// Returns the heading of the member list: one line with the membership's epoch (version number)
-/// and the leader.
+/// Summarizes the epoch and leader in one line.
 pub(crate) fn heading(report: &MembersReport) -> String {
     let epoch = report.membership.epoch;
-    let leader = report.leader.map_or_else(
-        || "no leader".to_owned(),
-        |leader| format!("leader {leader}"),
-    );
+    let leader = match report.leader {
+        Some(leader) => format!("leader {leader}"),
+        None => "no leader".to_owned(),
+    };
     let change = if report.membership.is_joint() {
         ", membership change in progress"
     } else {
@@ -33,12 +31,11 @@ pub(crate) fn heading(report: &MembersReport) -> String {
         .membership
         .awaited
         .iter()
-        .map(|node| format!(", {node} has to join again"))
+        .map(|node| format!(", {node} has to rejoin"))
         .collect();
     format!("epoch {epoch}, {leader}{change}{awaited}")
 }
 
-/// Lists the members with their roles and addresses.
 pub(crate) fn table(report: &MembersReport) -> Table {
     let mut table = Table::new(&["node", "role", "requests", "peers", "group requests"]);
     for (id, member) in &report.membership.members {
@@ -63,7 +60,6 @@ pub(crate) fn table(report: &MembersReport) -> Table {
     table
 }
 
-/// JSON form of the membership.
 pub(crate) fn to_json(report: &MembersReport) -> Value {
     let members = report.membership.members.iter().map(|(id, member)| {
         json!({

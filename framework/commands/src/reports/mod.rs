@@ -1,4 +1,4 @@
-//! Reads the reports of nodes, and puts them into the words and JSON that several commands print.
+//! Formats node reports as the text and JSON that several commands share.
 
 pub(crate) mod members;
 mod node;

@@ -1,4 +1,4 @@
-//! Counters, waits, version and quota in the status report of a node.
+//! Formats the counters, waits, version and quota in a status report.
 
 use std::time::Duration;
 
@@ -7,16 +7,14 @@ use serde_json::{Value, json};
 
 use crate::output::{short_bytes, short_time};
 
-/// Message about a node whose service has failed during a version change. It is printed after the
-/// node's name.
-pub(crate) const UPGRADE_FAILED: &str = "executes nothing, because the service has failed at the \
-                                         change of its version; read its log, and start it with a \
-                                         corrected program of the same version";
+/// Follows the name of a node whose migration failed.
+pub(crate) const UPGRADE_FAILED: &str = "executes nothing, because the service failed during its \
+    upgrade; read its log, and restart it with a fixed binary of the same version";
 
-/// Name of the counter of sent replies.
+/// Name of the counter for replies sent.
 pub const REPLIES: &str = "applier.replies_sent";
 
-/// Returns the value of a counter or gauge in a report, or 0 if it has none of this name.
+/// Returns a counter or gauge from a report, or 0 if it's absent.
 pub fn counter(report: &StatusReport, name: &str) -> u64 {
     report
         .counters
@@ -25,7 +23,7 @@ pub fn counter(report: &StatusReport, name: &str) -> u64 {
         .map_or(0, |counter| counter.value)
 }
 
-/// Words in the names of counters of refused or lost requests, replies or datagrams.
+/// Words that mark a counter as counting drops.
 const DROPS: [&str; 11] = [
     "refused",
     "dropped",
@@ -40,12 +38,10 @@ const DROPS: [&str; 11] = [
     "gone",
 ];
 
-/// Whether the counter of this name counts refused or lost requests, replies or datagrams. Excludes
-/// counters that also rise in normal operation.
+/// Whether a counter tracks rejected or lost traffic that doesn't occur in normal operation.
 pub fn counts_drops(name: &str) -> bool {
-    // Every new client is challenged once, and so is every scrape of the metrics. A restarted node
-    // is ignored until it has introduced itself. A starting node refuses connections until it knows
-    // the members.
+    // Each new client or metrics scrape is challenged once, a restarted node is ignored until it
+    // says hello, and a starting node refuses connections until it knows the members.
     let normal = [
         "protector.packets_refused_unproved",
         "node.peer_messages_ignored_no_peer_hello",
@@ -54,7 +50,7 @@ pub fn counts_drops(name: &str) -> bool {
     DROPS.iter().any(|word| name.contains(word)) && !normal.contains(&name)
 }
 
-/// Formats how long work has recently waited on a node.
+/// Formats a node's recent queueing delays.
 pub fn waits(report: &StatusReport) -> String {
     let time = |micros: u32| short_time(Duration::from_micros(micros.into()));
     let waits = report.waits;
@@ -66,8 +62,7 @@ pub fn waits(report: &StatusReport) -> String {
     )
 }
 
-/// Describes the active version of the service, and what its next change waits for. `None` if no
-/// report names a version.
+/// Describes the active version and what the next upgrade is waiting for, if any node knows.
 pub(crate) fn version<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -> Option<String> {
     let known = reports
         .into_iter()
@@ -80,7 +75,9 @@ pub(crate) fn version<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -
     };
     let next = match &newest.upgrade_waits {
         Some(reason) => format!("; {reason}"),
-        None if newest.is_upgrade_held => "; an operator holds the next change".to_owned(),
+        None if newest.is_upgrade_held => {
+            "; an operator has put the next upgrade on hold".to_owned()
+        }
         None => String::new(),
     };
     let format = if newest.format_in_force > 1 {
@@ -89,7 +86,7 @@ pub(crate) fn version<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -
         String::new()
     };
     Some(format!(
-        "version {} of {} is in force{format}{since}{next}",
+        "version {} of {} is active{format}{since}{next}",
         newest.version_in_force, newest.service
     ))
 }

@@ -1,5 +1,4 @@
-//! Generates a random history of calls for the service's current version, and records their
-//! results.
+//! Generates a random history for the current version and records the results.
 
 use std::time::Duration;
 
@@ -15,37 +14,28 @@ use crate::output::Failure;
 use crate::replica::{Call, Replica};
 use crate::requests::{Draw, missing_requests};
 
-/// Number of parts in the random history of calls that is recorded for a service version, to test
-/// later code against. Each part ends with a snapshot.
+/// Parts per history. Each ends with a snapshot.
 const PARTS: usize = 2;
 
-/// Maximum number of log entries in one part of the random call history that is recorded to test
-/// later versions of a service. Each part ends with a snapshot.
 const PART_ENTRIES_MAX: usize = 120;
 
-/// A recorded test history consists of parts, each of which ends with a snapshot. Once a part has
-/// this many log entries, it ends as soon as the service has a pending timer. The snapshot then
-/// contains a timer.
+/// After this many entries, a part ends as soon as a timer is pending, so that its snapshot
+/// contains one.
 const PART_ENTRIES_MIN: usize = 100;
 
-/// Size limit in bytes for the text of the service calls recorded between two snapshots. When it is
-/// reached, that part of the recorded history ends early.
+/// A part ends early once its text reaches this size.
 const PART_BYTES_MAX: usize = 16_000;
 
-/// Number of clients. Each has at most one session at a time.
+/// Each client has at most one session at a time.
 const CLIENTS: usize = 3;
 
-/// Maximum time by which a generated history jumps ahead to fire a timer. A service may set a timer
-/// in the far future to mean "never".
+/// Limits how far to jump ahead to a timer, since a far-future one may mean "never".
 const WAIT_MAX: Duration = Duration::from_secs(400 * 24 * 3600);
 
-/// Generates a random history of calls for the service's current version, and records their
-/// results. `requests` generates the clients' requests. With `None`, they are random values of the
-/// request type.
+/// Records a random history. Without `requests`, it uses random values of the request type.
 ///
-/// # Errors
-/// If the service's version and types cannot be described, or no request can be generated. Also if
-/// the service panics in a write, or is not deterministic.
+/// Fails if the service's types can't be described, no request can be generated, or the service
+/// panics on a write or is nondeterministic.
 pub(super) fn draw(
     candidate: &Candidate,
     name: &str,
@@ -65,19 +55,21 @@ pub(super) fn draw(
         sessions: [None; CLIENTS],
         ends: [SessionEnd::Evicted, SessionEnd::Expired, SessionEnd::Closed],
     };
+
     let parts = (0..PARTS).map(|_| log.part()).collect::<Result<_, _>>()?;
     let mut recording = Recording {
         descriptor: (**own).clone(),
         parts,
     };
+
     drop_varying_reads(&trial, &mut recording);
     replay(candidate, name, &recording).map_err(|finding| {
-        cannot_record("the same code gives other results when it executes the history again")
+        cannot_record("the same code gives different results when it replays the history")
             .means(finding.what)
             .todo(
                 "A service may depend only on its state, the request and the context, and its \
-                 snapshot must contain the whole state. Look for the order of a HashMap, a clock, \
-                 random numbers, a global variable, or `#[serde(skip)]`.",
+                 snapshot must contain the whole state. Look for HashMap iteration order, clocks, \
+                 random numbers, global variables or `#[serde(skip)]`.",
             )
     })?;
     Ok(recording)
@@ -87,16 +79,15 @@ fn cannot_record(why: impl std::fmt::Display) -> Failure {
     Failure::new(format!("cannot record this version: {why}"))
 }
 
-/// Removes from `recording` the reads to which different instances of the service give different
-/// replies. Such reads are legal: only one node executes a read, so the reply may depend on the
-/// iteration order of a `HashMap`.
+/// Removes reads whose reply varies between instances. That's legal, because only one node executes
+/// a read, so it may depend on `HashMap` iteration order.
 fn drop_varying_reads(trial: &Trial<'_>, recording: &mut Recording) {
     let mut varying = Vec::new();
     for course in [Course::Whole; COPIES]
         .into_iter()
         .chain(Course::all(recording))
     {
-        // The replay that follows reports every other problem.
+        // The replay afterwards reports any other problem.
         _ = course.run(trial, recording, &mut |replica, step| {
             if !is_same(&trial.execute(replica, step), &step.facts) {
                 varying.push(step.index);
@@ -104,33 +95,30 @@ fn drop_varying_reads(trial: &Trial<'_>, recording: &mut Recording) {
             Ok(())
         });
     }
+
     for part in &mut recording.parts {
         part.steps
             .retain(|step| !(matches!(step.call, Call::Read(_)) && varying.contains(&step.index)));
     }
 }
 
-/// A simulated log of random entries, and the copy of the service that executes it.
+/// A simulated log of random entries, and the replica that executes it.
 struct Log<'a> {
     candidate: &'a Candidate,
     requests: Option<&'a Draw>,
     trial: &'a Trial<'a>,
     replica: Replica,
     rng: SmallRng,
-    /// Index of the last entry generated for this simulated log. The field `now` is that entry's
-    /// timestamp.
+    /// The last entry's index. `now` is its timestamp.
     index: u64,
     now: Instant,
     sessions: [Option<ClientId>; CLIENTS],
-    /// The reasons for which sessions end, used in rotation. A history ends only a few sessions, so
-    /// a random choice could miss a reason.
+    /// Used in rotation, because so few sessions end that a random choice could miss a reason.
     ends: [SessionEnd; 3],
 }
 
 impl Log<'_> {
-    /// Generates random log entries, executes them, and then takes a snapshot of the service.
-    /// Returns the resulting calls of the service and the snapshot, which form one part of a
-    /// recorded test history.
+    /// Generates and executes entries, then takes a snapshot.
     fn part(&mut self) -> Result<Part, Failure> {
         let mut steps = Vec::new();
         let mut bytes = 0;
@@ -141,12 +129,12 @@ impl Log<'_> {
                 .iter()
                 .map(|step| step.to_string().len())
                 .sum::<usize>();
-            if bytes >= PART_BYTES_MAX
-                || (entries >= PART_ENTRIES_MIN && self.next_timer().is_some())
-            {
+            let can_end = entries >= PART_ENTRIES_MIN && self.next_timer().is_some();
+            if bytes >= PART_BYTES_MAX || can_end {
                 break;
             }
         }
+
         let snapshot = write(&self.replica).map_err(cannot_record)?;
         let text = self
             .candidate
@@ -160,8 +148,7 @@ impl Log<'_> {
         })
     }
 
-    /// Generates a random log entry and executes it, after the service's timers that are due by its
-    /// time. Appends each call of the service to `steps`.
+    /// Fires any timers that are due, then executes a random entry, appending each call to `steps`.
     fn entry(&mut self, steps: &mut Vec<Step>) -> Result<(), Failure> {
         self.index += 1;
         self.now = self.next_time();
@@ -169,6 +156,7 @@ impl Log<'_> {
             steps.push(self.execute(None, Call::Timer(id), String::new())?);
             self.index += 1;
         }
+
         let number = self.rng.random_range(0..CLIENTS);
         steps.push(match self.sessions[number] {
             None => {
@@ -178,11 +166,8 @@ impl Log<'_> {
             Some(client) if self.rng.random_ratio(1, 25) => {
                 self.sessions[number] = None;
                 self.ends.rotate_left(1);
-                self.execute(
-                    None,
-                    Call::SessionClosed(client, self.ends[0]),
-                    String::new(),
-                )?
+                let call = Call::SessionClosed(client, self.ends[0]);
+                self.execute(None, call, String::new())?
             }
             Some(client) => {
                 let request = match self.requests {
@@ -203,9 +188,8 @@ impl Log<'_> {
         self.replica.effects().timers.iter().next()
     }
 
-    /// Picks a random timestamp for the next log entry. Most entries follow within milliseconds, so
-    /// that they execute while timers are pending. Some jump to the next timer, and a few jump by
-    /// seconds or hours.
+    /// Picks the next entry's time. Most follow within milliseconds, so that they run while timers
+    /// are pending. Some jump to the next timer, and a few by seconds or hours.
     fn next_time(&mut self) -> Instant {
         let timer = self
             .next_timer()
@@ -236,11 +220,11 @@ impl Log<'_> {
         };
         step.facts = self.trial.execute(&mut self.replica, &step);
         match panic_among(&step.facts) {
-            // The panic of a read is only an error for its client.
+            // A panic in a read only fails that request.
             Some(panic) if !matches!(step.call, Call::Read(_)) => {
                 Err(cannot_record(format!("at {}, {panic}", step.title()))
                     .means("Such a panic would stop every node of a cluster.")
-                    .todo("Let the service return an error in its reply instead."))
+                    .todo("Have the service return an error in its reply instead."))
             }
             _ => Ok(step),
         }

@@ -1,19 +1,18 @@
-//! Recorded versions: a file for each version of a service, against which a test checks today's
-//! code.
+//! Records each version of a service in a file, so that tests can check later code against it.
 //!
-//! Most projects keep no old code. So `hovercraft record` executes a random history on the present
-//! version, and writes its types, replies and snapshots into a file. [`check`] executes each such
-//! history on today's code, with the recorded version in force. That is what an upgraded node does
-//! until its cluster changes the version.
+//! Most projects don't keep old code around, so `hovercraft record` runs a random history on the
+//! current version and saves its types, replies and snapshots. [`check`] replays each history on
+//! the current code with the recorded version active, just as an upgraded node runs until its
+//! cluster switches versions.
 //!
-//! | module | does |
+//! | Module | Purpose |
 //! |---|---|
-//! | `recording` | the contents of a file, and its text |
-//! | `trial` | calls the service, and describes what it did |
-//! | `draw` | makes a recording |
-//! | `replay` | compares today's code with a recording |
+//! | `recording` | A file's contents and text format |
+//! | `trial` | Calls the service and describes the results |
+//! | `draw` | Generates a recording |
+//! | `replay` | Compares the current code with a recording |
 //!
-//! Only this module uses files. The others are deterministic if the service is.
+//! Only this module does I/O. The others are deterministic if the service is.
 
 mod draw;
 mod recording;
@@ -32,23 +31,24 @@ use crate::naming::program_name;
 use crate::output::Failure;
 use crate::requests::Draw;
 
-/// The directory that `record` uses unless it is given another one.
+/// The default directory for recordings.
 pub(crate) const DIRECTORY: &str = "versions";
 
-/// Checks today's code against every recorded version in `directory`.
+/// Checks the current code against every recorded version in `directory`.
 ///
 /// # Errors
-/// The first version that today's code does not reproduce, or whose file cannot be read. It is also
-/// an error if the present version has no file.
+/// Fails on the first version that can't be read or reproduced, or if the current version hasn't
+/// been recorded.
 pub fn check(candidate: &Candidate, directory: &Path) -> Result<(), Failure> {
     let files = list(directory)?;
     let mut name = None;
-    // The newest file has the present name of the service, which all older versions must share.
+    // Start with the newest file, whose service name all older versions must share.
     for (version, path) in files.iter().rev() {
         let recording = read(path, *version)?;
         let name = name.get_or_insert_with(|| recording.descriptor.name().to_owned());
         compare(candidate, name, &recording, directory)?;
     }
+
     let version = candidate.version();
     if files.contains_key(&version) {
         return Ok(());
@@ -58,17 +58,18 @@ pub fn check(candidate: &Candidate, directory: &Path) -> Result<(), Failure> {
         path(directory, version).display()
     ))
     .means(
-        "Without this file, no test notices a later change that breaks a cluster of this version.",
+        "Without this file, no test will notice a change that breaks a cluster running this \
+         version.",
     )
     .todo(format!(
-        "Run `{}`, and commit the file. If your binary nests the commands, put their prefix \
+        "Run `{}` and commit the file. If your binary nests the commands, put their prefix \
          before `record`.",
         record_command(directory)
     )))
 }
 
-/// Writes a file that records how the service's present version behaves. If that file exists and
-/// `force` is false, checks the current code against it instead. Returns the report for the user.
+/// Records the current version, or checks against its existing file unless `force` is set. Returns
+/// a message for the user.
 pub(crate) fn record(
     candidate: &Candidate,
     name: &str,
@@ -78,11 +79,16 @@ pub(crate) fn record(
 ) -> Result<String, Failure> {
     let version = candidate.version();
     let file = path(directory, version);
-    // A replay decides, not the bytes: other random requests are no change of the service.
+    // Replay instead of comparing bytes, because a changed request generator isn't a changed
+    // service.
     if file.exists() && !force {
         compare(candidate, name, &read(&file, version)?, directory)?;
-        return Ok(format!("kept {}: today's code matches it", file.display()));
+        return Ok(format!(
+            "kept {}: the current code matches it",
+            file.display()
+        ));
     }
+
     let recording = draw::draw(candidate, name, requests)?;
     let text = recording.to_string();
     fs::create_dir_all(directory)
@@ -96,8 +102,7 @@ pub(crate) fn record(
     ))
 }
 
-/// Replays `recording`, which was read from `directory`, on the current code. The error explains
-/// the first difference.
+/// Replays `recording`, explaining the first difference.
 fn compare(
     candidate: &Candidate,
     name: &str,
@@ -107,42 +112,43 @@ fn compare(
     let Err(finding) = replay::replay(candidate, name, recording) else {
         return Ok(());
     };
+
     let version = recording.descriptor.version();
     let file = path(directory, version);
     let record = record_command(directory);
-    let is_present = version == candidate.version();
+    let is_current = version == candidate.version();
     let remedy = match finding.remedy {
         Some(remedy) => remedy.to_owned(),
-        None if is_present => format!(
+        None if is_current => format!(
             "If the change is intended, raise `VERSION` to {}, keep the old behaviour while \
              `context.version()` is {version}, and run `{record}`.",
             version.saturating_add(1)
         ),
         None => format!("Keep the old behaviour while `context.version()` is {version}."),
     };
-    let way_out = if is_present {
+    let alternative = if is_current {
         format!(
-            "If no cluster or backup has version {version}, replace the file with `{record} \
+            "If no cluster or backup uses version {version}, replace the file with `{record} \
              --force`."
         )
     } else {
         format!(
-            "If no cluster or backup has version {version} any longer, delete {}.",
+            "If no cluster or backup uses version {version} any more, delete {}.",
             file.display()
         )
     };
+
     Err(Failure::new(format!(
-        "today's code does not match version {version} as recorded in {}",
+        "the current code does not match version {version} as recorded in {}",
         file.display()
     ))
     .means(finding.what)
-    .todo(format!("{remedy}\n{way_out}").trim_start()))
+    .todo(format!("{remedy}\n{alternative}").trim_start()))
 }
 
-/// Returns the shell command that saves a recording of the service's current version in
-/// `directory`. Tests later check newer code against that recording.
+/// Returns the shell command that records the current version in `directory`.
 fn record_command(directory: &Path) -> String {
-    // Cargo supplies the first word. Further ones lead to the commands in a host's parser.
+    // `cargo run` replaces the first word. Any others are the path within a host's parser.
     let mut command = "cargo run --".to_owned();
     for word in program_name().split(' ').skip(1).chain(["record"]) {
         command = format!("{command} {word}");
@@ -158,7 +164,7 @@ fn path(directory: &Path, version: u32) -> PathBuf {
     directory.join(format!("{version}.txt"))
 }
 
-/// Returns the files of `directory` that are named after a version. A missing directory has none.
+/// Lists the recordings by version. A missing directory counts as empty.
 fn list(directory: &Path) -> Result<BTreeMap<u32, PathBuf>, Failure> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
@@ -166,6 +172,7 @@ fn list(directory: &Path) -> Result<BTreeMap<u32, PathBuf>, Failure> {
     };
     let entries = entries
         .map_err(|error| Failure::new(format!("cannot read {}: {error}", directory.display())))?;
+
     let version = |entry: &fs::DirEntry| {
         entry
             .file_name()
@@ -180,11 +187,10 @@ fn list(directory: &Path) -> Result<BTreeMap<u32, PathBuf>, Failure> {
         .collect())
 }
 
-/// Reads the file of `version`.
 fn read(path: &Path, version: u32) -> Result<Recording, Failure> {
     let unreadable = |why: String| {
         Failure::new(format!("cannot read {}: {why}", path.display())).todo(
-            "Restore the file from version control. Only the program of that version can record \
+            "Restore the file from version control. Only a binary of that version can record \
              it again.",
         )
     };

@@ -1,4 +1,4 @@
-//! One recorded version, and the text of its file: [`Recording`].
+//! A recorded version and its file format.
 //!
 //! ```text
 //! format 1
@@ -13,12 +13,12 @@
 //! end
 //! ```
 //!
-//! A step has the index and the log time of its entry, and a call. The indented lines below it are
-//! its [`Fact`]s. A text behind `#` is only for people, and is never compared.
+//! Each step has a log index, a log time and a call, followed by its indented [`Fact`]s. Anything
+//! after `#` is a comment and is never compared.
 //!
-//! These files stay in the repositories of users for years. Any change of their meaning, also of
-//! [`Step::context`], [`fingerprint`] or the fields of a [`Descriptor`], needs a new [`FORMAT`] and
-//! a reader for the old one.
+//! These files live in users' repositories for years. Any change to their meaning, including to
+//! [`Step::context`], [`fingerprint`] or the fields of [`Descriptor`], needs a new [`FORMAT`] and a
+//! reader for the old one.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -31,20 +31,17 @@ use r2p2::Instant;
 use crate::output::{from_hex, to_hex};
 use crate::replica::{Call, Snapshot};
 
-/// Version of the file format.
 const FORMAT: &str = "1";
 
-/// The wall-clock time at which the clock of a recording starts: 1 January 2026.
+/// Every recording's clock starts on 1 January 2026.
 const FOUNDED: UnixTime = UnixTime::from_nanos(1_767_225_600 * NANOS);
 
-/// The lowest number of a client key in a recording.
+/// The lowest client key in a recording.
 const FIRST_KEY: u32 = 1000;
 
-/// Nanoseconds in a second.
 const NANOS: u64 = 1_000_000_000;
 
-/// Number of bytes of a snapshot's state in one line of the file. It is also the length of the
-/// longest reply that is written in full instead of as a hash.
+/// Snapshot bytes per line, and the largest reply that's written in full rather than hashed.
 const LINE_BYTES: usize = 40;
 
 const SESSION_ENDS: [(SessionEnd, &str); 3] = [
@@ -53,32 +50,30 @@ const SESSION_ENDS: [(SessionEnd, &str); 3] = [
     (SessionEnd::Evicted, "evict"),
 ];
 
-/// The contents of the file for one version of a service: its description, and a history of calls
-/// with their results.
+/// One version of a service, with a history of calls and their results.
 #[derive(Clone, Debug)]
 pub(super) struct Recording {
     pub(super) descriptor: Descriptor,
-    /// The recorded calls of the service from its initial state on, in sections that each end with
-    /// a snapshot. There is at least one section.
+    /// The history from the initial state. Never empty.
     pub(super) parts: Vec<Part>,
 }
 
-/// A section of a recorded history: consecutive calls of the service, and the snapshot after them.
+/// Consecutive calls and the snapshot that follows them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Part {
     pub(super) steps: Vec<Step>,
     pub(super) snapshot: Snapshot,
-    /// The snapshot's state in human-readable form.
+    /// The state in human-readable form.
     pub(super) text: String,
 }
 
-/// One call of the service, with its results.
+/// One call and its results.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Step {
-    /// Number of the call, from which its index, token and seed derive.
+    /// Also determines the call's token and seed.
     pub(super) index: u64,
     pub(super) now: Instant,
-    /// The client that sent the request. `None` for a timer or a session callback.
+    /// `None` for timers and session callbacks.
     pub(super) client: Option<ClientId>,
     pub(super) call: Call,
     /// The request in human-readable form.
@@ -86,23 +81,20 @@ pub(super) struct Step {
     pub(super) facts: Vec<Fact>,
 }
 
-/// One recorded result of a call to the service: its reply, a message to a client, a change of a
-/// timer, or a panic.
+/// One result of a call: a reply, an event, a timer change or a panic.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Fact {
-    /// The exact text of this result of a service call, such as `reply 0003`. A replay of the
-    /// recording is compared with it.
+    /// What a replay compares, such as `reply 0003`.
     pub(super) exact: String,
-    /// The result in human-readable form, such as `Left(3)`. It may be empty, and is not compared.
+    /// An optional human-readable form, such as `Left(3)`.
     pub(super) text: String,
 }
 
 impl Step {
-    /// Returns the context that the service gets for this call while `version` is its active
-    /// version.
+    /// Returns the call's context under the active `version`.
     ///
-    /// The clients share four keys, and those with an odd id are operators. So a history covers
-    /// both sides of a service's access control.
+    /// Clients share four keys, and those with odd ids are operators, so that a history covers both
+    /// sides of the service's access control.
     pub(super) fn context(&self, version: u32) -> QueryContext {
         let at = context_at(self.index, self.now, version);
         let Some(client) = self.client else { return at };
@@ -117,7 +109,7 @@ impl Step {
         }
     }
 
-    /// Returns a description of the step for error messages, such as "step 3, timer 7".
+    /// Describes the step for error messages, such as "step 3, timer 7".
     pub(super) fn title(&self) -> String {
         let call = match &self.call {
             Call::Write(_) => format!("the write {}", self.text),
@@ -129,8 +121,7 @@ impl Step {
         format!("step {}, {call}", self.index)
     }
 
-    /// Parses the first line of a recorded step, which is one call of the service. `words` are its
-    /// log index, time, kind, client id or timer id, and request if it has one.
+    /// Parses a step's first line: index, time, kind, client or timer id, and any request.
     fn parse(words: &[&str], text: &str) -> Option<Self> {
         let [index, now, kind, number, request @ ..] = words else {
             return None;
@@ -147,6 +138,7 @@ impl Step {
             }
             _ => return None,
         };
+
         let index = index.parse().ok()?;
         let now = parse_time(now)?;
         Some(Self {
@@ -188,19 +180,21 @@ impl fmt::Display for Step {
                 format!("{word} {}", client.0)
             }
         };
+
         line(
             f,
             &format!("{} {} {call}", self.index, time(self.now)),
             &self.text,
         )?;
-        self.facts
-            .iter()
-            .try_for_each(|fact| line(f, &format!("  {}", fact.exact), &fact.text))
+        for fact in &self.facts {
+            line(f, &format!("  {}", fact.exact), &fact.text)?;
+        }
+        Ok(())
     }
 }
 
 impl Recording {
-    /// Returns the context of an upgrade to `version` at the end of the history.
+    /// Returns the context for an upgrade to `version` at the end of the history.
     pub(super) fn upgrade_context(&self, version: u32) -> QueryContext {
         match self.parts.iter().flat_map(|part| &part.steps).next_back() {
             Some(last) => context_at(last.index.saturating_add(1), last.now, version),
@@ -208,8 +202,7 @@ impl Recording {
         }
     }
 
-    /// Returns a text that counts the recorded requests (by enum variant, if they have one), timers
-    /// and sessions. It also names the request variants that were never recorded.
+    /// Counts the recorded calls by kind, and warns about request variants that never occur.
     pub(super) fn summary(&self) -> String {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for step in self.parts.iter().flat_map(|part| &part.steps) {
@@ -228,22 +221,23 @@ impl Recording {
             };
             *counts.entry(name).or_default() += 1;
         }
+
         let variants = self.descriptor.request_variants().iter();
-        let lacking =
+        let missing =
             variants.filter(|variant| !variant.names.iter().any(|name| counts.contains_key(name)));
-        let lacking: Vec<&str> = lacking.map(|variant| variant.names.first()).collect();
+        let missing: Vec<&str> = missing.map(|variant| variant.names.first()).collect();
         let counts: Vec<String> = counts
             .iter()
             .map(|(name, count)| format!("{count} {name}"))
             .collect();
         let summary = format!("the history has {}", counts.join(", "));
-        if lacking.is_empty() {
+        if missing.is_empty() {
             return summary;
         }
         format!(
-            "{summary}\nwarning: it has no {}, so no test notices a change there; draw such \
-             requests with `App::requests`, and record again with --force",
-            lacking.join(", ")
+            "{summary}\nwarning: it has no {}, so no test will notice a change there; generate \
+             such requests with `App::requests`, and record again with --force",
+            missing.join(", ")
         )
     }
 }
@@ -260,33 +254,27 @@ impl fmt::Display for Recording {
             "# Keep this file while a cluster or a backup has this version."
         )?;
         writeln!(f, "format {FORMAT}\n")?;
-        self.descriptor
-            .to_string()
-            .lines()
-            .try_for_each(|text| writeln!(f, "{}", format!("# {text}").trim_end()))?;
-        // In JSON the names are text, so `hovercraft new` can replace them.
-        writeln!(
-            f,
-            "descriptor {}",
-            serde_json::to_string(&self.descriptor).map_err(|_| fmt::Error)?
-        )?;
-        for Part {
-            steps,
-            snapshot,
-            text,
-        } in &self.parts
-        {
+
+        for text in self.descriptor.to_string().lines() {
+            writeln!(f, "{}", format!("# {text}").trim_end())?;
+        }
+        // JSON keeps the names as text, so that `hovercraft new` can replace them.
+        let descriptor = serde_json::to_string(&self.descriptor).map_err(|_| fmt::Error)?;
+        writeln!(f, "descriptor {descriptor}")?;
+
+        for part in &self.parts {
             writeln!(f)?;
-            steps.iter().try_for_each(|step| write!(f, "{step}"))?;
-            line(f, "\nsnapshot", text)?;
-            snapshot
-                .state
-                .chunks(LINE_BYTES)
-                .try_for_each(|chunk| writeln!(f, "  state {}", to_hex(chunk)))?;
-            snapshot
-                .timers
-                .iter()
-                .try_for_each(|(at, id)| writeln!(f, "  pending {id} {}", time(at)))?;
+            for step in &part.steps {
+                write!(f, "{step}")?;
+            }
+
+            line(f, "\nsnapshot", &part.text)?;
+            for chunk in part.snapshot.state.chunks(LINE_BYTES) {
+                writeln!(f, "  state {}", to_hex(chunk))?;
+            }
+            for (at, id) in part.snapshot.timers.iter() {
+                writeln!(f, "  pending {id} {}", time(at))?;
+            }
         }
         writeln!(f, "\nend")
     }
@@ -299,32 +287,35 @@ impl FromStr for Recording {
         let is_content =
             |(_, line): &(usize, &str)| !line.trim().is_empty() && !line.starts_with('#');
         let mut lines = (1..).zip(text.lines()).filter(is_content);
-        match lines
+
+        let format = lines
             .next()
-            .and_then(|(_, line)| line.strip_prefix("format "))
-        {
+            .and_then(|(_, line)| line.strip_prefix("format "));
+        match format {
             Some(FORMAT) => {}
             Some(other) => {
                 return Err(format!(
-                    "it has format {other}, and this HovercRaft reads format {FORMAT}"
+                    "it has format {other}, but this version of HovercRaft reads format {FORMAT}"
                 ));
             }
             None => return Err("it does not begin with its format".to_owned()),
         }
+
         let json = lines
             .next()
             .and_then(|(_, line)| line.strip_prefix("descriptor "));
         let descriptor = json
             .and_then(|json| serde_json::from_str(json).ok())
             .ok_or("its descriptor is malformed")?;
+
         let mut reader = Reader::default();
         for (number, line) in lines {
             reader
-                .take(line)
+                .read_line(line)
                 .ok_or_else(|| format!("line {number} is malformed"))?;
         }
         if !reader.has_ended {
-            return Err("its end is missing".to_owned());
+            return Err("it is truncated".to_owned());
         }
         Ok(Self {
             descriptor,
@@ -333,25 +324,25 @@ impl FromStr for Recording {
     }
 }
 
-/// Parser state for a file of recorded calls to a service: the calls and snapshots in the lines
-/// read so far.
+/// Parser state for the body of a recording.
 #[derive(Default)]
 struct Reader {
     parts: Vec<Part>,
-    /// The recorded calls of the service, with their results, that were read from the file since
-    /// its last snapshot.
+    /// Steps since the last snapshot.
     steps: Vec<Step>,
     has_ended: bool,
 }
 
 impl Reader {
-    /// Parses the next line of the file in which a service version's calls and results are
-    /// recorded. Returns `None` if the line is malformed or in the wrong place.
-    fn take(&mut self, line: &str) -> Option<()> {
+    /// Returns `None` if the line is malformed or out of place.
+    fn read_line(&mut self, line: &str) -> Option<()> {
+        if self.has_ended {
+            return None;
+        }
+
         let (exact, text) = line.split_once(" # ").unwrap_or((line, ""));
         let words: Vec<&str> = exact.split_whitespace().collect();
         match words[..] {
-            _ if self.has_ended => return None,
             ["snapshot"] => {
                 let steps = std::mem::take(&mut self.steps);
                 self.parts.push(Part {
@@ -360,19 +351,17 @@ impl Reader {
                     text: text.to_owned(),
                 });
             }
-            ["state", chunk] => self
-                .parts
-                .last_mut()?
-                .snapshot
-                .state
-                .extend(parse_bytes(chunk)?),
-            ["pending", id, at] => self
-                .parts
-                .last_mut()?
-                .snapshot
-                .timers
-                .set(id.parse().ok()?, parse_time(at)?)
-                .ok()?,
+            ["state", chunk] => {
+                let snapshot = &mut self.parts.last_mut()?.snapshot;
+                snapshot.state.extend(parse_bytes(chunk)?);
+            }
+            ["pending", id, at] => {
+                let snapshot = &mut self.parts.last_mut()?.snapshot;
+                snapshot
+                    .timers
+                    .set(id.parse().ok()?, parse_time(at)?)
+                    .ok()?;
+            }
             ["end"] if self.steps.is_empty() && !self.parts.is_empty() => self.has_ended = true,
             _ if line.starts_with(' ') => {
                 self.steps.last_mut()?.facts.push(Fact {
@@ -386,8 +375,7 @@ impl Reader {
     }
 }
 
-/// Writes `exact` as one line of the file, followed by the human-readable `text` as a `#` comment
-/// unless it is empty.
+/// Writes a line, with any `text` as a trailing comment.
 fn line(f: &mut fmt::Formatter<'_>, exact: &str, text: &str) -> fmt::Result {
     if text.is_empty() {
         writeln!(f, "{exact}")
@@ -396,8 +384,7 @@ fn line(f: &mut fmt::Formatter<'_>, exact: &str, text: &str) -> fmt::Result {
     }
 }
 
-/// Identifies a reply or a message in one word: a short one by its bytes, a long one by its length
-/// and its hash.
+/// Identifies a reply or event in one word: its bytes if it's small, or its length and hash.
 pub(super) fn fingerprint(value: &[u8]) -> String {
     if value.len() <= LINE_BYTES {
         bytes(value)
@@ -406,8 +393,7 @@ pub(super) fn fingerprint(value: &[u8]) -> String {
     }
 }
 
-/// Hashes `bytes` with FNV-1a. Recorded files depend on the result, so it must never change. The
-/// hashes of the protocol may change with its version, and so are not used.
+/// FNV-1a. Recordings depend on this never changing, which rules out the protocol's own hashes.
 fn hash(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
@@ -430,8 +416,7 @@ fn parse_bytes(word: &str) -> Option<Vec<u8>> {
     }
 }
 
-/// Formats `at`, the time of a log entry or of a timer, as seconds without rounding, such as
-/// `1.5s`.
+/// Formats a time as exact seconds, such as `1.5s`.
 pub(super) fn time(at: Instant) -> String {
     let text = format!("{}.{:09}", at.as_nanos() / NANOS, at.as_nanos() % NANOS);
     format!("{}s", text.trim_end_matches('0').trim_end_matches('.'))
@@ -440,9 +425,9 @@ pub(super) fn time(at: Instant) -> String {
 fn parse_time(word: &str) -> Option<Instant> {
     let number = word.strip_suffix('s')?;
     let (seconds, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let nanos = format!("{seconds}{fraction:0<9}")
-        .parse()
-        .ok()
-        .filter(|_| fraction.len() <= 9)?;
+    if fraction.len() > 9 {
+        return None;
+    }
+    let nanos = format!("{seconds}{fraction:0<9}").parse().ok()?;
     Some(Instant::from_nanos(nanos))
 }

@@ -1,4 +1,4 @@
-//! Compares today's code with a recorded version: [`replay`].
+//! Compares the current code with a recorded version.
 
 use hovercraft_core::service::Descriptor;
 
@@ -6,52 +6,45 @@ use super::recording::{Fact, Recording, Step};
 use super::trial::{COPIES, Candidate, Trial, catch, has_same_bytes, write};
 use crate::replica::{Call, Replica, Snapshot};
 
-const RESTART_REMEDY: &str = "A node that restarts must give the same results as one that does \
-                              not. So no result may depend on a field that the snapshots of this \
-                              version lack, such as a new one. Use a new field only when \
-                              `context.version()` has reached the version that added it.";
+const RESTART_REMEDY: &str = "A node must give the same results whether or not it restarts, so no \
+                              result may depend on a field that is missing from this version's \
+                              snapshots. Use a new field only once `context.version()` has reached \
+                              the version that added it.";
 
-const UPGRADE_REMEDY: &str = "Correct the migration, or the defaults of the new fields. They must \
+const UPGRADE_REMEDY: &str = "Fix the migration, or the defaults of the new fields. They must \
                               accept every state of the old version, and depend on nothing else.";
 
-/// The first difference found between the service's current code and the recorded behaviour of a
-/// version of that service.
+/// The first difference between the current code and a recording.
 #[derive(Debug)]
 pub(super) struct Finding {
     pub(super) what: String,
-    /// Advice for the author of the service on how to fix this difference. `None` for a plain
-    /// change of the service's behaviour, for which the caller prints general advice. Empty if the
-    /// field `what` already contains the advice.
+    /// `None` for a plain change in behaviour, where the caller gives general advice. Empty if
+    /// `what` already includes the advice.
     pub(super) remedy: Option<&'static str>,
 }
 
-/// Selects whether and how a simulated node restarts while it replays a recorded history.
+/// How a simulated node restarts while replaying a history.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Course {
-    /// The simulated node executes all recorded calls of the service without a restart.
+    /// Never restarts.
     Whole,
-    /// The node starts from the snapshot recorded after this part of the history, counted from 0,
-    /// and executes only the later parts.
+    /// Starts from the recorded snapshot of the part with this index.
     After(usize),
-    /// The node restarts from a snapshot of its own before every step.
+    /// Restarts from its own snapshot before every step.
     Restarting,
 }
 
 impl Course {
-    /// Returns all ways to replay `recording`, with and without restarts, beginning with
-    /// [`Whole`](Self::Whole).
+    /// Returns every way to replay `recording`, starting with [`Whole`](Self::Whole).
     pub(super) fn all(recording: &Recording) -> Vec<Self> {
-        let restored = (0..recording.parts.len()).map(Self::After);
-        [Self::Whole]
-            .into_iter()
-            .chain(restored)
-            .chain([Self::Restarting])
-            .collect()
+        let mut all = vec![Self::Whole];
+        all.extend((0..recording.parts.len()).map(Self::After));
+        all.push(Self::Restarting);
+        all
     }
 
-    /// Replays `recording`, and calls `execute` for each replayed call of the service. Returns the
-    /// final replica, and the snapshots that the simulated node has written at the end of each
-    /// section. With `After`, the first snapshot is that of the restored state.
+    /// Calls `execute` for each step, and returns the final replica and the snapshot written after
+    /// each part. With `After`, the first snapshot is of the restored state.
     pub(super) fn run(
         self,
         trial: &Trial<'_>,
@@ -61,7 +54,7 @@ impl Course {
         let restore = |snapshot: &Snapshot| {
             trial
                 .restore(snapshot)
-                .map_err(|why| format!("Today's code cannot restore the snapshot: {why}"))
+                .map_err(|why| format!("The current code cannot restore the snapshot: {why}"))
         };
         let (mut replica, first) = match self {
             Self::After(part) => (restore(&recording.parts[part].snapshot)?, part + 1),
@@ -72,6 +65,7 @@ impl Course {
         } else {
             Vec::new()
         };
+
         for part in &recording.parts[first..] {
             for step in &part.steps {
                 if matches!(self, Self::Restarting) {
@@ -97,9 +91,7 @@ impl Course {
     }
 }
 
-/// Checks that the current code (`candidate`) can take over from the version of the service that
-/// produced `recording`, and can then upgrade to its own version. `name` is the current name of the
-/// service.
+/// Checks that `candidate` can take over from the recorded version, and then upgrade to its own.
 pub(super) fn replay(
     candidate: &Candidate,
     name: &str,
@@ -114,6 +106,7 @@ pub(super) fn replay(
     versions
         .check(recorded)
         .map_err(|incompatibility| explained(incompatibility.to_string()))?;
+
     let own = versions.own();
     let comparison = Comparison {
         candidate,
@@ -122,64 +115,58 @@ pub(super) fn replay(
         old: Trial::new(candidate, own, recorded),
         new: Trial::new(candidate, own, own),
     };
+
     let mut replicas = Vec::new();
     for course in Course::all(recording) {
-        replicas.push(
-            comparison
-                .history(course)
-                .map_err(|what| course.finding(what))?,
-        );
+        let replica = comparison
+            .history(course)
+            .map_err(|what| course.finding(what))?;
+        replicas.push(replica);
     }
+
     if recorded.version() == own.version() {
         return Ok(());
     }
     comparison.upgrade(replicas).map_err(|why| Finding {
         what: format!(
-            "The change to version {} fails at the end of the history: {why}",
+            "The upgrade to version {} fails at the end of the history: {why}",
             own.version()
         ),
         remedy: Some(UPGRADE_REMEDY),
     })
 }
 
-/// Whether two calls had the same results.
 pub(super) fn is_same(one: &[Fact], other: &[Fact]) -> bool {
     one.iter()
         .map(|fact| &fact.exact)
         .eq(other.iter().map(|fact| &fact.exact))
 }
 
-/// The state for comparing the service's current code with one recorded version.
 struct Comparison<'a> {
     candidate: &'a Candidate,
     own: &'a Descriptor,
     recording: &'a Recording,
-    /// Runs today's code as in a cluster that still uses the older, recorded version of the
-    /// service. The field `new` runs the same code as in a cluster that uses today's version.
+    /// The current code with the recorded version active.
     old: Trial<'a>,
+    /// The current code with its own version active.
     new: Trial<'a>,
 }
 
 impl Comparison<'_> {
-    /// Runs the current code on the calls that were recorded for a version of the service. Compares
-    /// the results with the recorded ones, and the snapshots too unless the service is a raw
-    /// `StateMachine`. Returns the replica as it is after the last call.
+    /// Replays the history, comparing results and snapshots, and returns the final replica.
     fn history(&self, course: Course) -> Result<Replica, String> {
         let (replica, written) = course.run(&self.old, self.recording, &mut |replica, step| {
             self.step(replica, step)
         })?;
-        // A `StateMachine` decides itself which snapshots its older programs can read.
+        // A `StateMachine` is responsible for its own snapshot compatibility.
         if !self.own.is_typed() {
             return Ok(replica);
         }
-        let parts = self
-            .recording
-            .parts
-            .iter()
-            .enumerate()
-            .skip(self.recording.parts.len() - written.len());
+
+        let skipped = self.recording.parts.len() - written.len();
+        let parts = self.recording.parts.iter().enumerate().skip(skipped);
         for ((number, part), written) in parts.zip(&written) {
-            // The order of a hash table with a fixed seed depends on when the table was restored.
+            // Even with a fixed seed, a hash table's order depends on when it was restored.
             let is_same = match course {
                 Course::Whole => self.old.is_same_state(&part.snapshot, written),
                 Course::After(_) | Course::Restarting => has_same_bytes(&part.snapshot, written),
@@ -187,11 +174,11 @@ impl Comparison<'_> {
             if !is_same {
                 let difference = self.difference(&part.snapshot, written).unwrap_or_else(|| {
                     let recorded = part.snapshot.state.len();
-                    let today = written.state.len();
-                    format!(".\n  recorded: {recorded} bytes\n  today:    {today} bytes")
+                    let current = written.state.len();
+                    format!(".\n  recorded: {recorded} bytes\n  current:  {current} bytes")
                 });
                 return Err(format!(
-                    "The results are the same, but snapshot {} has another state{difference}",
+                    "The results are the same, but snapshot {} has a different state{difference}",
                     number + 1
                 ));
             }
@@ -199,73 +186,72 @@ impl Comparison<'_> {
         Ok(replica)
     }
 
-    /// Executes a step, and compares it with the recording: whether it is a read or a write, and
-    /// its results.
+    /// Executes a step, comparing its class and results with the recording.
     fn step(&self, replica: &mut Replica, step: &Step) -> Result<(), String> {
         if let Call::Read(request) | Call::Write(request) = &step.call {
-            let today = catch(|| replica.classify(self.recording.descriptor.version(), request))
+            let current = catch(|| replica.classify(self.recording.descriptor.version(), request))
                 .map_err(|panic| format!("At {}, {panic}", step.title()))?;
-            if today != step.call {
-                // A request that can no longer be decoded counts as a write, and its reply says so.
-                let class = if matches!(today, Call::Read(_)) {
+            if current != step.call {
+                // A request that no longer decodes is classified as a write, and its reply says
+                // why.
+                let class = if matches!(current, Call::Read(_)) {
                     "read"
                 } else {
                     "write"
                 };
-                let facts = self.old.execute(
-                    replica,
-                    &Step {
-                        call: today,
-                        ..step.clone()
-                    },
-                );
+                let reclassified = Step {
+                    call: current,
+                    ..step.clone()
+                };
+                let facts = self.old.execute(replica, &reclassified);
                 return Err(format!(
-                    "At {}:\n  today it is a {class}: {}",
+                    "At {}:\n  it is now a {class}: {}",
                     step.title(),
                     show(facts.first(), false)
                 ));
             }
         }
-        let today = self.old.execute(replica, step);
-        if is_same(&step.facts, &today) {
+
+        let current = self.old.execute(replica, step);
+        if is_same(&step.facts, &current) {
             return Ok(());
         }
+
         let same = step
             .facts
             .iter()
-            .zip(&today)
-            .take_while(|(recorded, today)| recorded.exact == today.exact)
+            .zip(&current)
+            .take_while(|(recorded, current)| recorded.exact == current.exact)
             .count();
         let recorded = step.facts.get(same);
-        let today = today.get(same);
-        // Texts are cut, so those of long values can be equal.
-        let is_ambiguous = recorded.map(|fact| &fact.text) == today.map(|fact| &fact.text);
+        let current = current.get(same);
+
+        // Texts are truncated, so those of large values may be equal.
+        let is_ambiguous = recorded.map(|fact| &fact.text) == current.map(|fact| &fact.text);
         let recorded = show(recorded, is_ambiguous);
-        let today = show(today, is_ambiguous);
+        let current = show(current, is_ambiguous);
         Err(format!(
-            "At {}:\n  recorded: {recorded}\n  today:    {today}",
+            "At {}:\n  recorded: {recorded}\n  current:  {current}",
             step.title()
         ))
     }
 
-    /// Describes the first difference between two states of an earlier service version: the state
-    /// that was `recorded`, and the state that the current code produces `today`. Both are first
-    /// upgraded to the current version, because only the current code's types can display a state.
-    fn difference(&self, recorded: &Snapshot, today: &Snapshot) -> Option<String> {
+    /// Describes the first difference between two states. Both are upgraded first, because only the
+    /// current types can display a state.
+    fn difference(&self, recorded: &Snapshot, current: &Snapshot) -> Option<String> {
         let value = |snapshot| {
             self.candidate
                 .state_value(&self.upgraded(self.old.restore(snapshot).ok()?).ok()?)
         };
-        let difference = value(recorded)?.difference(&value(today)?)?;
-        let [recorded, today] = difference.found;
+        let difference = value(recorded)?.difference(&value(current)?)?;
+        let [recorded, current] = difference.found;
         Some(format!(
-            " at `state{}`:\n  recorded: {recorded}\n  today:    {today}",
+            " at `state{}`:\n  recorded: {recorded}\n  current:  {current}",
             difference.path
         ))
     }
 
-    /// Upgrades `replica` from the recorded version of the service to the version under test, if
-    /// they differ. Returns a snapshot of the resulting state.
+    /// Upgrades `replica` if the versions differ, and returns its snapshot.
     fn upgraded(&self, mut replica: Replica) -> Result<Snapshot, String> {
         if self.recording.descriptor.version() != self.own.version() {
             let context = self.recording.upgrade_context(self.own.version());
@@ -274,52 +260,40 @@ impl Comparison<'_> {
         write(&replica)
     }
 
-    /// Checks that all replicas at the end of the history upgrade to the same state, and that a
-    /// node can restart from that state.
+    /// Checks that all replicas upgrade to the same state, and that a node can restart from it.
     fn upgrade(&self, replicas: Vec<Replica>) -> Result<(), String> {
-        let last = &self
-            .recording
-            .parts
-            .last()
-            .expect("a recording has a part")
-            .snapshot;
+        let last = self.recording.parts.last().expect("a recording has a part");
+        let last = &last.snapshot;
         let first = self.upgraded(self.old.restore(last)?)?;
         self.new
             .restore(&first)
             .map_err(|why| format!("the snapshot of the new state cannot be restored: {why}"))?;
-        for replica in replicas
-            .into_iter()
-            .map(Ok)
-            .chain((0..COPIES).map(|_| self.old.restore(last)))
-        {
+
+        let restored = (0..COPIES).map(|_| self.old.restore(last));
+        for replica in replicas.into_iter().map(Ok).chain(restored) {
             let other = self.upgraded(replica?)?;
-            if !self.new.is_same_state(&first, &other) {
-                let values = self
-                    .candidate
-                    .state_value(&first)
-                    .zip(self.candidate.state_value(&other));
-                let place =
-                    values
-                        .and_then(|(one, other)| one.difference(&other))
-                        .map(|difference| {
-                            format!(
-                                " at `state{}`: {}",
-                                difference.path,
-                                difference.found.join(" and ")
-                            )
-                        });
-                return Err(format!(
-                    "two nodes get different states{}",
-                    place.unwrap_or_default()
-                ));
+            if self.new.is_same_state(&first, &other) {
+                continue;
             }
+
+            let mut error = "two nodes get different states".to_owned();
+            let values = self
+                .candidate
+                .state_value(&first)
+                .zip(self.candidate.state_value(&other));
+            if let Some((one, other)) = values
+                && let Some(difference) = one.difference(&other)
+            {
+                let found = difference.found.join(" and ");
+                error += &format!(" at `state{}`: {found}", difference.path);
+            }
+            return Err(error);
         }
         Ok(())
     }
 }
 
-/// Formats one observed result of a service call, such as a reply or a timer, for an error message.
-/// With `with_bytes`, the exact recorded form of a reply or message is shown too.
+/// Formats a fact for an error message. `with_bytes` adds the exact form of a reply or event.
 fn show(fact: Option<&Fact>, with_bytes: bool) -> String {
     let Some(Fact { exact, text }) = fact else {
         return "nothing more".to_owned();

@@ -17,7 +17,7 @@ enum Request {
     Count,
 }
 
-/// The ways in which [`Leases`] can differ from its first program.
+/// The ways in which [`Leases`] can differ from its first build.
 const NOTHING: u8 = 0;
 const REPLY: u8 = 1;
 const MESSAGE: u8 = 2;
@@ -25,13 +25,13 @@ const TIMER: u8 = 3;
 const CLASS: u8 = 4;
 const STATE: u8 = 5;
 const PANIC: u8 = 6;
-/// Another reply, but only from version 2 on.
+/// A different reply, but only from version 2.
 const GUARDED: u8 = 7;
-/// Another reply, but only to some callers.
+/// A different reply, but only for some callers.
 const FOR_OPERATORS: u8 = 8;
 const FOR_OTHER_KEYS: u8 = 9;
 
-/// Leases that expire, and tell their holders.
+/// Leases that notify their holders on expiry.
 #[derive(Default, Serialize, Deserialize)]
 struct Leases<const VERSION: u32, const CHANGE: u8> {
     holders: BTreeMap<u8, ClientId>,
@@ -234,25 +234,25 @@ fn each_change_of_behaviour_is_found_and_named() {
         "1.txt",
         "the write Lease(",
         "recorded: reply 1\n",
-        "today:    reply 2\n",
+        "current:  reply 2\n",
         "raise `VERSION` to 2",
     ];
     assert_fails(directory.check::<_, Leases<1, REPLY>>(), &reply);
     assert_fails(
         directory.check::<_, Leases<1, MESSAGE>>(),
-        &[", timer ", "today:    message to client "],
+        &[", timer ", "current:  message to client "],
     );
     assert_fails(
         directory.check::<_, Leases<1, TIMER>>(),
-        &["today:    sets timer "],
+        &["current:  sets timer "],
     );
     assert_fails(
         directory.check::<_, Leases<1, CLASS>>(),
-        &["the read Count", "today it is a write"],
+        &["the read Count", "it is now a write"],
     );
     assert_fails(
         directory.check::<_, Leases<1, STATE>>(),
-        &["snapshot 1 has another state at `state.ended`"],
+        &["snapshot 1 has a different state at `state.ended`"],
     );
     assert_fails(
         directory.check::<_, Leases<1, PANIC>>(),
@@ -318,7 +318,7 @@ fn a_damaged_file_is_an_error() {
     let text = directory.text();
     let cases = [
         (text.replace("format 1", "format 2"), "it has format 2"),
-        (text.replace("\nend\n", ""), "its end is missing"),
+        (text.replace("\nend\n", ""), "it is truncated"),
         (text.replacen("s open", "s opens", 1), "is malformed"),
         (
             text.replacen("\ndescriptor ", "\n# ", 1),
@@ -371,6 +371,7 @@ fn no_reply_may_depend_on_a_new_field() {
         |seen, number, _| seen.add(number),
         |seen| seen.numbers.len() as u32
     );
+
     let directory = Directory::with::<_, Seen>();
     assert_eq!(directory.add::<_, Cached<false>>(), Ok(()));
     assert_fails(
@@ -415,15 +416,16 @@ fn a_migration_must_be_deterministic_and_is_needed_until_the_file_is_deleted() {
         Migration::new(Seen::default, |_: Seen| panic!("too many"))
     );
     service!(Texts<3>, 2, |_, _, _| 0, |_| 0);
+
     let directory = Directory::with::<_, Seen>();
     assert_eq!(directory.add::<_, Texts<0>>(), Ok(()));
     assert_fails(
         directory.check::<_, Texts<1>>(),
-        &["The change to version 2", "two nodes get different states"],
+        &["The upgrade to version 2", "two nodes get different states"],
     );
     assert_fails(
         directory.check::<_, Texts<2>>(),
-        &["The change to version 2", "too many"],
+        &["The upgrade to version 2", "too many"],
     );
     assert_fails(directory.check::<_, Texts<3>>(), &["migration", "delete "]);
     fs::remove_file(path(&directory.0, 1)).unwrap();
@@ -462,6 +464,7 @@ fn the_order_of_a_hash_table_matters_only_in_the_results_of_writes() {
         |hashed, number, _| hashed.add(number),
         Hashed::any
     );
+
     assert_eq!(Directory::new().add::<_, Hashed<true>>(), Ok(()));
     assert_fails(
         Directory::new().record::<_, Hashed<false>>(false),
@@ -492,7 +495,7 @@ fn the_order_of_a_list_is_part_of_the_state() {
     );
     assert_fails(
         Directory::with::<_, Seen>().check::<_, Sorted>(),
-        &["another state at `state.numbers`"],
+        &["a different state at `state.numbers`"],
     );
 }
 
@@ -535,6 +538,7 @@ fn a_state_machine_may_write_other_snapshots_but_must_read_the_old_ones() {
             Ok(())
         }
     }
+
     let directory = Directory::with::<_, Count<4, 4>>();
     assert!(directory.text().contains(" # \"too short\"\n"));
     assert_eq!(directory.check::<_, Count<8, 4>>(), Ok(()));

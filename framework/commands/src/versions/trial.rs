@@ -1,5 +1,4 @@
-//! The current code of a service ([`Candidate`]), and its execution with a given version as the
-//! active one ([`Trial`]).
+//! Runs a service's current code under a given active version.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -14,18 +13,17 @@ use super::recording::{Fact, Step, fingerprint, time};
 use crate::output::to_hex;
 use crate::replica::{Call, Replica, Snapshot};
 
-/// Number of copies of the service that must agree before a result counts as independent of
-/// `HashMap` iteration order. Two map entries have the same order in all copies with a probability
-/// of 2^-31.
+/// Copies that must agree before a result counts as independent of `HashMap` order. Two entries
+/// have the same order in all of them with probability 2^-31.
 pub(super) const COPIES: usize = 32;
 
-/// Maximum length of a recorded reply, in bytes. No cluster allows longer replies.
+/// No cluster allows larger replies.
 const REPLY_MAX: usize = 16 << 20;
 
-/// The text that is recorded as the result of a call that has panicked.
+/// Recorded as the result of a call that panicked.
 const PANIC: &str = "panic";
 
-/// The current code of a service, type-erased, which is checked against recorded versions.
+/// A service's current code, type-erased, to check against recorded versions.
 pub struct Candidate {
     new: Box<dyn Fn() -> Box<dyn Machine> + Send + Sync>,
     version: u32,
@@ -37,7 +35,7 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    /// Erases the type of a service. `new` creates its initial state.
+    /// Erases a service's type. `new` creates its initial state.
     pub fn new<K: 'static, S: Subject<K> + 'static>(new: Arc<dyn Fn() -> S + Send + Sync>) -> Self {
         Self {
             new: Box::new(move || new().into_state_machine().into()),
@@ -50,86 +48,73 @@ impl Candidate {
         }
     }
 
-    /// The `VERSION` of the service.
     pub(super) fn version(&self) -> u32 {
         self.version
     }
 
-    /// Returns the service versions that the code under test can execute, for a service called
-    /// `name`.
+    /// Returns the versions that this code can execute.
     pub(super) fn versions(&self, name: &str) -> Result<Versions, String> {
         (self.new)().versions(name)
     }
 
-    /// Draws a random value of the request type.
+    /// Generates a random value of the request type.
     pub(super) fn draw(&self, rng: &mut SmallRng) -> Result<Bytes, String> {
         (self.draw)(rng)
     }
 
-    /// Formats an encoded request as text, using the types of the service's current code.
     pub(super) fn request_text(&self, request: &[u8]) -> String {
         (self.request_text)(request)
     }
 
-    /// Decodes the state in a snapshot of the current version into a generic value. `None` for a
-    /// `StateMachine`, whose state is raw bytes.
+    /// Decodes a snapshot of the current version. `None` for a `StateMachine`, whose state is
+    /// opaque.
     pub(super) fn state_value(&self, snapshot: &Snapshot) -> Option<Value> {
         (self.state_value)(&snapshot.state)
     }
 }
 
-/// Runs a service's current code for a test, with a given version of the service set as the
-/// cluster's active version. If the service panics, the panic is returned as an ordinary result.
+/// Runs the current code under a given active version, turning panics into results.
 pub(super) struct Trial<'a> {
     candidate: &'a Candidate,
-    in_force: &'a Descriptor,
-    /// Whether the current code's types can decode the replies and messages of the service version
-    /// under test. If not, these are displayed as hex, because decoding them after a migration
-    /// might show wrong values.
+    active: &'a Descriptor,
+    /// Whether the current types can decode the active version's replies and events. If not,
+    /// they're shown as hex, since decoding them across a migration could be misleading.
     knows_values: bool,
 }
 
 impl<'a> Trial<'a> {
-    /// Creates a trial in which the current code of a service runs as the service version
-    /// `in_force`. `own` describes the current code, which must be able to execute that version.
-    pub(super) fn new(
-        candidate: &'a Candidate,
-        own: &Descriptor,
-        in_force: &'a Descriptor,
-    ) -> Self {
+    /// `own` describes the current code, which must be able to execute `active`.
+    pub(super) fn new(candidate: &'a Candidate, own: &Descriptor, active: &'a Descriptor) -> Self {
         Self {
             candidate,
-            in_force,
-            knows_values: matches!(in_force.client_hello().fit(own), Fit::Covered),
+            active,
+            knows_values: matches!(active.client_hello().fit(own), Fit::Covered),
         }
     }
 
-    /// Creates a replica with the initial state.
     pub(super) fn start(&self) -> Replica {
         let mut machine = (self.candidate.new)();
-        machine.follow(self.in_force);
+        machine.follow(self.active);
         Replica::new(machine)
     }
 
-    /// Creates a replica from a snapshot.
     pub(super) fn restore(&self, snapshot: &Snapshot) -> Result<Replica, String> {
         let mut replica = self.start();
-        catch(|| replica.restore(snapshot))?.map(|()| replica)
+        catch(|| replica.restore(snapshot))??;
+        Ok(replica)
     }
 
-    /// Executes the service call of `step` on `replica`, and returns its results: the reply,
-    /// messages to clients, and changes of timers.
+    /// Executes `step` and returns its reply, events and timer changes.
     pub(super) fn execute(&self, replica: &mut Replica, step: &Step) -> Vec<Fact> {
-        // Each step has its own index, so its token must not depend on where the replay has
-        // started.
+        // A step's token mustn't depend on where the replay started.
         replica.reset_tokens();
         let mut before = replica.effects().timers.clone();
         if let Call::Timer(id) = step.call {
             before.cancel(id);
         }
-        let reply = match catch(|| {
-            replica.execute(step.context(self.in_force.version()), &step.call, REPLY_MAX)
-        }) {
+
+        let context = step.context(self.active.version());
+        let reply = match catch(|| replica.execute(context, &step.call, REPLY_MAX)) {
             Ok(reply) => reply,
             Err(text) => {
                 return vec![Fact {
@@ -138,36 +123,40 @@ impl<'a> Trial<'a> {
                 }];
             }
         };
-        let reply =
-            matches!(step.call, Call::Read(_) | Call::Write(_)).then(|| self.reply_fact(&reply));
-        let messages = &replica.effects().messages;
+
+        let mut facts = Vec::new();
+        if matches!(step.call, Call::Read(_) | Call::Write(_)) {
+            facts.push(self.reply_fact(&reply));
+        }
+        for (client, message) in replica.effects().messages.iter() {
+            facts.push(Fact {
+                exact: format!("message {} {}", client.0, fingerprint(message)),
+                text: self.show(self.candidate.event_text, message),
+            });
+        }
+
         let after = &replica.effects().timers;
-        let messages = messages.iter().map(|(client, message)| Fact {
-            exact: format!("message {} {}", client.0, fingerprint(message)),
-            text: self.show(self.candidate.event_text, message),
-        });
         let cancelled = before
             .iter()
             .filter(|(_, id)| after.get(*id).is_none())
             .map(|(_, id)| format!("cancel {id}"));
-        let set = after.iter().filter(|(at, id)| before.get(*id) != Some(*at));
-        let timers = cancelled.chain(set.map(|(at, id)| format!("set {id} {}", time(at))));
-        reply
-            .into_iter()
-            .chain(messages)
-            .chain(timers.map(|exact| Fact {
-                exact,
-                text: String::new(),
-            }))
-            .collect()
+        let set = after
+            .iter()
+            .filter(|(at, id)| before.get(*id) != Some(*at))
+            .map(|(at, id)| format!("set {id} {}", time(at)));
+        facts.extend(cancelled.chain(set).map(|exact| Fact {
+            exact,
+            text: String::new(),
+        }));
+        facts
     }
 
     fn reply_fact(&self, reply: &Reply) -> Fact {
         let bytes = reply.as_bytes();
         let sentence = || shorten(&format!("{:?}", String::from_utf8_lossy(bytes)));
         let (exact, text) = if reply.refused() {
-            // The text of a refusal is usually that of this library, and no behaviour of the
-            // service.
+            // A refusal's text usually comes from this library, so it isn't the service's
+            // behaviour.
             ("refused".to_owned(), sentence())
         } else if reply.failed() {
             (format!("error {}", fingerprint(bytes)), sentence())
@@ -188,12 +177,10 @@ impl<'a> Trial<'a> {
         }
     }
 
-    /// Whether two snapshots contain the same service state.
+    /// Whether two snapshots hold the same state.
     ///
-    /// Identical snapshots do. But a state may contain a `HashMap`, whose entries are serialized in
-    /// arbitrary order. So two snapshots with the same bytes in a different order also count as
-    /// equal, provided that the serialization is unstable. It is unstable if restoring one of the
-    /// snapshots and serializing it again gives different bytes.
+    /// A `HashMap` serializes in arbitrary order, so snapshots with the same bytes in a different
+    /// order also match, but only if a round trip shows the serialization to be unstable.
     pub(super) fn is_same_state(&self, one: &Snapshot, other: &Snapshot) -> bool {
         let loses_order = |snapshot: &Snapshot| {
             let copy = || self.restore(snapshot).and_then(|replica| write(&replica));
@@ -204,7 +191,7 @@ impl<'a> Trial<'a> {
     }
 }
 
-/// Whether the serialized states in two snapshots contain the same bytes, ignoring their order.
+/// Whether two states contain the same bytes, in any order.
 pub(super) fn has_same_bytes(one: &Snapshot, other: &Snapshot) -> bool {
     let sorted = |snapshot: &Snapshot| {
         let mut bytes = snapshot.state.clone();
@@ -214,13 +201,12 @@ pub(super) fn has_same_bytes(one: &Snapshot, other: &Snapshot) -> bool {
     sorted(one) == sorted(other)
 }
 
-/// Takes a snapshot.
 pub(super) fn write(replica: &Replica) -> Result<Snapshot, String> {
     catch(|| replica.snapshot())?
         .map_err(|why| format!("the service cannot write a snapshot: {why}"))
 }
 
-/// Returns the message of the panic among the results of a call, if there is one.
+/// Returns the panic message among `facts`, if any.
 pub(super) fn panic_among(facts: &[Fact]) -> Option<&str> {
     facts
         .iter()
@@ -228,7 +214,7 @@ pub(super) fn panic_among(facts: &[Fact]) -> Option<&str> {
         .map(|fact| fact.text.as_str())
 }
 
-/// Calls the service. The error describes its panic.
+/// Calls the service, converting a panic into an error.
 pub(super) fn catch<T>(call: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(call)).map_err(|panic| {
         let message = panic

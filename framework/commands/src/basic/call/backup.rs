@@ -15,33 +15,32 @@ use crate::command::ClientArgs;
 use crate::output::Failure;
 use crate::signals::StopSignals;
 
-/// The options for reading a backup.
+/// Options for reading a backup.
 #[derive(clap::Args, Debug)]
 #[command(next_help_heading = "Reading a backup")]
 pub(super) struct BackupArgs {
-    /// Answer a read from this backup instead of a cluster. It is a directory written by
-    /// `hovercraft cluster backup`, whose latest backup is used, or one `.snapshot` file in it.
+    /// Answer a read from this backup instead of a cluster. Pass a `.snapshot` file, or a directory
+    /// written by `hovercraft cluster backup` to use its latest backup.
     #[arg(long, value_name = "BACKUP")]
     backup: Option<PathBuf>,
     #[command(flatten)]
     trust: TrustArgs,
 }
 
-/// A backup that has passed the check of its signature.
+/// A backup whose signature has been verified.
 pub(super) struct Source {
     backup: Backup,
     config: ClusterConfig,
 }
 
 impl Source {
-    /// Finds and verifies the backup. Returns `None` if the arguments name none.
+    /// Finds and verifies the backup. Returns `None` without `--backup`.
     pub(super) fn find(args: &BackupArgs, client: &ClientArgs) -> Result<Option<Self>, Failure> {
         let Some(path) = &args.backup else {
-            return if args.trust.is_used() {
-                Err(Failure::usage("--key and --trust need --backup"))
-            } else {
-                Ok(None)
-            };
+            if args.trust.is_used() {
+                return Err(Failure::usage("--key and --trust need --backup"));
+            }
+            return Ok(None);
         };
         if !path.exists() {
             return Err(Failure::usage(format!(
@@ -61,14 +60,13 @@ impl Source {
         Ok(Some(Self { backup, config }))
     }
 
-    /// Returns the name of the service that was backed up, if the backup has a label.
+    /// Returns the service name from the backup's label, if it has one.
     pub(super) fn service(&self) -> Option<&str> {
         Some(&self.backup.label.as_ref()?.service)
     }
 
-    /// Loads the backup into `app`, and returns the reply to `request`.
     pub(super) fn read(&self, app: &AnyApp, request: Bytes) -> Result<Bytes, Failure> {
-        // A service reports trouble with its resources only in the log.
+        // Services report problems with their resources only through the log.
         crate::logging::subscribe(tracing::Level::WARN.into());
         let stop = StopSignals::listen()?.into_flag()?;
 
@@ -87,7 +85,7 @@ impl Source {
 }
 
 fn latest(path: &Path) -> Result<Backup, Failure> {
-    // The full message of a storage error has advice for a node.
+    // A storage error's full message includes advice that only applies to nodes.
     let unreadable = |error: StorageError| {
         Failure::new(format!(
             "cannot read {}: {}",
@@ -96,6 +94,7 @@ fn latest(path: &Path) -> Result<Backup, Failure> {
         ))
     };
     let all = Backup::list(&files(), path).map_err(unreadable)?;
+
     match choose(&all, false) {
         Ok(backup) => Ok(backup.clone()),
         Err(candidates) if candidates.is_empty() => Err(Failure::new(format!(
@@ -105,12 +104,12 @@ fn latest(path: &Path) -> Result<Backup, Failure> {
         Err(candidates) => {
             let lines: Vec<String> = candidates.into_iter().map(describe).collect();
             Err(
-                Failure::new("the directory has backups of different clusters or timelines")
+                Failure::new("the directory contains backups from different clusters or timelines")
                     .means(format!(
                         "The latest backup of each is:\n{}",
                         lines.join("\n")
                     ))
-                    .todo("Name one of these files in place of the directory."),
+                    .todo("Pass one of these files instead of the directory."),
             )
         }
     }

@@ -10,25 +10,25 @@ use crate::catalog::catalog;
 use crate::command::ClientArgs;
 use crate::output::{Failure, read_stdin, say_value};
 
-/// Send one request to the cluster, and print the reply.
+/// Send one request to the cluster and print the reply.
 ///
-/// Requests and replies are JSON if the service has that form, and otherwise bytes. An enum variant
-/// without fields and a string may be written without quotes.
+/// Requests and replies are JSON if the service supports it, and raw bytes otherwise. You can omit
+/// the quotes around a string or an enum variant without fields.
 ///
-/// The request is executed at most once, even if it has to be retransmitted. If there is no reply
-/// in time, the outcome is unknown, and the command says so.
+/// The request is executed at most once, even if it has to be retransmitted. If no reply arrives in
+/// time, the command reports that the outcome is unknown.
 ///
-/// With --backup, a read is answered from a backup, and no cluster is needed.
+/// With --backup, a read is answered from a backup instead of a running cluster.
 ///
 /// The examples assume `enum Request { Show, Add { item: String, count: u32 } }`.
 #[derive(clap::Args, Debug)]
-#[command(
-    after_help = "Examples:\n  hovercraft call Show\n  hovercraft call '{\"Add\": {\"item\": \
-                  \"bolt\", \"count\": 3}}'\n  hovercraft call - < request.json\n  hovercraft \
-                  call --backup ./monday Show"
-)]
+#[command(after_help = "Examples:\n  \
+    hovercraft call Show\n  \
+    hovercraft call '{\"Add\": {\"item\": \"bolt\", \"count\": 3}}'\n  \
+    hovercraft call - < request.json\n  \
+    hovercraft call --backup ./monday Show")]
 pub(crate) struct Args {
-    /// The request; `-` reads it from standard input.
+    /// The request, or `-` to read it from standard input.
     #[arg(allow_hyphen_values = true)]
     request: String,
     #[command(flatten)]
@@ -45,7 +45,10 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
         .as_ref()
         .and_then(Source::service)
         .and_then(|name| catalog().apps_named(Some(name)).next());
-    let app = backed_up.map_or_else(|| args.service.app(), Ok)?;
+    let app = match backed_up {
+        Some(app) => app,
+        None => args.service.app()?,
+    };
 
     let request = if args.request == "-" {
         read_stdin()?
@@ -54,7 +57,7 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     };
     let codec = app.codec_for(&request);
     let request = (codec.parse)(&request).map_err(|why| {
-        Failure::usage(format!("this is no request of {}: {why}", app.name))
+        Failure::usage(format!("invalid request for {}: {why}", app.name))
             .means("Nothing was sent.")
     })?;
 
@@ -67,11 +70,11 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     };
     let reply = (codec.show_reply)(&reply).map_err(|why| {
         Failure::new(format!(
-            "this program cannot decode the reply of {}: {why}",
+            "this binary cannot decode the reply from {}: {why}",
             app.name
         ))
         .means("The request was executed.")
-        .todo("Use a program with the version of the service that `hovercraft status` shows.")
+        .todo("Use a binary built with the service version shown by `hovercraft status`.")
     })?;
     say_value(&reply);
     Ok(ExitCode::SUCCESS)

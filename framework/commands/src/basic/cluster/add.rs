@@ -3,7 +3,6 @@
 use std::process::ExitCode;
 
 use hovercraft_config::look_up;
-use hovercraft_core::admin::MembersReport;
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::{Addresses, NodeId};
 
@@ -12,34 +11,35 @@ use crate::command::within;
 use crate::output::{Failure, say};
 use crate::reports::members::{self, name};
 
-/// Add a node to the cluster before it is started. It joins as a learner and becomes a voter when
-/// it has caught up.
+/// Add a node before starting it. It joins as a learner and becomes a voter once it has caught up.
 ///
-/// The addresses of the node are read from the configuration, which must list it with
-/// `join = true`, or given as options. The node takes its place when it runs without data. This
-/// command is optional for a node with `join = true` or --join, which asks to be added by itself.
+/// Pass the node's addresses as options, or list it in the configuration with `join = true`. Then
+/// start it without any data. This command is optional for a node that runs with `join = true` or
+/// --join, because such a node asks to be added.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Exit code 1 if the cluster refuses: the node id or an address is in use, or the \
-                  group is full.\n\nExamples:\n  hovercraft cluster add 4\n  hovercraft cluster \
-                  add 4 --requests 10.0.0.4:7400 --peers 10.0.0.4:7401\n  hovercraft cluster add \
-                  5 --learner         a permanent learner: a replica without a vote"
+    after_help = "Exit code 1 if the node id or an address is in use, or the group is \
+    full.\n\n\
+    Examples:\n  \
+    hovercraft cluster add 4\n  \
+    hovercraft cluster add 4 --requests 10.0.0.4:7400 --peers 10.0.0.4:7401\n  \
+    hovercraft cluster add 5 --learner         a permanent learner, which never votes"
 )]
 pub(super) struct Args {
-    /// Id of the new node, 1 to 255.
+    /// Id of the new node, from 1 to 255.
     #[arg(value_name = "NODE", value_parser = parse_node)]
     node: NodeId,
-    /// Address and port at which the new node receives unicast requests from clients.
+    /// Address and port for unicast requests from clients.
     #[arg(long, value_name = "ADDRESS", requires = "peers")]
     requests: Option<String>,
-    /// Address and port at which it receives messages from other nodes.
+    /// Address and port for messages from other nodes.
     #[arg(long, value_name = "ADDRESS", requires = "requests")]
     peers: Option<String>,
-    /// Address and port at which the new node receives the requests that clients send to all nodes.
-    /// Needed only with `fan_out = "unicast"`, and only if it differs from --requests.
+    /// Address and port for requests that clients send to all nodes. Only needed with
+    /// `fan_out = "unicast"`, and only if it differs from --requests.
     #[arg(long, value_name = "ADDRESS", requires = "requests")]
     group_requests: Option<String>,
-    /// Keep it a learner; do not make it a voter.
+    /// Keep the node a learner instead of promoting it to a voter.
     #[arg(long)]
     learner: bool,
     #[command(flatten)]
@@ -61,9 +61,10 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             Contact::new(&args.options)?,
         ))
     };
-    let ((requests, peers, group_requests, mut contact), left) =
+    let ((requests, peers, group_requests, mut contact), remaining) =
         within(args.options.timeout, prepare)?;
-    contact.timeout = left;
+    contact.timeout = remaining;
+
     let node = args.node;
     let addresses = match (requests, peers) {
         (Some(requests), Some(peers)) => Addresses {
@@ -77,7 +78,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             .map(|entry| entry.addresses())
             .ok_or_else(|| {
                 Failure::usage(format!("the configuration has no node {node}")).todo(
-                    "Add it there with `join = true`, or give its addresses with --requests and \
+                    "Add it there with `join = true`, or pass its addresses with --requests and \
                      --peers.",
                 )
             })?,
@@ -87,27 +88,28 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             .config
             .entry(node)
             .is_some_and(|entry| entry.learner);
-    let role = |report: &MembersReport| {
-        report
-            .membership
-            .of_node(node)
-            .map(|(_, member)| member.role)
-    };
+
     let report = contact
         .operator
         .add(node, addresses, learner, contact.timeout)?;
-    if (role(&report) == Some(MemberRole::Learner { promote: false })) != learner {
+    let role = report
+        .membership
+        .of_node(node)
+        .map(|(_, member)| member.role);
+    let is_permanent_learner = role == Some(MemberRole::Learner { promote: false });
+    if is_permanent_learner != learner {
         let role = if learner {
-            "a voter, or becomes one"
+            "a voter, or will become one"
         } else {
             "a permanent learner"
         };
         return Err(
-            Failure::new(format!("{node} is a member already, and it is {role}")).todo(
-                "To change its role, remove it with `hovercraft cluster remove`, and add it again.",
+            Failure::new(format!("{node} is already a member, and it is {role}")).todo(
+                "To change its role, remove it with `hovercraft cluster remove` and add it again.",
             ),
         );
     }
+
     if args.options.json {
         say(members::to_json(&report));
     } else if let Some((id, member)) = report.membership.of_node(node) {

@@ -18,7 +18,7 @@ use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 use r2p2_udp::wall_time;
 
 use crate::any_app::AnyApp;
-use crate::backups::{self, ADVICE_ON_TMPDIR, CurrentKeys, Trust, TrustArgs};
+use crate::backups::{self, CurrentKeys, TMPDIR_ADVICE, Trust, TrustArgs};
 use crate::catalog::catalog;
 use crate::command::config_or_default;
 use crate::output::{Failure, Table, tell};
@@ -30,14 +30,14 @@ pub(super) struct ArchiveArgs {
     /// Directory written by `hovercraft cluster backup --follow`.
     #[arg(value_name = "DIRECTORY")]
     pub(super) directory: PathBuf,
-    /// Use only the files of this cluster. Every restore and recovery starts a new one.
+    /// Use only this cluster's files. Every restore or recovery starts a new cluster.
     #[arg(long, value_name = "ID", value_parser = parse_cluster)]
     cluster: Option<ClusterId>,
-    /// Use only the files of the cluster that was archived last.
+    /// Use only the files of the most recently archived cluster.
     #[arg(long, conflicts_with = "cluster")]
     latest: bool,
-    /// Configuration that names the cluster's key file. No node needs to run [default: that of the
-    /// cluster started by `hovercraft up`].
+    /// Configuration file, used to find the key; no node has to be running [default: the cluster
+    /// started by `hovercraft up`].
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]
@@ -45,7 +45,7 @@ pub(super) struct ArchiveArgs {
 }
 
 impl ArchiveArgs {
-    /// Lists the archive, and warns about bases that cannot be read.
+    /// Lists the archive, warning about unreadable bases.
     pub(super) fn list(&self) -> Result<Archive, Failure> {
         let directory = self.directory.display();
         if !self.directory.is_dir() {
@@ -64,29 +64,32 @@ impl ArchiveArgs {
         Ok(archive)
     }
 
-    /// Returns the histories in `archive` that the arguments select. There is at least one.
+    /// Returns the histories that the arguments select, at least one.
     pub(super) fn select<'a>(&self, archive: &'a Archive) -> Result<&'a [History], Failure> {
         let directory = self.directory.display();
-        match self.cluster {
-            _ if archive.histories().is_empty() => Err(Failure::new(format!(
+        let histories = archive.histories();
+        if histories.is_empty() {
+            return Err(Failure::new(format!(
                 "{directory} contains no usable backup"
-            ))),
-            None if self.latest => Ok(&archive.histories()[archive.histories().len() - 1..]),
-            None => Ok(archive.histories()),
-            Some(cluster) => archive
-                .history(cluster)
-                .map(std::slice::from_ref)
-                .ok_or_else(|| {
-                    Failure::new(format!("{directory} has no files of cluster {cluster}"))
-                        .means(range_table(archive.histories()))
-                }),
+            )));
+        }
+
+        match self.cluster {
+            None if self.latest => Ok(&histories[histories.len() - 1..]),
+            None => Ok(histories),
+            Some(cluster) => match archive.history(cluster) {
+                Some(history) => Ok(std::slice::from_ref(history)),
+                None => Err(Failure::new(format!(
+                    "{directory} has no files from cluster {cluster}"
+                ))
+                .means(range_table(histories))),
+            },
         }
     }
 
-    /// Loads the configuration and the keys, and starts to handle Ctrl-C so that no temporary files
-    /// remain.
+    /// Loads the configuration and keys, and catches Ctrl-C so that temporary files get cleaned up.
     pub(super) fn reader(&self) -> Result<Reader, Failure> {
-        // A service reports trouble with its resources only in the log.
+        // Services report problems with their resources only through the log.
         crate::logging::subscribe(tracing::Level::WARN.into());
 
         let config = config_or_default(self.config.as_deref())?;
@@ -123,9 +126,9 @@ impl Reader {
         let failed = |error| backups::load_failure(base, &self.stop, &error);
         let opened = backups::open(base, &self.stop).map_err(failed)?;
 
-        let service = service_of_snapshot(&opened.meta);
-        let service =
-            service.ok_or_else(|| Failure::new(ArchiveError::Format(base.path.clone())))?;
+        let Some(service) = service_of_snapshot(&opened.meta) else {
+            return Err(Failure::new(ArchiveError::Format(base.path.clone())));
+        };
         let app = catalog()
             .find_app(service.name())
             .ok_or_else(|| Failure::usage("this binary has no service"))?;
@@ -135,7 +138,7 @@ impl Reader {
     }
 }
 
-/// A point that the user names.
+/// A point in an archive, as given on the command line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Point {
     Entry(LogIndex),
@@ -165,39 +168,39 @@ impl FromStr for Point {
             .parse()
             .map(Self::Entry)
             .or_else(|_| text.replacen(' ', "T", 1).parse().map(Self::Time));
-        point.map_err(
-            |_| "expected the number of an entry, a time such as 2027-01-15T08:00:00Z, or `end`",
-        )
+        point.map_err(|_| "expected an entry number, a time such as 2027-01-15T08:00:00Z, or `end`")
     }
 }
 
-/// Explains why a replay has not reached its target, and how far one can get.
+/// Explains why a replay stopped short of its target, and how far it can get.
 pub(super) fn replay_failure(error: &ArchiveError, replay: &Replay) -> Failure {
     let failure = Failure::new(error);
     match error {
         ArchiveError::Interrupted => failure,
-        ArchiveError::Storage(StorageError::Full(_)) => failure.todo(ADVICE_ON_TMPDIR),
+        ArchiveError::Storage(StorageError::Full(_)) => failure.todo(TMPDIR_ADVICE),
         ArchiveError::NoBase => failure.means(format!(
-            "The nearest state is that after entry {}.",
+            "The nearest state is the one after entry {}.",
             entry_at(replay.index(), replay.time())
         )),
         ArchiveError::HashMismatch { .. } => failure.means(format!(
-            "The last entry that can be reached with a verified state is {}.",
+            "The last reachable entry with a verified state is {}.",
             replay.last_confirmed()
         )),
         _ => failure.means(format!(
-            "The last entry that can be reached is {}.",
+            "The last reachable entry is {}.",
             entry_at(replay.index(), replay.time())
         )),
     }
 }
 
-/// Formats the index of an entry, with its time if it has one.
 pub(super) fn entry_at(index: LogIndex, time: Option<UnixTime>) -> String {
-    time.map_or_else(|| index.to_string(), |time| format!("{index}, at {time}"))
+    match time {
+        Some(time) => format!("{index}, at {time}"),
+        None => index.to_string(),
+    }
 }
 
-/// Returns the recoverable ranges as a table.
+/// Tabulates the recoverable ranges.
 pub(super) fn range_table(histories: &[History]) -> Table {
     let time =
         |time: Option<UnixTime>| time.map_or_else(|| "-".to_owned(), |time| time.to_string());
@@ -218,7 +221,7 @@ pub(super) fn range_table(histories: &[History]) -> Table {
     table
 }
 
-/// Locks a directory of backups until the result is dropped, and creates it if necessary.
+/// Creates a backup directory if needed, and locks it until the guard is dropped.
 pub(super) fn lock(directory: &Path) -> Result<Box<dyn Debug + Send>, Failure> {
     FileSnapshotStore::lock_backups(&files(), directory).map_err(|error| match error {
         StorageError::InUse(path) => {
@@ -229,8 +232,8 @@ pub(super) fn lock(directory: &Path) -> Result<Box<dyn Debug + Send>, Failure> {
     })
 }
 
-/// Deletes the files in `directory` that no recovery within the last `keep` needs. `cluster` is the
-/// one that is being backed up, if that is known.
+/// Deletes the files that aren't needed to recover to a point within the last `keep`. `cluster` is
+/// the one being backed up, if known.
 pub(super) fn prune(
     directory: &Path,
     keep: Duration,
@@ -240,7 +243,6 @@ pub(super) fn prune(
     Archive::list(&files(), directory)?.prune(cutoff, cluster)
 }
 
-/// Returns the time of day on this machine.
 pub(super) fn now() -> UnixTime {
     UnixTime::EPOCH + Duration::from_micros(wall_time())
 }
@@ -248,7 +250,7 @@ pub(super) fn now() -> UnixTime {
 fn parse_cluster(text: &str) -> Result<ClusterId, &'static str> {
     u64::from_str_radix(text, 16)
         .map(ClusterId)
-        .map_err(|_| "expected an id that `hovercraft cluster log` lists")
+        .map_err(|_| "expected a cluster id as listed by `hovercraft cluster log`")
 }
 
 #[cfg(test)]

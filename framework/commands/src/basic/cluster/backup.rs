@@ -1,6 +1,6 @@
 //! `hovercraft cluster backup`: copies the state of a running cluster.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -20,48 +20,47 @@ use super::{archive, follow};
 use crate::output::{Failure, say, tell};
 use crate::progress::ProgressBar;
 
-/// Back up the whole state of the cluster into a directory, while the cluster keeps running.
+/// Back up a running cluster to a directory.
 ///
-/// One node takes a snapshot of the state that it has executed so far. With the leader, which is
-/// the default, that includes every write that was acknowledged before this command. If the leader
-/// fails, the next one takes over. Every part is verified on arrival, and the whole backup at the
-/// end. `hovercraft cluster restore` creates a new cluster from it.
+/// The backup is a snapshot of one node's state. By default that node is the leader, so the backup
+/// includes every write acknowledged before the command started. If the leader fails, the next one
+/// takes over. Each chunk is verified on arrival, and the whole backup again at the end. Use
+/// `hovercraft cluster restore` to create a new cluster from it.
 ///
-/// With --follow, the command keeps running, and archives every log entry after the backup. You can
-/// then recover to any point with `hovercraft cluster replay`, and see who wrote what with
+/// With --follow, the command keeps running and archives every later log entry. You can then
+/// recover to any point with `hovercraft cluster replay`, and see who wrote what with
 /// `hovercraft cluster log`.
 #[derive(clap::Args, Debug)]
 #[command(mut_arg("timeout", |timeout| timeout.default_value("3600")))]
 #[command(
-    after_help = "Exit code 1 after the timeout, or after 10 seconds without a node to copy from. \
-                  With --follow, the timeout applies to each base backup; the exit code is 1 \
-                  after a minute without a leader, and 75 if the disk is full.\n\nExamples:\n  \
-                  hovercraft cluster backup ./backup-monday\n  hovercraft cluster backup ./backup \
-                  --from 2      read from n2, to spare the leader\n  hovercraft cluster backup \
-                  ./archive --follow --keep 14d"
+    after_help = "Exit code 1 on timeout, or after 10 seconds without a node to copy from. \
+    With --follow, the timeout applies to each base backup, and the exit code is 1 after a minute \
+    without a leader, or 75 if the disk is full.\n\n\
+    Examples:\n  \
+    hovercraft cluster backup ./backup-monday\n  \
+    hovercraft cluster backup ./backup --from 2      read from n2 to spare the leader\n  \
+    hovercraft cluster backup ./archive --follow --keep 14d"
 )]
 pub(super) struct Args {
-    /// Directory for the backup. It may be new, or contain earlier backups, which are all kept.
-    /// Only one backup at a time can write to it.
+    /// Destination directory. It is created if needed, and earlier backups in it are kept. Only one
+    /// backup can write to it at a time.
     #[arg(value_name = "DIRECTORY")]
     directory: PathBuf,
     /// Node to read from [default: the leader].
     #[arg(long, value_name = "NODE", value_parser = parse_node)]
     from: Option<NodeId>,
-    /// Continue an interrupted backup in this directory, if the node still has its snapshot. The
-    /// backup then has the state from when it was begun.
+    /// Resume an interrupted backup, if the node still has that snapshot. The result holds the
+    /// state from when the backup first started.
     #[arg(long)]
     resume: bool,
-    /// Archive every later log entry too, until Ctrl-C. The directory gets a new base backup about
-    /// once a day.
+    /// Keep archiving log entries until Ctrl-C, with a new base backup about once a day.
     #[arg(long, conflicts_with_all = ["from", "resume", "json"])]
     follow: bool,
-    /// Delete the files that no recovery to a point within this period needs, for example 14d or
-    /// 12h. The newest backup always stays.
+    /// Delete files that are not needed to recover to a point within this period, such as 14d or
+    /// 12h. The newest backup is always kept.
     #[arg(long, value_name = "DURATION", value_parser = parse_period)]
     keep: Option<Duration>,
-    /// Serve the archive's metrics, /livez and /readyz over HTTP at this address, such as
-    /// 0.0.0.0:7408.
+    /// Serve metrics, /livez and /readyz over HTTP at this address, such as 0.0.0.0:7408.
     #[arg(long, value_name = "ADDRESS", requires = "follow")]
     metrics: Option<Address>,
     #[command(flatten)]
@@ -94,23 +93,27 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         bar.get_or_insert_with(|| ProgressBar::new("copying", all))
             .set(copied)
     };
-    let made = contact
+    let result = contact
         .operator
         .backup(args.from, &mut snapshot_store, contact.timeout, progress);
     drop(bar);
+
     let Copied {
         info,
         from: id,
         status,
-    } = made.map_err(|error| match error {
+    } = result.map_err(|error| match error {
         BackupError::Operator(error) => error.into(),
         error => Failure::new(error),
     })?;
-    if let Some(reason) = status.unready().filter(|_| args.from.is_some()) {
+    if let Some(reason) = status.unready()
+        && args.from.is_some()
+    {
         tell(format_args!(
-            "warning: {id} is not ready, so the backup may lack acknowledged writes: {reason}"
+            "warning: {id} is not ready, so the backup may be missing acknowledged writes: {reason}"
         ));
     }
+
     let is_new = earlier.iter().all(|other| other.id != info.id);
     let path = snapshot_store.path_of(&info);
     let mut backup = Backup::open(&files(), &path).map_err(Failure::new)?;
@@ -119,38 +122,31 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             .write_label(&files(), &status.service, wall_time())
             .map_err(Failure::new)?;
     }
+
     if let Some(keys) = contact.config.key_source().load().map_err(Failure::new)? {
         if !keys.can_sign_backups() {
             tell(
-                "warning: only the key file of the cluster can sign a backup, so `cluster \
-                 restore` will need --trust",
+                "warning: only the cluster's key file can sign a backup, so `cluster restore` will \
+                 need --trust",
             );
-        } else if !is_new {
-            // The snapshot store has kept the file that was there, and anyone may have written
-            // that.
-            keys.verify_backup(&path)
-                .map_err(|error| Failure::new(error).todo("Back up into a new directory."))?;
-        } else {
+        } else if is_new {
             keys.sign_backup(&args.directory, &info)
                 .map_err(Failure::new)?;
+        } else {
+            // The store kept an existing file, and anyone could have written that.
+            keys.verify_backup(&path)
+                .map_err(|error| Failure::new(error).todo("Back up into a new directory."))?;
         }
     }
+
     if let Some(keep) = args.keep {
         let failed = |error: StorageError| {
             Failure::new(format!("cannot delete old backups: {}", error.detail()))
         };
         archive::prune(&args.directory, keep, Some(backup.cluster)).map_err(failed)?;
     }
-    match Backup::list(&files(), &args.directory) {
-        Ok(all) if latest(&all).len() > 1 => tell(
-            "note: the directory also has backups of another cluster or timeline, so `cluster \
-             restore` will ask which one you mean",
-        ),
-        Ok(_) => {}
-        Err(error) => tell(format_args!(
-            "warning: an earlier backup in the directory cannot be read: {error}"
-        )),
-    }
+    warn_about_other_backups(&args.directory);
+
     if args.options.json {
         say(json!({
             "directory": args.directory,
@@ -170,4 +166,17 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         ));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn warn_about_other_backups(directory: &Path) {
+    match Backup::list(&files(), directory) {
+        Ok(all) if latest(&all).len() > 1 => tell(
+            "note: the directory also contains backups from another cluster or timeline, so \
+             `cluster restore` will ask you to choose",
+        ),
+        Ok(_) => {}
+        Err(error) => tell(format_args!(
+            "warning: cannot read an earlier backup in the directory: {error}"
+        )),
+    }
 }

@@ -1,4 +1,4 @@
-//! `hovercraft cluster can-stop`: says whether the other nodes keep a majority without one node.
+//! `hovercraft cluster can-stop`: checks whether a majority remains without one node.
 
 use std::process::ExitCode;
 
@@ -8,23 +8,25 @@ use serde_json::json;
 use super::contact::{Contact, Options, parse_node};
 use crate::output::{Failure, say};
 
-/// Say whether the other nodes keep a majority if this node stops now.
+/// Check whether a node can stop without the cluster losing its majority.
 ///
-/// Only voters count that are ready, as `hovercraft cluster wait` defines it. During a change of
-/// the members they must be a majority both before and after it. The command waits until --timeout
-/// for such a majority. The reply reserves nothing, so stop one node at a time, and ask again
-/// before the next.
+/// Only voters that are ready count, as defined by `hovercraft cluster wait`. During a membership
+/// change, they must form a majority of both the old and the new membership. The command waits up
+/// to --timeout for such a majority. It reserves nothing, so stop one node at a time and check
+/// again before the next.
 ///
-/// No node can stop while the replicas differ and an operator has to decide, or while the service
-/// has panicked during an upgrade. The reply then says what to do.
+/// No node can stop while diverged replicas are waiting for an operator's decision, or after the
+/// service has panicked during an upgrade. In those cases, the output says what to do.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Exit code 0 if the node can stop. Exit code 1 if it cannot, or if that is \
-                  unknown.\n\nExamples:\n  hovercraft cluster can-stop 2 && systemctl restart \
-                  hovercraft-node@2\n  hovercraft cluster can-stop 2 --json | jq .reasons"
+    after_help = "Exit code 0 if the node can stop, or 1 if it cannot or the answer is \
+    unknown.\n\n\
+    Examples:\n  \
+    hovercraft cluster can-stop 2 && systemctl restart hovercraft-node@2\n  \
+    hovercraft cluster can-stop 2 --json | jq .reasons"
 )]
 pub(super) struct Args {
-    /// Node that is to stop.
+    /// The node that you want to stop.
     #[arg(value_name = "NODE", value_parser = parse_node)]
     node: NodeId,
     #[command(flatten)]
@@ -36,11 +38,15 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let node = args.node;
     let verdict = contact.operator.can_stop(node, contact.timeout)?;
     let can_stop = verdict.reasons.is_empty();
+
     if args.options.json {
         let remaining: Vec<u16> = verdict.remaining.iter().map(|node| node.0).collect();
-        say(
-            json!({ "node": node.0, "can_stop": can_stop, "remaining": remaining, "reasons": verdict.reasons }),
-        );
+        say(json!({
+            "node": node.0,
+            "can_stop": can_stop,
+            "remaining": remaining,
+            "reasons": verdict.reasons,
+        }));
     } else if can_stop {
         let remaining: Vec<String> = verdict.remaining.iter().map(NodeId::to_string).collect();
         say(format_args!(
@@ -53,6 +59,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             verdict.reasons.join("; ")
         ));
     }
+
     Ok(if can_stop {
         ExitCode::SUCCESS
     } else {

@@ -1,5 +1,4 @@
-//! Shared parts of the `cluster` subcommands: their options, the connection to the cluster, and the
-//! explanation of errors.
+//! The options and connection shared by the `cluster` subcommands.
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -13,22 +12,27 @@ use crate::command::{load_config, within};
 use crate::output::{Failure, say, tell};
 use crate::place::find_config;
 
-/// Options of every `cluster` subcommand that talks to a cluster.
+/// Options for the subcommands that connect to a cluster.
 #[derive(clap::Args, Debug)]
 pub(super) struct Options {
-    /// Configuration of the cluster [default: that of the cluster started by `hovercraft up`].
+    /// Cluster configuration file [default: the cluster started by `hovercraft up`].
     #[arg(long, value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
     /// Print the result as one JSON object.
     #[arg(long)]
     pub(super) json: bool,
-    /// Time limit for the whole command in seconds, at most 3600.
-    #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = crate::command::parse_timeout)]
+    /// Timeout for the whole command, in seconds (at most 3600).
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value = "10",
+        value_parser = crate::command::parse_timeout
+    )]
     pub(super) timeout: Duration,
 }
 
 impl Options {
-    /// Prints the result of a command in the chosen form.
+    /// Prints `json` with `--json`, and `text` otherwise.
     pub(super) fn print(&self, json: serde_json::Value, text: impl Display) {
         if self.json { say(json) } else { say(text) }
     }
@@ -56,40 +60,35 @@ impl Contact {
 }
 
 impl Drop for Contact {
-    /// Warns if the command had a choice, because the cluster with a leader may be an abandoned
-    /// one.
+    /// Warns if two clusters answered, because the one with a leader may be the abandoned one.
     fn drop(&mut self) {
         if let Some((cluster, address)) = self.operator.ignored_cluster() {
             tell(format_args!(
-                "warning: this command has ignored the node at {address}, which belongs to \
-                 another cluster ({cluster}) without a leader. Check with `hovercraft status` \
-                 that the right cluster is serving"
+                "warning: ignored the node at {address}, which belongs to another cluster \
+                 ({cluster}) that has no leader. Use `hovercraft status` to check that the right \
+                 cluster is serving"
             ));
         }
     }
 }
 
-/// Returns the error of a command that timed out while it waited for a leader.
+/// The error for a command that timed out waiting for a leader.
 pub(super) fn no_leader() -> Failure {
     Failure::new("the nodes that answer have no leader").todo(
-        "Run `hovercraft doctor`, read the logs of the nodes that do not answer, and repeat the \
-         command.",
+        "Run `hovercraft doctor`, check the logs of the nodes that do not answer, and try again.",
     )
 }
 
 /// Parses a node id, written as `3` or `n3`.
 pub(super) fn parse_node(text: &str) -> Result<NodeId, String> {
-    let number = text.strip_prefix('n').unwrap_or(text);
-    let number = number
-        .parse()
-        .ok()
-        .filter(|number| (1..=NodeId::MAX).contains(number));
-    number.map(NodeId).ok_or_else(|| {
-        format!(
+    let digits = text.strip_prefix('n').unwrap_or(text);
+    match digits.parse() {
+        Ok(id @ 1..=NodeId::MAX) => Ok(NodeId(id)),
+        _ => Err(format!(
             "expected a node id from 1 to {}, such as 3 or n3",
             NodeId::MAX
-        )
-    })
+        )),
+    }
 }
 
 #[cfg(test)]

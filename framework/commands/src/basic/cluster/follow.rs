@@ -1,5 +1,5 @@
-//! `hovercraft cluster backup --follow`: drives an [`Archiver`], and takes its bases on another
-//! thread.
+//! `hovercraft cluster backup --follow`: drives an [`Archiver`], taking base backups on a
+//! background thread.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -25,10 +25,10 @@ use crate::backups::CurrentKeys;
 use crate::output::Failure;
 use crate::signals::StopSignals;
 
-/// Time between two checks that no file after the newest base has been deleted.
+/// How often to check that no file after the newest base has been deleted.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Archives into `directory`, whose lock the caller holds, until a signal stops the process.
+/// Archives into `directory` until a signal stops the process. The caller must hold its lock.
 pub(super) fn run(
     contact: &mut Contact,
     directory: &Path,
@@ -38,14 +38,12 @@ pub(super) fn run(
     let stop = StopSignals::listen()?.into_flag()?;
     let metrics = metrics.map(|address| ArchiverMetrics::start(address, &contact.config));
     let metrics = metrics.transpose().map_err(Failure::new)?;
+
     let keys = contact.config.key_source();
-    if keys
-        .load()
-        .map_err(Failure::new)?
-        .is_some_and(|keys| !keys.can_sign_backups())
-    {
+    let loaded = keys.load().map_err(Failure::new)?;
+    if loaded.is_some_and(|keys| !keys.can_sign_backups()) {
         tracing::warn!(
-            "only the key file of the cluster can sign an archive, so `cluster replay` will need \
+            "only the cluster's key file can sign an archive, so `cluster replay` will need \
              --trust"
         );
     }
@@ -56,12 +54,12 @@ pub(super) fn run(
         timeout: contact.timeout,
         keep,
     };
-    // The disk may be too full for the first segment. No cluster is known yet, so each keeps its
-    // newest base.
+    // Prune first, in case the disk is too full for a segment. The current cluster isn't known yet,
+    // so every cluster keeps its newest base.
     bases.prune(None);
 
     let mut config = ArchiverConfig::default();
-    // Entries are deleted only together with their base.
+    // Entries are only deleted along with their base.
     config.base_interval = config.base_interval.min(keep.unwrap_or(Duration::MAX));
     let operator = &mut contact.operator;
     let mut archiver = Archiver::new(
@@ -72,38 +70,40 @@ pub(super) fn run(
         config,
     );
 
-    let mut running: Option<JoinHandle<Done>> = None;
+    let mut running: Option<JoinHandle<JobResult>> = None;
     let mut checked_at = None;
     while !stop.load(Ordering::Relaxed) {
         operator.step_archiver(&mut archiver).map_err(explain)?;
 
         let now = operator.now();
-        match running
-            .take_if(|thread| thread.is_finished())
-            .map(JoinHandle::join)
-        {
-            Some(Ok(Done::Base(base))) => archiver.finish_base(now, base.as_ref()),
-            Some(Ok(Done::Check(Err(error)))) => {
-                tracing::error!(%error, "the newest entries cannot be recovered without a new base backup");
+        let finished = running.take_if(|thread| thread.is_finished());
+        match finished.map(JoinHandle::join) {
+            Some(Ok(JobResult::Base(base))) => archiver.finish_base(now, base.as_ref()),
+            Some(Ok(JobResult::Check(Err(error)))) => {
+                tracing::error!(
+                    %error,
+                    "the newest entries cannot be recovered without a new base backup"
+                );
                 archiver.discard_base();
             }
-            Some(Ok(Done::Check(Ok(())))) | None => {}
+            Some(Ok(JobResult::Check(Ok(())))) | None => {}
             Some(Err(panic)) => std::panic::resume_unwind(panic),
         }
 
         let is_check_due = checked_at.is_none_or(|at| now.since(at) >= CHECK_INTERVAL);
         if running.is_none() && archiver.start_base(now) {
             running = Some(bases.spawn(Bases::take_and_prune)?);
-        } else if let Some(cluster) = archiver
-            .recoverable()
-            .filter(|_| running.is_none() && is_check_due)
+        } else if let Some(cluster) = archiver.recoverable()
+            && running.is_none()
+            && is_check_due
         {
-            let depth = if checked_at.replace(now).is_none() {
-                Depth::Contents
-            } else {
-                Depth::Names
+            let depth = match checked_at {
+                None => Depth::Contents,
+                Some(_) => Depth::Names,
             };
-            running = Some(bases.spawn(move |bases| Done::Check(bases.check(cluster, depth)))?);
+            checked_at = Some(now);
+            running =
+                Some(bases.spawn(move |bases| JobResult::Check(bases.check(cluster, depth)))?);
         }
 
         if let Some(metrics) = &metrics {
@@ -111,7 +111,7 @@ pub(super) fn run(
         }
     }
 
-    // An unfinished base is abandoned here, and resumed at the next start.
+    // Any unfinished base is abandoned, to be resumed on the next start.
     operator
         .finish_archiver(&mut archiver)
         .map_err(|error| explain(error.into()))?;
@@ -122,20 +122,19 @@ pub(super) fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// The result of a job on the background thread.
-enum Done {
-    /// The new base, or `None` if it has failed.
+enum JobResult {
+    /// The new base, or `None` if the backup failed.
     Base(Option<Backup>),
     Check(Result<(), ArchiveError>),
 }
 
-/// How thoroughly the files since the newest base are checked.
+/// How thoroughly to check the files after the newest base.
 #[derive(Clone, Copy)]
 enum Depth {
-    /// That none is missing.
+    /// Only that none is missing.
     Names,
-    /// Also their checksums and signatures. That is too costly to repeat, but it follows each
-    /// start, and so each step of a key rotation.
+    /// Checksums and signatures too. This is expensive, so it only runs after each start, which
+    /// also covers each step of a key rotation.
     Contents,
 }
 
@@ -151,8 +150,8 @@ struct Bases {
 impl Bases {
     fn spawn(
         &self,
-        job: impl FnOnce(&Self) -> Done + Send + 'static,
-    ) -> Result<JoinHandle<Done>, Failure> {
+        job: impl FnOnce(&Self) -> JobResult + Send + 'static,
+    ) -> Result<JoinHandle<JobResult>, Failure> {
         let bases = self.clone();
         let spawned = thread::Builder::new()
             .name("base backup".to_owned())
@@ -171,18 +170,18 @@ impl Bases {
         }
     }
 
-    fn take_and_prune(&self) -> Done {
+    fn take_and_prune(&self) -> JobResult {
         match self.take() {
             Ok(base) => {
                 self.prune(Some(base.cluster));
-                Done::Base(Some(base))
+                JobResult::Base(Some(base))
             }
             Err(failure) => {
                 tracing::error!(
                     error = failure.what(),
-                    "the base backup has failed, and will be retried"
+                    "the base backup failed and will be retried"
                 );
-                Done::Base(None)
+                JobResult::Base(None)
             }
         }
     }
@@ -195,7 +194,7 @@ impl Bases {
         let copied = operator
             .backup(None, staging.store(), self.timeout, |_, _| {})
             .map_err(|error| match error {
-                // The usual message has advice for a single backup.
+                // The full message includes advice that only applies to a one-off backup.
                 BackupError::Storage(error) => Failure::new(error.detail()),
                 error => Failure::new(error),
             })?;
@@ -218,7 +217,7 @@ impl Bases {
 }
 
 fn explain(error: ArchiverError) -> Failure {
-    const RESTART: &str = "Start the command again; it continues after the last file.";
+    const RESTART: &str = "Restart the command to resume after the last file.";
 
     match error {
         ArchiverError::Operator(error) => error.into(),

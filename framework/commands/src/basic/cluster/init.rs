@@ -1,4 +1,4 @@
-//! `hovercraft cluster init`: begins a cluster.
+//! `hovercraft cluster init`: initializes a cluster.
 
 use std::process::ExitCode;
 
@@ -8,24 +8,24 @@ use super::contact::{Contact, Options, parse_node};
 use crate::output::Failure;
 use crate::reports::members;
 
-/// Begin a new, empty cluster with the nodes that wait for one.
+/// Initialize a new, empty cluster.
 ///
-/// Start the nodes first. The command asks all nodes of the configuration, and changes nothing
-/// unless all answer that they have no data. Only nodes with `join = true` may be silent.
+/// Start the nodes first. The command contacts every configured node, and only proceeds if all of
+/// them confirm that they have no data. Nodes with `join = true` do not have to answer.
 ///
 /// Run it once, by hand, and never from a script that also runs after a failure. If the nodes that
-/// answer have lost their data, and others with data are silent, it begins a second cluster.
+/// answer have lost their data while others that still have it are unreachable, it creates a second
+/// cluster.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Exit code 1 if a node has data, or does not answer within the \
-                  timeout.\n\nExamples:\n  hovercraft cluster init --config cluster.toml\n  \
-                  hovercraft cluster init --config cluster.toml --without 3     n3 takes its \
-                  place when it starts"
+    after_help = "Exit code 1 if a node has data or does not answer within the timeout.\n\n\
+    Examples:\n  \
+    hovercraft cluster init --config cluster.toml\n  \
+    hovercraft cluster init --config cluster.toml --without 3     n3 joins when it starts"
 )]
 pub(super) struct Args {
-    /// Initialise the cluster without waiting for these nodes, which have never run or are
-    /// permanently lost. They must be a minority of the initial members (the nodes that do not have
-    /// `join = true`).
+    /// Do not wait for these nodes, which have never run or are permanently lost. They must be a
+    /// minority of the initial members (the nodes without `join = true`).
     #[arg(long, value_name = "NODES", value_delimiter = ',', value_parser = parse_node)]
     without: Vec<NodeId>,
     #[command(flatten)]
@@ -40,7 +40,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         .map_err(Failure::new)?;
     args.options.print(
         members::to_json(&report),
-        format_args!("the cluster has begun: {}", members::heading(&report)),
+        format_args!("initialized the cluster: {}", members::heading(&report)),
     );
     Ok(ExitCode::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! `hovercraft cluster log`: the audit trail in an archive.
+//! `hovercraft cluster log`: prints an archive's audit trail.
 
 use std::fmt::Display;
 use std::io::Write as _;
@@ -20,30 +20,32 @@ use crate::output::{Failure, has_stdout_failed, say, say_bytes, tell};
 
 /// List what an archive can recover, or print its writes.
 ///
-/// Without a filter, the command lists the ranges of entries that `hovercraft cluster replay` can
-/// reach. That goes by the names of the files; only a replay checks their contents.
+/// Without a filter, lists the ranges of entries that `hovercraft cluster replay` can reach. The
+/// list is based on file names; only a replay verifies the contents.
 ///
-/// With a filter, it prints each write and each change of settings or members as a line of JSON.
+/// With a filter, prints each write and each settings or membership change as a line of JSON.
 ///
-/// Only execution shows whether a write took effect, so the command replays the entries. It needs
-/// no cluster, but the binary of the nodes.
+/// The entries are replayed to find out which writes took effect, so use the same binary as the
+/// nodes. The cluster does not have to be running.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Exit code 1 if some of the requested entries are missing or cannot be \
-                  replayed.\n\nExamples:\n  hovercraft cluster log ./archive\n  hovercraft \
-                  cluster log ./archive --since 2027-01-04T09:00:00Z\n  hovercraft cluster log \
-                  ./archive --until end --client-key 7"
+    after_help = "Exit code 1 if any of the requested entries are missing or cannot be \
+    replayed.\n\n\
+    Examples:\n  \
+    hovercraft cluster log ./archive\n  \
+    hovercraft cluster log ./archive --since 2027-01-04T09:00:00Z\n  \
+    hovercraft cluster log ./archive --until end --client-key 7"
 )]
 pub(super) struct Args {
     #[command(flatten)]
     archive: ArchiveArgs,
-    /// The first entry to print: its number, or a time in RFC 3339.
+    /// First entry to print, as an entry number or an RFC 3339 time.
     #[arg(long, value_name = "ENTRY|TIME")]
     since: Option<Point>,
-    /// The last entry to print: its number, a time in RFC 3339, or `end`.
+    /// Last entry to print, as an entry number, an RFC 3339 time or `end`.
     #[arg(long, value_name = "ENTRY|TIME|end")]
     until: Option<Point>,
-    /// Print only the writes of the client key with this number.
+    /// Print only the writes made with this client key.
     #[arg(long, value_name = "NUMBER")]
     client_key: Option<u32>,
     /// List the ranges as one JSON object.
@@ -74,26 +76,34 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         let gap = print_history(history, &filter, &reader).map_err(Failure::ending_stream)?;
         first_gap = first_gap.or(gap);
     }
-    first_gap.map_or(Ok(ExitCode::SUCCESS), |gap| Err(gap.ending_stream()))
+
+    match first_gap {
+        Some(gap) => Err(gap.ending_stream()),
+        None => Ok(ExitCode::SUCCESS),
+    }
 }
 
 fn list_ranges(histories: &[History], as_json: bool) -> Result<ExitCode, Failure> {
     let mut ranges = Vec::new();
     for history in histories {
         let cluster = history.cluster().to_string();
-        let of_history = history.ranges();
-        if of_history
-            .last()
-            .is_none_or(|range| range.last < history.last())
-        {
-            let last = history.last();
+        let recoverable = history.ranges();
+        let last = history.last();
+        if recoverable.last().is_none_or(|range| range.last < last) {
             tell(format_args!(
                 "warning: cluster {cluster} has entries up to {last} that no base backup reaches"
             ));
         }
-        ranges.extend(of_history.iter().map(|range| {
-            json!({ "cluster": cluster, "first": range.first, "last": range.last, "from": range.from, "until": range.until })
-        }));
+
+        for range in &recoverable {
+            ranges.push(json!({
+                "cluster": cluster,
+                "first": range.first,
+                "last": range.last,
+                "from": range.from,
+                "until": range.until,
+            }));
+        }
     }
 
     if ranges.is_empty() {
@@ -102,16 +112,16 @@ fn list_ranges(histories: &[History], as_json: bool) -> Result<ExitCode, Failure
         ));
     }
 
-    say(if as_json {
-        json!({ "ranges": ranges }).to_string()
+    if as_json {
+        say(json!({ "ranges": ranges }));
     } else {
-        range_table(histories).to_string()
-    });
+        say(range_table(histories));
+    }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints the selected entries that can be replayed. Returns the failure for the first gap among
-/// them.
+/// Prints the selected entries that can be replayed, and returns an error for the first gap, if
+/// any.
 fn print_history(
     history: &History,
     filter: &Filter,
@@ -121,25 +131,26 @@ fn print_history(
     let ranges = history.ranges();
     let Some(oldest) = ranges.first() else {
         return Ok(Some(Failure::new(format!(
-            "the entries of cluster {cluster} have no base backup to replay them on"
+            "cluster {cluster} has no base backup to replay its entries on"
         ))));
     };
+
     if filter.starts_before(oldest.first + 1) {
         tell(format_args!(
-            "note: the archive has the writes of cluster {cluster} only from entry {} on",
+            "note: the archived writes of cluster {cluster} start at entry {}",
             oldest.first + 1
         ));
     }
     if filter.ends_after(history.last()) {
         tell(format_args!(
-            "note: the archive of cluster {cluster} ends with entry {}",
+            "note: the archive of cluster {cluster} ends at entry {}",
             history.last()
         ));
     }
 
     let mut first_gap = None;
     for (position, range) in ranges.iter().enumerate() {
-        // A base contains the effect of its last entry, but not the request.
+        // A base includes the effect of its last entry, but not the request itself.
         let selected = filter.among(range.first + 1..=range.last);
         if !selected.is_empty() && !has_stdout_failed() {
             print_entries(history, selected, filter, reader)?;
@@ -149,10 +160,7 @@ fn print_history(
             .get(position + 1)
             .map_or(history.last(), |next| next.first);
         if !filter.among(range.last + 1..=gap_end).is_empty() {
-            let means = format!(
-                "The last entry that can be reached before them is {}.",
-                range.last
-            );
+            let means = format!("The last reachable entry before them is {}.", range.last);
             first_gap.get_or_insert(Failure::new(history.gap_after(range.last)).means(means));
         }
     }
@@ -178,6 +186,7 @@ fn print_entries(
             lines: Vec::new(),
             stop: &reader.stop,
         };
+
         let replayed = replay.run(
             history,
             Target::Entry(*entries.end()),
@@ -187,14 +196,14 @@ fn print_entries(
         printer.flush();
 
         match replayed {
-            // The reader of a closed pipe has all that it wants.
+            // A closed pipe means that the reader has seen enough.
             Err(ArchiveError::Interrupted) if has_stdout_failed() => Ok(()),
             replayed => replayed.map_err(|error| replay_failure(&error, &replay)),
         }
     })
 }
 
-/// The lines that the user has asked for.
+/// Selects the entries to print.
 struct Filter {
     entries: RangeInclusive<LogIndex>,
     times: RangeInclusive<UnixTime>,
@@ -209,19 +218,13 @@ impl Filter {
 
         let since = args.since.map(|point| point.target_in(history));
         let until = args.until.map(|point| point.target_in(history));
-        let index = |target| {
-            if let Some(Target::Entry(index)) = target {
-                Some(index)
-            } else {
-                None
-            }
+        let index = |target| match target {
+            Some(Target::Entry(index)) => Some(index),
+            _ => None,
         };
-        let time = |target| {
-            if let Some(Target::Time(time)) = target {
-                Some(time)
-            } else {
-                None
-            }
+        let time = |target| match target {
+            Some(Target::Time(time)) => Some(time),
+            _ => None,
         };
 
         let mut filter = Self {
@@ -237,34 +240,33 @@ impl Filter {
         Ok(filter)
     }
 
-    /// Whether the user has named a start that may precede the entry `first`.
+    /// Whether an explicit `--since` may precede entry `first`.
     fn starts_before(&self, first: LogIndex) -> bool {
         self.has_start && *self.entries.start() < first && !self.entries.is_empty()
     }
 
-    /// Whether the user has named an end that may follow the entry `last`.
+    /// Whether an explicit `--until` may follow entry `last`.
     fn ends_after(&self, last: LogIndex) -> bool {
         self.has_end && *self.entries.end() >= last
     }
 
-    /// Returns those of `entries` that may have a selected line.
+    /// Intersects `entries` with the selected range.
     fn among(&self, entries: RangeInclusive<LogIndex>) -> RangeInclusive<LogIndex> {
         *entries.start().max(self.entries.start())..=*entries.end().min(self.entries.end())
     }
 
     fn accepts(&self, executed: &Executed<'_>) -> bool {
         let operation = executed.operation;
+        let time = executed.time.unwrap_or(UnixTime::EPOCH);
+        let is_by = |key| operation.entry.is_request() && operation.entry.request.key == key;
+
         self.entries.contains(&operation.index)
-            && self
-                .times
-                .contains(&executed.time.unwrap_or(UnixTime::EPOCH))
-            && self.client_key.is_none_or(|key| {
-                operation.entry.is_request() && operation.entry.request.key == key
-            })
+            && self.times.contains(&time)
+            && self.client_key.is_none_or(is_by)
     }
 }
 
-/// One line of output: a JSON object whose fields keep their order, and may be JSON text already.
+/// Writes a one-line JSON object, keeping the field order and accepting preformatted values.
 struct Line<'a>(&'a mut Vec<u8>);
 
 impl<'a> Line<'a> {
@@ -276,7 +278,7 @@ impl<'a> Line<'a> {
         line
     }
 
-    /// Appends a field whose value displays as JSON.
+    /// Appends a field whose value is already JSON.
     fn field(&mut self, name: &str, json: impl Display) {
         _ = write!(self.0, r#","{name}":{json}"#);
     }
@@ -292,7 +294,7 @@ impl<'a> Line<'a> {
 
 struct Printer<'a> {
     app: &'a AnyApp,
-    /// Decodes the writes of the version that is active at the current entry.
+    /// Follows the active version as entries are replayed.
     auditor: Auditor,
     cluster: ClusterId,
     filter: &'a Filter,
@@ -319,7 +321,7 @@ impl Printer<'_> {
         }
         line.field("request", request.json);
 
-        // After any other effect, `reply` is that of an earlier operation.
+        // For any other effect, `reply` is left over from an earlier operation.
         if matches!(effect, Effect::Wrote | Effect::Refused | Effect::Skipped) {
             if reply.failed() || reply.refused() {
                 line.text("error", &String::from_utf8_lossy(reply.as_bytes()));
@@ -330,7 +332,7 @@ impl Printer<'_> {
         line.end();
     }
 
-    /// Prints a change of the settings or the members. `name` is both its effect and its field.
+    /// Prints a settings or membership change. `name` is both the effect and the field name.
     fn print_change(&mut self, executed: &Executed<'_>, name: &str, value: &Value) {
         let mut line = Line::start(&mut self.lines, self.cluster, executed);
         line.text("effect", name);
@@ -348,7 +350,7 @@ impl Printer<'_> {
 
 impl Observer for Printer<'_> {
     fn executed(&mut self, executed: &Executed<'_>) {
-        const CHECKED: &str = "the replay has parsed this entry";
+        const CHECKED: &str = "the replay already parsed this entry";
 
         let Committed { entry, body, .. } = executed.operation;
         match entry.kind {
@@ -363,11 +365,8 @@ impl Observer for Printer<'_> {
                 }
             }
             EntryKind::Membership if self.filter.accepts(executed) => {
-                self.print_change(
-                    executed,
-                    "members",
-                    &members_json(&Membership::parse(body).expect(CHECKED)),
-                );
+                let membership = Membership::parse(body).expect(CHECKED);
+                self.print_change(executed, "members", &members_json(&membership));
             }
             _ => {}
         }
@@ -386,7 +385,7 @@ impl Observer for Printer<'_> {
 
 fn name_of(effect: Effect, reply: &Reply) -> &'static str {
     match effect {
-        // The applier has called the service, which has not executed the request.
+        // The applier called the service, but the service didn't execute the request.
         Effect::Wrote if reply.is_repeated() => "duplicate",
         Effect::Wrote if reply.refused() => "refused",
         Effect::Wrote => "wrote",
@@ -406,20 +405,23 @@ fn settings_json(settings: &Settings) -> Value {
         "revoked": settings.revoked,
         "skipped": settings.skipped.keys().collect::<Vec<_>>(),
     });
-    // The seed would let a reader predict the service's random numbers.
-    for (name, value) in settings
-        .values()
-        .into_iter()
-        .filter(|(name, _)| *name != "seed")
-    {
-        all[name] = value.into();
+
+    for (name, value) in settings.values() {
+        // The seed would let a reader predict the service's random numbers.
+        if name != "seed" {
+            all[name] = value.into();
+        }
     }
     all
 }
 
 fn members_json(membership: &Membership) -> Value {
     let members = membership.members.iter().map(|(id, member)| {
-        json!({ "node": id.node().0, "role": member.role.name(), "requests": member.addresses.requests.to_string() })
+        json!({
+            "node": id.node().0,
+            "role": member.role.name(),
+            "requests": member.addresses.requests.to_string(),
+        })
     });
     members.collect()
 }

@@ -1,5 +1,4 @@
-//! `hovercraft cluster`: changes the members and settings of a cluster. One file per subcommand;
-//! their shared parts are in [`contact`].
+//! `hovercraft cluster`, with one module per subcommand and shared code in [`contact`].
 
 mod accept_state;
 mod accept_time;
@@ -30,21 +29,21 @@ use clap::Subcommand;
 
 use crate::output::Failure;
 
-/// Begin a cluster; change its members and settings; back it up and restore it.
+/// Initialize a cluster, change its members and settings, or back it up and restore it.
 ///
-/// Most commands need only one running node of the configuration. They learn the other members and
-/// the leader from that node. `hovercraft status` shows the members and the settings.
+/// Most commands only need to reach one of the configured nodes, and discover the other members and
+/// the leader from there. To see the current members and settings, use `hovercraft status`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
-        hovercraft cluster init              once, after the first start of the nodes\n  \
-        hovercraft cluster wait              wait until all members are ready\n  \
-        hovercraft cluster add 4 --requests 10.0.0.4:7400 --peers 10.0.0.4:7401\n  \
-        hovercraft cluster remove 3          remove n3\n  \
-        hovercraft cluster can-stop 2        do the others keep a majority without n2?\n  \
-        hovercraft cluster transfer 2        make n2 the leader\n  \
-        hovercraft cluster upgrade           versions of the service and of the programs\n  \
-        hovercraft cluster set limits.sessions_max=100000\n  \
-        hovercraft cluster recover 1 --lose-what-others-acknowledged     last resort")]
+    hovercraft cluster init              run once, after first starting the nodes\n  \
+    hovercraft cluster wait              wait until all members are ready\n  \
+    hovercraft cluster add 4 --requests 10.0.0.4:7400 --peers 10.0.0.4:7401\n  \
+    hovercraft cluster remove 3          remove n3\n  \
+    hovercraft cluster can-stop 2        check that a majority remains without n2\n  \
+    hovercraft cluster transfer 2        make n2 the leader\n  \
+    hovercraft cluster upgrade           show the active and supported versions\n  \
+    hovercraft cluster set limits.sessions_max=100000\n  \
+    hovercraft cluster recover 1 --lose-what-others-acknowledged     last resort")]
 pub(crate) struct Args {
     #[command(subcommand)]
     command: Command,
@@ -53,7 +52,7 @@ pub(crate) struct Args {
 // The help lists the subcommands in this order.
 #[derive(Subcommand, Debug)]
 enum Command {
-    // The start, and the members.
+    // Initialization and membership.
     Init(init::Args),
     Wait(wait::Args),
     Add(add::Args),
@@ -76,7 +75,7 @@ enum Command {
     Replay(replay::Args),
     Restore(restore::Args),
 
-    // Emergencies, with the last resort last.
+    // Emergencies, most drastic last.
     Skip(skip::Args),
     AcceptTime(accept_time::Args),
     AcceptState(accept_state::Args),

@@ -10,19 +10,21 @@ use crate::health::{Activity, Observer, quota_too_large};
 use crate::output::{Failure, tell};
 use crate::reports::{describe_quota, quota_to_json};
 
-/// Show how much of the quota the tables use; with an argument, set the quota first.
+/// Show or set the quota on the size of the tables.
 ///
-/// Above the quota, writes are refused unless the service allows them, as it should for deletes.
-/// The default is what the disks of a majority can hold, or 8 GiB without disks. State outside
-/// tables does not count, so the quota never limits a service without them.
+/// Once the tables exceed the quota, writes are rejected unless the service exempts them, as it
+/// should for deletes. The default is what a majority of the disks can hold, or 8 GiB without
+/// disks. Only tables count, so the quota never limits a service that has none.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Exit code 1 if no leader completes the command within the \
-                  timeout.\n\nExamples:\n  hovercraft cluster quota\n  hovercraft cluster quota \
-                  20GiB\n  hovercraft cluster quota default"
+    after_help = "Exit code 1 if no leader completes the command within the timeout.\n\n\
+    Examples:\n  \
+    hovercraft cluster quota\n  \
+    hovercraft cluster quota 20GiB\n  \
+    hovercraft cluster quota default"
 )]
 pub(super) struct Args {
-    /// The new quota with its unit (B, KiB, MiB, GiB or TiB), or `default`.
+    /// New quota, with a unit (B, KiB, MiB, GiB or TiB), or `default`.
     #[arg(value_name = "SIZE", value_parser = parse)]
     quota: Option<NewQuota>,
     #[command(flatten)]
@@ -42,6 +44,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         timeout,
         ref config,
     } = contact;
+
     let quota = match args.quota {
         Some(NewQuota::Default) => commit_quota(operator, None, timeout)?,
         Some(NewQuota::Bytes(bytes)) => commit_quota(operator, Some(bytes), timeout)?,
@@ -60,7 +63,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     args.options
         .print(quota_to_json(quota), describe_quota(quota));
 
-    // The quota is already set, so a failed check is no failure of the command.
+    // The quota is already set, so don't fail the command if this check can't run.
     if args.quota.is_some()
         && let Ok(interval) = Observer::new(config).and_then(|mut observer| observer.observe())
         && let Some(finding) = interval
@@ -78,11 +81,13 @@ fn has_applied(node: &Activity, quota: QuotaStatus) -> bool {
     node.now.quota.is_some_and(|own| own.bytes == quota.bytes)
 }
 
-/// Requires a unit, because a number that was meant as GiB would make the cluster read-only.
+/// Requires a unit, because reading a number meant as GiB as bytes would make the cluster
+/// read-only.
 fn parse(text: &str) -> Result<NewQuota, &'static str> {
     if text == "default" {
         return Ok(NewQuota::Default);
     }
+
     let units = [("B", 0), ("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
     let bytes = units.into_iter().find_map(|(unit, shift)| {
         let count: u64 = text.strip_suffix(unit)?.trim().parse().ok()?;

@@ -12,34 +12,35 @@ use super::contact::{Contact, Options, parse_node};
 use crate::output::{Failure, tell};
 use crate::reports::members;
 
-/// Time limit for the status of the other nodes. Most of them are dead.
+/// Timeout for the other nodes' status. It's short because most of them are dead.
 const OTHERS_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// LAST RESORT: continue with a single node after a majority was lost for good.
+/// LAST RESORT: continue with a single node after permanently losing the majority.
 ///
-/// Writes that the other nodes acknowledged and this node does not have are LOST. Entries of this
-/// node that were never acknowledged become part of the state. Choose the node with the longest log
-/// (column `last` of `hovercraft status`), and copy its data directory first. The node must be
+/// Writes that other nodes acknowledged but this node does not have are LOST, and its own
+/// unacknowledged entries become part of the state. Choose the node with the longest log (the
+/// `last` column in `hovercraft status`), and copy its data directory first. The node must be
 /// running.
 ///
-/// The node begins a new cluster, without the other nodes. A majority of them could continue as the
-/// old cluster, so keep them off. Keep their data directories too, until you are sure that nothing
-/// is missing. Then start them with empty directories, and add them with `hovercraft cluster add`
-/// or --join.
+/// The node starts a new cluster on its own. Keep the other nodes off, because a majority of them
+/// could carry on as the old cluster, and keep their data directories until you are sure that
+/// nothing is missing. Then start them with empty directories, and add them with
+/// `hovercraft cluster add` or --join.
 ///
-/// If no node has data any more, use `hovercraft cluster restore` with a backup. Without a backup,
-/// `hovercraft cluster init` begins an empty cluster.
+/// If no node has any data left, restore a backup with `hovercraft cluster restore`, or start an
+/// empty cluster with `hovercraft cluster init`.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Exit code 1 if any node of the group still reports a leader, so there is \
-                  nothing to recover.\n\nExamples:\n  hovercraft cluster recover 1 \
-                  --lose-what-others-acknowledged"
+    after_help = "Exit code 1 if any node still reports a leader, because then there is \
+    nothing to recover.\n\n\
+    Examples:\n  \
+    hovercraft cluster recover 1 --lose-what-others-acknowledged"
 )]
 pub(super) struct Args {
-    /// Id of the surviving node with which the cluster continues.
+    /// The surviving node to continue with.
     #[arg(value_name = "NODE", value_parser = parse_node)]
     node: NodeId,
-    /// Confirm that writes which only the other nodes have may be lost.
+    /// Confirm that writes held only by the other nodes may be lost.
     #[arg(long, required = true)]
     lose_what_others_acknowledged: bool,
     #[command(flatten)]
@@ -49,31 +50,35 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let node = args.node;
-    let known = contact.config.entry(node).map(|entry| entry.requests);
-    let address = known.ok_or_else(|| Failure::usage(contact.config.no_such_node(node)))?;
+    let Some(address) = contact.config.entry(node).map(|entry| entry.requests) else {
+        return Err(Failure::usage(contact.config.no_such_node(node)));
+    };
+
     let clock = Clock::new();
-    let end = clock.now() + contact.timeout;
+    let deadline = clock.now() + contact.timeout;
     let Some(status) = contact.operator.steady_status(address, contact.timeout)? else {
         return Err(Failure::new(format!(
-            "{node} still finds a leader from time to time, so nothing was changed"
+            "{node} still sees a leader from time to time, so nothing was changed"
         ))
-        .todo("Check `hovercraft status`: a majority may be left."));
+        .todo("Check `hovercraft status`: a majority may still be running."));
     };
     if status.leader == 0 {
         warn_of_loss(&mut contact, node, &status);
     }
-    // The step cannot be undone, so its result is worth a second beyond the time limit.
-    let timeout = end.since(clock.now()).max(Duration::from_secs(1));
-    let Some(report) = contact
+
+    // Recovery can't be undone, so wait at least a second for its result, even past the deadline.
+    let timeout = deadline.since(clock.now()).max(Duration::from_secs(1));
+    let recovered = contact
         .operator
         .recover(node, address, timeout)
-        .map_err(explain)?
-    else {
+        .map_err(explain)?;
+    let Some(report) = recovered else {
         return Err(Failure::new(format!(
-            "{node} has begun to continue alone, but does not lead yet"
+            "{node} has started to continue alone, but is not the leader yet"
         ))
-        .todo("Read its log, and wait with `hovercraft cluster wait`."));
+        .todo("Check its log, and wait for it with `hovercraft cluster wait`."));
     };
+
     args.options.print(
         members::to_json(&report),
         format_args!("{node} continues alone: {}", members::heading(&report)),
@@ -85,7 +90,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Says what `node` loses by continuing alone, and names the running nodes that have more.
+/// Warns about what `node` loses by continuing alone, and lists running nodes that are ahead of it.
 fn warn_of_loss(contact: &mut Contact, node: NodeId, status: &StatusReport) {
     let others = contact
         .config
@@ -93,14 +98,15 @@ fn warn_of_loss(contact: &mut Contact, node: NodeId, status: &StatusReport) {
         .iter()
         .filter(|entry| entry.id != node.0);
     let addresses: Vec<_> = others.map(|entry| entry.requests).collect();
-    // The warning is no reason to keep the cluster down.
+
+    // Failing to produce a warning mustn't keep the cluster down.
     let others = contact
         .operator
         .statuses(&addresses, OTHERS_TIMEOUT)
         .unwrap_or_default();
-    loss_warnings(node, status, &others)
-        .into_iter()
-        .for_each(tell);
+    for warning in loss_warnings(node, status, &others) {
+        tell(warning);
+    }
 }
 
 fn loss_warnings(node: NodeId, status: &StatusReport, others: &[StatusReport]) -> Vec<String> {
@@ -110,10 +116,10 @@ fn loss_warnings(node: NodeId, status: &StatusReport, others: &[StatusReport]) -
          must not return with their data",
         status.last, status.commit
     )];
-    for other in others
-        .iter()
-        .filter(|other| other.cluster == status.cluster && other.commit > status.last)
-    {
+
+    let is_ahead =
+        |other: &&StatusReport| other.cluster == status.cluster && other.commit > status.last;
+    for other in others.iter().filter(is_ahead) {
         warnings.push(format!(
             "warning: n{} has committed entries up to {}, which {node} does not have. Keep its \
              data, or take a backup with `hovercraft cluster backup --from {0}`",
@@ -123,7 +129,8 @@ fn loss_warnings(node: NodeId, status: &StatusReport, others: &[StatusReport]) -
     warnings
 }
 
-/// Unlike other commands, an unconfirmed recovery makes it dangerous to start the missing nodes.
+/// Replaces the usual advice, because starting the missing nodes after an unconfirmed recovery is
+/// dangerous.
 fn explain(error: OperatorError) -> Failure {
     match error {
         OperatorError::Undecided(_) => {

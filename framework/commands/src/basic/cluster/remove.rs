@@ -8,15 +8,17 @@ use super::contact::{Contact, Options, parse_node};
 use crate::output::Failure;
 use crate::reports::members;
 
-/// Remove a node from the cluster, whether it is running or not.
+/// Remove a node from the cluster, whether or not it is running.
 ///
-/// A leader transfers its leadership first. The process of the removed node stops as soon as it
-/// learns of its removal. The same node id can join again later, but only as a new, empty member.
+/// If the node is the leader, it transfers leadership first. Its process exits as soon as it learns
+/// of the removal. The node id can be used again later, but only by a new, empty member.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Exit code 1 if the cluster refuses: the node is the last voter, or without it \
-                  no majority of the remaining voters would be running.\n\nExamples:\n  \
-                  hovercraft cluster remove 3\n  hovercraft cluster remove n3 --json"
+    after_help = "Exit code 1 if the node is the last voter, or a majority of the remaining \
+    voters is not running.\n\n\
+    Examples:\n  \
+    hovercraft cluster remove 3\n  \
+    hovercraft cluster remove n3 --json"
 )]
 pub(super) struct Args {
     /// Node to remove.

@@ -16,25 +16,27 @@ use super::archive::{self, ArchiveArgs, Point, Reader, entry_at, range_table, re
 use crate::output::{Failure, say, tell};
 use crate::progress::ProgressBar;
 
-/// Write a backup of the state that the cluster had at any point of an archive.
+/// Turn any point in an archive into a backup.
 ///
-/// The command needs no cluster. It loads a base backup into the service, executes the archived
-/// entries after it, and compares the state with each hash that the nodes agreed on. The result is
-/// an ordinary backup, for `hovercraft call --backup` or `hovercraft cluster restore`.
+/// Loads a base backup into the service, executes the archived entries that follow it, and checks
+/// the state against each hash that the nodes agreed on. The result is an ordinary backup, for use
+/// with `hovercraft call --backup` or `hovercraft cluster restore`.
 ///
-/// Use the binary of the nodes. It needs as much memory as a node, and tables need disk space in
-/// TMPDIR.
+/// The cluster does not have to be running, but use the same binary as the nodes. Replaying needs
+/// as much memory as a node, plus disk space in TMPDIR for any tables.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Exit code 1 if the point cannot be reached. No backup is written \
-                  then.\n\nExamples:\n  hovercraft cluster replay ./archive --until 8811 --out \
-                  ./before\n  hovercraft cluster replay ./archive --until 2027-01-04T09:00:00Z \
-                  --out ./monday\n  hovercraft cluster replay ./archive --until end --out ./latest"
+    after_help = "Exit code 1 if the point cannot be reached, in which case no backup is \
+    written.\n\n\
+    Examples:\n  \
+    hovercraft cluster replay ./archive --until 8811 --out ./before\n  \
+    hovercraft cluster replay ./archive --until 2027-01-04T09:00:00Z --out ./monday\n  \
+    hovercraft cluster replay ./archive --until end --out ./latest"
 )]
 pub(super) struct Args {
     #[command(flatten)]
     archive: ArchiveArgs,
-    /// The last entry to include: its number, a time in RFC 3339, or `end`.
+    /// Last entry to include, as an entry number, an RFC 3339 time or `end`.
     #[arg(long, value_name = "ENTRY|TIME|end")]
     until: Point,
     /// A new or empty directory for the backup.
@@ -45,7 +47,6 @@ pub(super) struct Args {
     json: bool,
 }
 
-/// The result of a replay.
 struct Written {
     backup: Backup,
     time: Option<UnixTime>,
@@ -57,33 +58,32 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let archive = args.archive.list()?;
     let history = match args.archive.select(&archive)? {
         [only] => only,
-        // The newest cluster may be the worthless one, for example after an accidental
+        // Don't default to the newest, which may be the worthless result of an accidental
         // `cluster init`.
         several => {
             return Err(
                 Failure::new("the archive has several clusters, so nothing was written")
                     .means(format!(
-                        "Every restore and recovery starts a new one:\n{}",
+                        "Every restore or recovery starts a new one:\n{}",
                         range_table(several)
                     ))
-                    .todo("Choose one with --cluster ID, or take the last of them with --latest."),
+                    .todo("Choose one with --cluster ID, or pick the most recent with --latest."),
             );
         }
     };
+
     let target = args.until.target_in(history);
     let base = history
         .base_for(target)
         .map_err(|error| not_covered(&error, history))?;
     let reader = args.archive.reader()?;
 
-    // A restore would choose among several backups by itself.
-    if !data_in(&args.out)
-        .map_err(|error| Failure::usage(error.detail()))?
-        .is_empty()
-    {
+    // With several backups in the directory, a restore might pick a different one.
+    let existing = data_in(&args.out).map_err(|error| Failure::usage(error.detail()))?;
+    if !existing.is_empty() {
         return Err(
             Failure::usage(format!("{} is not empty", args.out.display()))
-                .todo("Name a new directory."),
+                .todo("Choose a new directory."),
         );
     }
     let is_new = !args.out.exists();
@@ -101,7 +101,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
     let mut revoked_later = history.revoked_keys(&reader.trust).unwrap_or_else(|error| {
         tell(format_args!(
-            "warning: cannot tell which keys were revoked later: {error}"
+            "warning: cannot determine which keys were revoked later: {error}"
         ));
         Vec::new()
     });
@@ -124,6 +124,7 @@ fn write(
             .entries_during(&(time..=time), &Unsigned)
             .map_or(history.last(), |entries| *entries.end()),
     };
+
     let mut progress = Progress {
         bar: ProgressBar::new("replaying", last.saturating_sub(first)),
         first,
@@ -156,10 +157,9 @@ fn not_covered(error: &ArchiveError, history: &History) -> Failure {
         "No backup was written. These ranges can be recovered:\n{ranges}"
     ));
     match error {
-        ArchiveError::Gap { first, .. } => failure.means(format!(
-            "The last entry that can be reached is {}.",
-            first - 1
-        )),
+        ArchiveError::Gap { first, .. } => {
+            failure.means(format!("The last reachable entry is {}.", first - 1))
+        }
         ArchiveError::AfterEnd { .. } => {
             failure.means("To get everything that was archived, use `--until end`.")
         }
@@ -167,16 +167,13 @@ fn not_covered(error: &ArchiveError, history: &History) -> Failure {
     }
 }
 
-fn report(
-    args: &Args,
-    Written {
+fn report(args: &Args, written: &Written, revoked_later: &[u32]) {
+    let Written {
         backup,
         time,
         verified,
         ..
-    }: &Written,
-    revoked_later: &[u32],
-) {
+    } = written;
     let index = backup.info.index;
     if args.json {
         say(json!({

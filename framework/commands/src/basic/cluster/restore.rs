@@ -18,49 +18,50 @@ use crate::backups::{describe, mention_later_entries, utc, verify};
 use crate::catalog::{Catalog, catalog};
 use crate::output::{Failure, say};
 
-/// Create the data of a new cluster from a backup; then start its nodes.
+/// Create a new cluster's data directories from a backup.
 ///
-/// The configuration is that of the new cluster, with durability = "os" or "sync". It may list
-/// other nodes and other addresses than the old cluster, and should have a different `group`. If
-/// the nodes are on several machines, run this command with the same backup on each of them, with
-/// --id. Existing data is never overwritten: the command fails for a node that has data.
+/// Pass the new cluster's configuration, which needs durability = "os" or "sync". It may list
+/// different nodes and addresses from the old one, and should use a different `group`. If the nodes
+/// are on several machines, run this command on each of them with --id and the same backup. Then
+/// start the nodes. Existing data is never overwritten: the command fails if a node has any.
 ///
-/// Of the backups in a directory it takes the latest. It refuses to choose among several clusters,
-/// which includes a cluster before and after a restore, a recovery or an empty start. Before it
-/// writes anything, it loads the backup into the service, which needs as much memory as a node.
+/// Given a directory, the command uses its latest backup. It will not choose between backups of
+/// different clusters, and a cluster counts as different after a restore, a recovery or an empty
+/// start. Before writing anything, it test-loads the backup into the service, which needs as much
+/// memory as a node.
 #[derive(clap::Args, Debug)]
-#[command(
-    after_help = "Examples:\n  hovercraft cluster restore ./backup --config \
-                        new.toml             all nodes on this machine\n  hovercraft cluster \
-                        restore ./backup --config new.toml --id 2      only n2\n  hovercraft \
-                        cluster restore ./backup --config new.toml --latest    of whichever \
-                        cluster"
-)]
+#[command(after_help = "Examples:\n  \
+    hovercraft cluster restore ./backup --config new.toml             all nodes on this machine\n  \
+    hovercraft cluster restore ./backup --config new.toml --id 2      only n2\n  \
+    hovercraft cluster restore ./backup --config new.toml --latest    newest of any cluster")]
 pub(super) struct Args {
     /// Directory written by `hovercraft cluster backup`, or one `.snapshot` file in it.
     #[arg(value_name = "BACKUP")]
     backup: PathBuf,
-    /// Restore the backup that was written last, even if the directory has backups of several
-    /// clusters.
+    /// Restore the most recent backup, even if the directory contains backups of several clusters.
     #[arg(long)]
     latest: bool,
     /// Service that must be able to load the backup [default: the one that was backed up].
-    #[arg(long, value_parser = Catalog::names(catalog().apps.iter()), hide = catalog().apps.len() < 2)]
+    #[arg(
+        long,
+        value_parser = Catalog::names(catalog().apps.iter()),
+        hide = catalog().apps.len() < 2
+    )]
     app: Option<String>,
-    /// Skip the check that the service can load the backup. Use this if the nodes run a service
-    /// that this program does not contain.
+    /// Do not check that the service can load the backup. Use this if the nodes run a service that
+    /// this binary does not include.
     #[arg(long, conflicts_with = "app")]
     unchecked: bool,
-    /// Configuration of the new cluster.
+    /// Configuration file of the new cluster.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Key file of the cluster that was backed up [default: the key of the new cluster].
+    /// Key file of the cluster that was backed up [default: the new cluster's key].
     #[arg(long, value_name = "FILE", conflicts_with = "trust")]
     key: Option<PathBuf>,
     /// Accept a backup without verifying which cluster wrote it.
     #[arg(long)]
     trust: bool,
-    /// Create the data of this node only [default: all nodes without `join = true`].
+    /// Restore only this node [default: all nodes without `join = true`].
     #[arg(long, value_name = "NODE", value_parser = parse_node)]
     id: Option<NodeId>,
     /// Print the result as one JSON object.
@@ -82,16 +83,18 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             args.backup.display()
         )));
     }
-    let source = args
-        .key
-        .clone()
-        .map_or_else(|| config.key_source(), KeySource::File);
+
+    let source = match &args.key {
+        Some(path) => KeySource::File(path.clone()),
+        None => config.key_source(),
+    };
     if !args.trust {
         verify(&source, &args.backup)?;
     }
     let all = Backup::list(&files(), &args.backup).map_err(Failure::new)?;
     let backup = choose(&all, args.latest)?;
     mention_later_entries(&args.backup, backup);
+
     let nodes: Vec<NodeId> = match args.id {
         Some(id) => vec![id],
         None => config
@@ -104,23 +107,22 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let Some(first) = nodes.first() else {
         return Err(Failure::usage("all nodes have `join = true`"));
     };
-    let of_node = |node: NodeId| move |error| Failure::new(format!("node {node}: {error}"));
+    let error_for = |node: NodeId| move |error| Failure::new(format!("node {node}: {error}"));
     for node in &nodes {
-        node::check_restore(&config, *node).map_err(of_node(*node))?;
+        node::check_restore(&config, *node).map_err(error_for(*node))?;
     }
+
     let open = || FileSnapshotStore::inspect(&files(), &backup.path).map_err(Failure::new);
     let mut service = backup.label.as_ref().map(|label| label.service.as_str());
     if !args.unchecked {
-        service = Some(load(
-            args.app.as_deref().or(service),
-            &config,
-            *first,
-            open()?,
-        )?);
+        let name = args.app.as_deref().or(service);
+        service = Some(load(name, &config, *first, open()?)?);
     }
+
     for node in &nodes {
-        node::restore(&config, *node, &mut open()?).map_err(of_node(*node))?;
+        node::restore(&config, *node, &mut open()?).map_err(error_for(*node))?;
     }
+
     let index = backup.info.index;
     if args.json {
         say(json!({
@@ -137,62 +139,63 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             "restored {}; start the nodes, which continue after log entry {index}",
             nodes.join(", ")
         ));
-        say(format_args!("took {}", describe(backup)));
+        say(format_args!("used {}", describe(backup)));
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Chooses the latest backup. Fails if the backups belong to several timelines (log histories, each
-/// begun by an init, restore or recovery), unless the operator has passed `--latest`
-/// (`takes_last`).
-pub(super) fn choose(all: &[Backup], takes_last: bool) -> Result<&Backup, Failure> {
-    match backups::choose(all, takes_last) {
+/// Chooses the latest backup. Fails if there are several timelines, unless `any_timeline` is set.
+pub(super) fn choose(all: &[Backup], any_timeline: bool) -> Result<&Backup, Failure> {
+    match backups::choose(all, any_timeline) {
         Ok(backup) => Ok(backup),
         Err(candidates) if candidates.is_empty() => Err(Failure::new(RestoreNodeError::Empty)),
         Err(candidates) => {
             let has_times = candidates.iter().all(|backup| backup.label.is_some());
             let lines: Vec<String> = candidates.iter().map(|backup| describe(backup)).collect();
-            let or = if has_times {
-                ", or take the last of them with --latest"
+            let alternative = if has_times {
+                ", or pick the most recent with --latest"
             } else {
                 ""
             };
             Err(Failure::new(
-                "the directory has backups of different clusters or timelines, so nothing was \
-                 restored",
+                "the directory contains backups from different clusters or timelines, so nothing \
+                 was restored",
             )
             .means(format!(
-                "A restore, a recovery and an empty start each begin a new timeline. The latest \
+                "A restore, a recovery and an empty start each start a new timeline. The latest \
                  backup of each is:\n{}",
                 lines.join("\n")
             ))
             .todo(format!(
-                "Name one of these files in place of the directory{or}."
+                "Pass one of these files instead of the directory{alternative}."
             )))
         }
     }
 }
 
-/// Loads a backup into the service `name`, or with `None` into the first service that accepts it.
-/// Returns the name of that service.
+/// Test-loads a backup into the service `name`, or the first service that accepts it, and returns
+/// that service's name.
 fn load(
     name: Option<&str>,
     config: &ClusterConfig,
     node: NodeId,
     backup: FileSnapshotStore,
 ) -> Result<&'static str, Failure> {
-    if let Some(name) = name.filter(|name| catalog().apps_named(Some(name)).next().is_none()) {
+    if let Some(name) = name
+        && catalog().apps_named(Some(name)).next().is_none()
+    {
         return Err(Failure::new(format!(
-            "the backup is of the service {name:?}, which this program does not have"
+            "the backup is of the service {name:?}, which this binary does not include"
         ))
-        .todo("Restore it with the program of the nodes. See also --unchecked."));
+        .todo("Restore it with the same binary as the nodes, or pass --unchecked."));
     }
+
     let mut state = StoredState::of_backup(backup).map_err(Failure::new)?;
-    let loaded = AnyApp::first_to_load(catalog().apps_named(name), config, node, &mut state);
-    loaded.map(|(app, _)| app.name.as_str()).map_err(|error| {
-        Failure::new(format!(
-            "this program cannot load the backup, so nothing was restored: {error}"
+    match AnyApp::first_to_load(catalog().apps_named(name), config, node, &mut state) {
+        Ok((app, _)) => Ok(&app.name),
+        Err(error) => Err(Failure::new(format!(
+            "this binary cannot load the backup, so nothing was restored: {error}"
         ))
-        .todo("Use the program that has written the backup. If the file is damaged, name another.")
-    })
+        .todo("Use the binary that wrote the backup. If the file is damaged, choose another one.")),
+    }
 }

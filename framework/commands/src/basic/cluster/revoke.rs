@@ -1,4 +1,4 @@
-//! `hovercraft cluster revoke`: ends the access of one client.
+//! `hovercraft cluster revoke`: revokes a client's access.
 
 use std::process::ExitCode;
 
@@ -8,23 +8,23 @@ use serde_json::json;
 use super::contact::{Contact, Options};
 use crate::output::{Failure, say};
 
-/// Revoke the key of a client, and end its sessions.
+/// Revoke a client's key and end its sessions.
 ///
-/// This holds for all key files of that name, so give the client's next key another name. The
-/// cluster has no list of names: compare the printed number with that of `hovercraft key client`.
+/// This applies to every key file issued under that name, so give the client's next key a different
+/// one. The cluster does not keep a list of names, so check that the printed number matches the one
+/// from `hovercraft key client`.
 #[derive(clap::Args, Debug)]
-#[command(
-    after_help = "Examples:\n  hovercraft cluster revoke alice\n  hovercraft cluster revoke \
-                  --number 301989890 --undo"
-)]
+#[command(after_help = "Examples:\n  \
+    hovercraft cluster revoke alice\n  \
+    hovercraft cluster revoke --number 301989890 --undo")]
 pub(super) struct Args {
-    /// Name of the client. This needs the key file of the cluster.
+    /// Name of the client. Requires the cluster's key file.
     #[arg(value_name = "NAME", required_unless_present = "number")]
     name: Option<String>,
-    /// Number of the key, in place of the name.
+    /// Identify the key by its number instead of a name.
     #[arg(long, value_name = "NUMBER", conflicts_with = "name")]
     number: Option<u32>,
-    /// Accept the key again.
+    /// Reinstate a revoked key.
     #[arg(long)]
     undo: bool,
     #[command(flatten)]
@@ -33,23 +33,21 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let named = contact
-        .config
-        .key_source()
-        .load()
-        .map_err(Failure::new)?
-        .zip(args.name.as_ref());
-    let keys: Vec<u32> = named
-        .iter()
-        .flat_map(|(keys, name)| keys.numbers_of(name))
-        .chain(args.number)
-        .collect();
+    let cluster_keys = contact.config.key_source().load().map_err(Failure::new)?;
+    let mut keys = Vec::new();
+    if let Some(cluster_keys) = &cluster_keys
+        && let Some(name) = &args.name
+    {
+        keys.extend(cluster_keys.numbers_of(name));
+    }
+    keys.extend(args.number);
     if keys.is_empty() {
         return Err(Failure::usage(
-            "only the key file of the cluster can tell the number of a client's key",
+            "looking up a client's key by name requires the cluster's key file",
         )
         .todo("Set `key_file` to that file, or use --number."));
     }
+
     let undo = args.undo;
     let mut revoked = Vec::new();
     for key in keys {
@@ -65,12 +63,11 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 revoked.contains(&key) != undo
             })?;
         if !args.options.json {
-            say(format_args!(
-                "key number {key} is {}",
-                if undo { "accepted again" } else { "revoked" }
-            ));
+            let state = if undo { "accepted again" } else { "revoked" };
+            say(format_args!("key number {key} is {state}"));
         }
     }
+
     if args.options.json {
         say(json!({ "revoked": revoked }));
     }

@@ -1,4 +1,4 @@
-//! `hovercraft cluster set`: changes a setting of the cluster.
+//! `hovercraft cluster set`: changes a cluster setting.
 
 use std::process::ExitCode;
 
@@ -8,18 +8,20 @@ use serde_json::json;
 use super::contact::{Contact, Options};
 use crate::output::Failure;
 
-/// Change a setting of the cluster, on all nodes at the same log entry.
+/// Change a cluster setting. All nodes apply it at the same log entry.
 ///
-/// These settings determine the replicated state, so the log contains them. The configuration file
-/// only provides the values with which a cluster begins. `hovercraft status --verbose` shows the
-/// present values.
+/// These settings affect the replicated state, so they are stored in the log, and the configuration
+/// file only provides their initial values. Use `hovercraft status --verbose` to see the current
+/// ones.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Exit code 1 if the change is not complete within the \
-                        timeout.\n\nExamples:\n  hovercraft cluster set \
-                        limits.sessions_max=100000\n  hovercraft cluster set \
-                        timing.session_expiry_s=1200")]
+#[command(
+    after_help = "Exit code 1 if the change does not complete within the timeout.\n\n\
+    Examples:\n  \
+    hovercraft cluster set limits.sessions_max=100000\n  \
+    hovercraft cluster set timing.session_expiry_s=1200"
+)]
 pub(super) struct Args {
-    /// Name of the setting, as in the configuration file, and its new value.
+    /// The setting's name, as in the configuration file, and its new value.
     #[arg(value_name = "KEY=VALUE", value_parser = parse)]
     setting: (String, u64),
     #[command(flatten)]
@@ -33,6 +35,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         name: name.clone(),
         value: *value,
     });
+
     contact
         .operator
         .settle(&command, contact.timeout, |status| {
@@ -41,6 +44,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 .iter()
                 .any(|setting| setting.name == *name && setting.value == *value)
         })?;
+
     args.options.print(
         json!({ "setting": name, "value": value }),
         format_args!("{name} = {value} on all nodes"),

@@ -1,5 +1,4 @@
-//! `hovercraft cluster skip`: lets the cluster continue past a log entry on which the service
-//! panics.
+//! `hovercraft cluster skip`: skips a log entry that makes the service panic.
 
 use std::process::ExitCode;
 
@@ -8,18 +7,19 @@ use serde_json::json;
 use super::contact::{Contact, Options};
 use crate::output::Failure;
 
-/// Skip a log entry on which the service panics.
+/// Skip a log entry that makes the service panic.
 ///
-/// No node executes the entry, and its client receives an error. The cluster refuses this if a node
-/// has executed the entry, or may have done so. The logs of the nodes name the entry. An entry that
-/// changes the version of the service cannot be skipped.
+/// The nodes log the index of such an entry. Once it is skipped, no node executes it and its client
+/// receives an error. You cannot skip an entry that any node has executed or may have executed, or
+/// one that changes the service's version.
 ///
-/// If several operations share the entry, only the one that has panicked is skipped. Repeat the
-/// command if the service then panics on another one.
+/// If several operations share the entry, only the one that panicked is skipped. Run the command
+/// again if another of them panics.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Exit code 1 if the cluster refuses, or is not ready within the \
-                  timeout.\n\nExamples:\n  hovercraft cluster skip 4711"
+    after_help = "Exit code 1 if the cluster refuses, or is not ready within the timeout.\n\n\
+    Examples:\n  \
+    hovercraft cluster skip 4711"
 )]
 pub(super) struct Args {
     /// Index of the entry.

@@ -9,16 +9,15 @@ use crate::output::{Failure, say, tell};
 
 /// Make nodes take a snapshot now and truncate their logs.
 ///
-/// Nodes also do this by themselves whenever their log has grown by `limits.snapshot_bytes`. A
-/// snapshot taken by hand shortens the next restart. The command returns when the nodes have
-/// started; it does not wait for the snapshots.
+/// Nodes do this automatically whenever their log has grown by `limits.snapshot_bytes`, but a
+/// manual snapshot speeds up the next restart. The command returns once the snapshots have started,
+/// without waiting for them to finish.
 #[derive(clap::Args, Debug)]
-#[command(
-    after_help = "Examples:\n  hovercraft cluster snapshot          all members\n  hovercraft \
-                  cluster snapshot 2"
-)]
+#[command(after_help = "Examples:\n  \
+    hovercraft cluster snapshot          all members\n  \
+    hovercraft cluster snapshot 2")]
 pub(super) struct Args {
-    /// Node that takes a snapshot [default: all members].
+    /// Node to snapshot [default: all members].
     #[arg(value_name = "NODE", value_parser = parse_node)]
     node: Option<NodeId>,
     #[command(flatten)]
@@ -34,20 +33,22 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         return Err(Failure::new("there is no such node in this cluster")
             .todo("`hovercraft status` lists the nodes."));
     }
-    let mut begun = Vec::new();
+
+    let mut started = Vec::new();
     for (node, result) in &results {
         match result {
-            Ok(()) => begun.push(node.0),
+            Ok(()) => started.push(node.0),
             Err(error) => tell(format_args!("{node}: {error}")),
         }
     }
+
     if args.options.json {
-        say(serde_json::json!({ "nodes": begun }));
-    } else if !begun.is_empty() {
-        let names: Vec<String> = begun.iter().map(|node| format!("n{node}")).collect();
+        say(serde_json::json!({ "nodes": started }));
+    } else if !started.is_empty() {
+        let names: Vec<String> = started.iter().map(|node| format!("n{node}")).collect();
         say(format_args!("snapshot started on {}", names.join(", ")));
     }
-    Ok(if begun.len() == results.len() {
+    Ok(if started.len() == results.len() {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE

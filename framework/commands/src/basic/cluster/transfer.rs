@@ -1,4 +1,4 @@
-//! `hovercraft cluster transfer`: transfers the leadership to another node.
+//! `hovercraft cluster transfer`: transfers leadership to another node.
 
 use std::process::ExitCode;
 
@@ -9,14 +9,16 @@ use serde_json::json;
 use super::contact::{Contact, Options, no_leader, parse_node};
 use crate::output::Failure;
 
-/// Transfer the leadership to a node. Clients wait for a few round trips.
+/// Transfer leadership to another node. Clients are delayed by a few round trips.
 ///
-/// A leader that is asked to stop (Ctrl-C or SIGTERM) transfers its leadership by itself.
+/// A leader does this automatically when it is stopped with Ctrl-C or SIGTERM.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Exit code 1 if the transfer is not complete within the \
-                        timeout.\n\nExamples:\n  hovercraft cluster transfer 2        make n2 \
-                        the leader\n  hovercraft cluster transfer          make any other node \
-                        the leader")]
+#[command(
+    after_help = "Exit code 1 if the transfer does not complete within the timeout.\n\n\
+    Examples:\n  \
+    hovercraft cluster transfer 2        make n2 the leader\n  \
+    hovercraft cluster transfer          make any other node the leader"
+)]
 pub(super) struct Args {
     /// The new leader [default: the other node with the most complete log].
     #[arg(value_name = "NODE", value_parser = parse_node)]
@@ -34,12 +36,13 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             TransferError::Operator(error) => error.into(),
             TransferError::NoLeader => no_leader(),
             TransferError::Diverged(_) => {
-                Failure::new(error).todo("`hovercraft status` says more.")
+                Failure::new(error).todo("Run `hovercraft status` for details.")
             }
             TransferError::OnlyVoter => {
                 Failure::new(error).todo("`hovercraft status` lists the nodes and their roles.")
             }
         })?;
+
     let leader = after.leader.map(|leader| leader.0);
     args.options.print(
         json!({ "before": before.0, "leader": leader }),

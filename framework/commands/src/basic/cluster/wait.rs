@@ -1,4 +1,4 @@
-//! `hovercraft cluster wait`: waits until members take their full part in the cluster.
+//! `hovercraft cluster wait`: waits until members are ready.
 
 use std::process::ExitCode;
 
@@ -10,14 +10,15 @@ use crate::reports::members;
 
 /// Wait until a node, or the whole cluster, is ready.
 ///
-/// A node is ready when its present process has its vote, follows the leader and has executed what
-/// is committed. A permanent learner needs no vote. A cluster is not ready while a node that has
-/// lost its state is joining again. `hovercraft cluster can-stop` says whether a node may stop.
+/// A node is ready once its current process can vote, is following the leader, and has executed all
+/// committed entries. A permanent learner does not need a vote. The cluster is not ready while a
+/// node that lost its state is rejoining. To find out whether a node may be stopped, use
+/// `hovercraft cluster can-stop`.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Exit code 1 if that takes longer than the timeout.\n\n\
+#[command(after_help = "Exit code 1 on timeout.\n\n\
     Examples:\n  \
-        hovercraft cluster wait --timeout 60\n  \
-        hovercraft cluster wait 2            after n2 was restarted, before n3 is stopped")]
+    hovercraft cluster wait --timeout 60\n  \
+    hovercraft cluster wait 2            after restarting n2, before stopping n3")]
 pub(super) struct Args {
     /// Node to wait for [default: all members].
     #[arg(value_name = "NODE", value_parser = parse_node)]
@@ -29,9 +30,11 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let report = contact.operator.wait_ready(args.node, contact.timeout)?;
-    let who = args
-        .node
-        .map_or_else(|| "all members are".to_owned(), |node| format!("{node} is"));
+
+    let who = match args.node {
+        Some(node) => format!("{node} is"),
+        None => "all members are".to_owned(),
+    };
     args.options.print(
         members::to_json(&report),
         format_args!("{who} ready: {}", members::heading(&report)),

@@ -1,4 +1,4 @@
-//! Measurements of the operations that the demo's clients recorded.
+//! Throughput, latency and failover time of a demo run.
 
 use std::time::Duration;
 
@@ -8,27 +8,24 @@ use r2p2::Instant;
 use super::report::STEP_MS;
 use crate::checked::ClientHistory;
 
-/// Upper limit of the latency histogram, in microseconds. Clients give up earlier.
+/// The histogram's upper bound. Clients time out well before it.
 const LATENCY_MAX_US: u64 = 600_000_000;
 
-/// Statistics, such as throughput and latency, of the operations that the demo's clients have
-/// recorded.
 #[derive(Clone, Debug)]
 pub(crate) struct Measures {
     pub(crate) answered: u64,
     pub(crate) unknown: u64,
     pub(crate) throughput_ops_s: u64,
     pub(crate) latency_us: Histogram<u64>,
-    /// Time from the last completion before the leader was killed to the first completion of an
-    /// operation submitted after its process was gone. `None` if no such operation completed.
+    /// Time from the last reply before the kill to the first reply to an operation submitted after
+    /// the leader was gone, if there was one.
     pub(crate) failover: Option<Duration>,
-    /// Number of operations that completed in each interval of [`STEP_MS`] milliseconds.
+    /// Completed operations per [`STEP_MS`] interval.
     pub(crate) replies_by_step: Vec<u32>,
 }
 
-/// Computes throughput, latency and failover time from the operations in `history` that were
-/// submitted from `start` to `end`. The leader got the kill signal at `killed`, and its process was
-/// gone at `dead`.
+/// Measures the operations submitted between `start` and `end`. The leader was signalled at
+/// `killed` and had exited by `dead`.
 pub(crate) fn measure(
     history: &ClientHistory,
     start: Instant,
@@ -45,6 +42,7 @@ pub(crate) fn measure(
         failover: None,
         replies_by_step: Vec::new(),
     };
+
     let mut last_before = start;
     let mut first_after = None::<Instant>;
     let mut last = end;
@@ -60,11 +58,13 @@ pub(crate) fn measure(
         measures
             .latency_us
             .saturating_record(ret.since(operation.call).as_micros() as u64);
+
         let step = (ret.since(start).as_millis() as u64 / STEP_MS) as usize;
         if measures.replies_by_step.len() <= step {
             measures.replies_by_step.resize(step + 1, 0);
         }
         measures.replies_by_step[step] += 1;
+
         last = last.max(ret);
         if ret <= killed {
             last_before = last_before.max(ret);
@@ -73,6 +73,7 @@ pub(crate) fn measure(
             first_after = Some(first_after.map_or(ret, |first| first.min(ret)));
         }
     }
+
     measures.failover = first_after.map(|first| first.since(last_before));
     measures.throughput_ops_s =
         (measures.answered as f64 / last.since(start).as_secs_f64().max(1e-9)) as u64;

@@ -1,7 +1,6 @@
 //! `hovercraft demo`: kills the leader of a cluster under load, and checks what the clients saw.
 //!
-//! The service decides what the clients send, and whether their history is correct:
-//! [`CheckedLoad`].
+//! The service's [`CheckedLoad`] generates the requests and verifies the history.
 
 mod measures;
 mod report;
@@ -30,59 +29,82 @@ use crate::requests::missing_requests;
 
 /// Run a cluster on this machine, kill its leader under load, and check that nothing was lost.
 ///
-/// Concurrent clients use the replicated service. Under this load the demo kills the aggregator
-/// with kill -9, starts a new one, and then kills the leader with kill -9. Afterwards it checks the
-/// recorded operations of all clients. First, there must be one order of all operations that
-/// explains every reply (linearizability). Second, every acknowledged write must have been executed
-/// exactly once.
+/// While concurrent clients use the service, the demo kills the aggregator with kill -9, starts a
+/// new one, and then kills the leader too. Afterwards it checks the history of all operations: some
+/// single order of them must explain every reply (linearizability), and every acknowledged write
+/// must have been executed exactly once.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Exit code 0 only if every check passes. Needs no privileges, and leaves only its \
-                  report on disk.\n\n\
-    Examples:\n  hovercraft demo\n  hovercraft demo --nodes 5 --drop 1%      every node discards 1 \
-                  % of its datagrams\n  hovercraft demo --mode hovercraft        without an \
-                  aggregator\n  hovercraft demo --mode raft              plain Raft, the \
-                  baseline\n  hovercraft demo --json | tail -1 | jq .failover_ms"
+    after_help = "Exit code 0 only if every check passes. Needs no privileges, and leaves \
+    only its report on disk.\n\n\
+    Examples:\n  \
+    hovercraft demo\n  \
+    hovercraft demo --nodes 5 --drop 1%      every node drops 1% of its datagrams\n  \
+    hovercraft demo --mode hovercraft        without an aggregator\n  \
+    hovercraft demo --mode raft              plain Raft, as a baseline\n  \
+    hovercraft demo --json | tail -1 | jq .failover_ms"
 )]
 pub(crate) struct Args {
-    /// Number of nodes, 3 to 9; at least 3, because one is killed.
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(3..=9))]
+    /// Number of nodes, from 3 to 9.
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3,
+        value_parser = clap::value_parser!(u16).range(3..=9)
+    )]
     nodes: u16,
     /// Replication mode.
     #[arg(long, value_enum, default_value_t = ModeArg::HovercraftPlusPlus)]
     mode: ModeArg,
-    /// How a request reaches all nodes [default: multicast if it works on this machine, else
+    /// How a request reaches all nodes [default: multicast if it works on this machine, otherwise
     /// unicast].
     #[arg(long, value_enum)]
     fan_out: Option<FanOutArg>,
-    /// Duration of the load in seconds, 2 to 300.
-    #[arg(long, value_name = "N", default_value_t = 6, value_parser = clap::value_parser!(u16).range(2..=300))]
+    /// How long to run the load, from 2 to 300 seconds.
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 6,
+        value_parser = clap::value_parser!(u16).range(2..=300)
+    )]
     seconds: u16,
-    /// Number of concurrent clients, 1 to 256.
-    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=256))]
+    /// Number of concurrent clients, from 1 to 256.
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 8,
+        value_parser = clap::value_parser!(u16).range(1..=256)
+    )]
     clients: u16,
-    /// Operations that each client keeps in flight, 1 to 64.
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=64))]
+    /// Operations in flight per client, from 1 to 64.
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 4,
+        value_parser = clap::value_parser!(u16).range(1..=64)
+    )]
     in_flight: u16,
-    /// Share of received datagrams that every node discards on purpose, such as 1% or 0.01.
-    #[arg(long, value_name = "SHARE", value_parser = crate::command::parse_share, default_value = "0")]
+    /// Fraction of received datagrams that each node drops, such as 1% or 0.01.
+    #[arg(
+        long,
+        value_name = "SHARE",
+        value_parser = crate::command::parse_share,
+        default_value = "0"
+    )]
     drop: f64,
     /// Directory for the report [default: a new one in the system's temporary directory].
     #[arg(long, value_name = "DIRECTORY")]
     report: Option<PathBuf>,
-    /// Print the result as one JSON object on stdout, and the progress on stderr.
+    /// Print the result to stdout as one JSON object, and progress to stderr.
     #[arg(long)]
     json: bool,
 }
 
-/// Time limit for the cluster to recover from a kill; beyond it the demo fails.
+/// The demo fails if the cluster takes longer than this to recover from a kill.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of operations of the whole run, which bounds the memory of the history. Clients
-/// slow down to stay below it.
+/// Bounds the history's memory use. Clients throttle themselves to stay below it.
 const OPERATIONS_MAX: f64 = 1e6;
-/// Interval at which the demo checks a condition that it waits for.
-const PACE: Duration = Duration::from_millis(5);
-/// Error text with which the demo ends when a signal such as Ctrl-C stops it.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const INTERRUPTED: &str = "interrupted";
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
@@ -92,14 +114,15 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 .todo("Use --mode hovercraft++, hovercraft or raft."),
         );
     }
+
     let checked = catalog()
         .apps
         .iter()
         .find_map(|app| Some((app, app.checked.as_ref()?)));
     let (app, new_load) = checked.ok_or_else(|| missing_requests("demo"))?;
-    let load = Arc::from(new_load(
-        usize::from(args.clients) * usize::from(args.in_flight),
-    ));
+    let in_flight = usize::from(args.clients) * usize::from(args.in_flight);
+    let load = Arc::from(new_load(in_flight));
+
     let progress = ProgressLog {
         clock: Clock::new(),
         to_stderr: args.json,
@@ -112,6 +135,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
     config.mode = args.mode.into();
     config.faults.loss = args.drop;
+
     progress.tell(format_args!(
         "starting {} nodes in mode {}",
         args.nodes,
@@ -129,8 +153,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     progress.tell(format_args!("ready: n{leader} is the leader"));
 
     let directory = args.report.clone().unwrap_or_else(local::report_directory);
-    let examined = Run::begin(args, &load, &mut cluster, &events, &progress).finish(args, &*load);
-    let mut report = examined.inspect_err(|failure| {
+    let result = Run::begin(args, &load, &mut cluster, &events, &progress).finish(args, &*load);
+    let mut report = result.inspect_err(|failure| {
         if failure.what() != INTERRUPTED {
             copy_logs(&mut cluster, &directory);
             tell(format_args!(
@@ -139,6 +163,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             ));
         }
     })?;
+
     cluster.stop(&events);
     let html = report.write(&directory).map_err(|error| {
         Failure::new(format!(
@@ -151,6 +176,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         copy_logs(&mut cluster, &directory);
     }
     drop(cluster);
+
     summarize(&report, &progress);
     let html = html?;
     progress.tell(format_args!("report written to {}", html.display()));
@@ -164,7 +190,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     })
 }
 
-/// Prints the progress, with the time since the start.
+/// Prints progress lines, prefixed with the elapsed time.
 struct ProgressLog {
     clock: Clock,
     to_stderr: bool,
@@ -193,13 +219,12 @@ struct Run<'a> {
     clients: Clients,
     clock: Clock,
     start: Instant,
-    /// Planned duration of the demo's client load. The load lasts longer if killing nodes and
-    /// waiting for the cluster to recover takes longer.
+    /// The planned duration of the load. Slow recoveries extend it.
     length: Duration,
 }
 
 impl<'a> Run<'a> {
-    /// Puts load on the cluster.
+    /// Starts the clients.
     fn begin(
         args: &Args,
         load: &Arc<dyn CheckedLoad>,
@@ -210,8 +235,9 @@ impl<'a> Run<'a> {
         let clock = Clock::new();
         let length = Duration::from_secs(args.seconds.into());
         let options = cluster.client_options();
-        let may_submit = move |it: Progress| {
-            it.all as f64 <= OPERATIONS_MAX * it.elapsed.div_duration_f64(length).clamp(0.05, 1.0)
+        let may_submit = move |progress: Progress| {
+            let share = progress.elapsed.div_duration_f64(length).clamp(0.05, 1.0);
+            progress.all as f64 <= OPERATIONS_MAX * share
         };
         let mut clients = Clients::start(Plan {
             clock,
@@ -220,16 +246,18 @@ impl<'a> Run<'a> {
             options: Box::new(move |_| Ok(options.clone())),
             may_submit: Box::new(may_submit),
             crashes: None,
-            // The nodes may record each new session, so new clients would never read that record to
-            // its end.
+            // The nodes may record every new session, so a series of new clients would never reach
+            // the end of the record.
             reads_with_new_client: false,
         });
+
         progress.tell(format_args!(
             "load: {} with {} in flight each ({})",
             counted(args.clients.into(), "client"),
             counted(args.in_flight.into(), "operation"),
             load.operations()
         ));
+
         let start = clock.now();
         clients.begin(load);
         Self {
@@ -243,16 +271,15 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Runs the rest of the demo. Under load, it kills the aggregator (the process that merges the
-    /// followers' acknowledgements) and then the leader. When the load has ended, it computes
-    /// throughput and latency, and checks the clients' history of operations.
+    /// Kills the aggregator and then the leader, lets the load finish, and checks the history.
     fn finish(mut self, args: &Args, load: &dyn CheckedLoad) -> Result<Report, Failure> {
         self.wait_until(self.start + self.length / 5, || false)?;
         self.kill_the_aggregator()?;
         self.wait_until(self.start + self.length * 2 / 5, || false)?;
-        let (victim, killed, dead) = self.kill_the_leader()?;
+        let kill = self.kill_the_leader()?;
         self.wait_until(self.start + self.length, || false)?;
         let end = self.clock.now();
+
         let cluster = &*self.cluster;
         let progress = self.progress;
         let Record {
@@ -264,6 +291,7 @@ impl<'a> Run<'a> {
             ..
         } = self.clients.finish();
         let reports = cluster.reports();
+
         progress.tell(format_args!(
             "checking the history of {} operations",
             grouped(history.operations().count() as u64)
@@ -275,21 +303,18 @@ impl<'a> Run<'a> {
             latency_us,
             failover,
             replies_by_step,
-        } = measures::measure(&history, self.start, end, killed, dead);
+        } = measures::measure(&history, self.start, end, kill.signalled_at, kill.dead_at);
+
         let mut judgement = self.clients.judge(load, history);
-        let no_recovery = failover
-            .is_none()
-            .then(|| "no operation submitted after the kill was answered".to_owned());
-        judgement.reason = judgement
-            .reason
-            .or(errors.into_iter().next())
-            .or(no_recovery);
-        let replies = |entry: &hovercraft_config::NodeEntry| {
-            let count = |address| replies.get(address).copied().unwrap_or(0);
-            Replies {
-                node: entry.id,
-                replies: count(&entry.requests),
-            }
+        judgement.reason = judgement.reason.or(errors.into_iter().next());
+        if judgement.reason.is_none() && failover.is_none() {
+            judgement.reason =
+                Some("no operation submitted after the kill was answered".to_owned());
+        }
+
+        let replies = |entry: &hovercraft_config::NodeEntry| Replies {
+            node: entry.id,
+            replies: replies.get(&entry.requests).copied().unwrap_or(0),
         };
         Ok(Report {
             passed: judgement.passed(),
@@ -310,10 +335,10 @@ impl<'a> Run<'a> {
             p50_us: latency_us.value_at_quantile(0.5),
             p99_us: latency_us.value_at_quantile(0.99),
             max_us: latency_us.max(),
-            killed: victim,
+            killed: kill.node,
             leader_after: local::leader_of(&reports).unwrap_or(0),
             failover_ms: failover.map_or(0.0, |gap| (gap.as_secs_f64() * 1e6).round() / 1e3),
-            killed_at_ms: killed.since(self.start).as_secs_f64() * 1e3,
+            killed_at_ms: kill.signalled_at.since(self.start).as_secs_f64() * 1e3,
             judgement,
             replies: cluster.config.nodes.iter().map(replies).collect(),
             bodies_fetched: reports
@@ -327,70 +352,60 @@ impl<'a> Run<'a> {
         })
     }
 
-    /// Waits until the deadline, or until `done` returns true. Fails if this program is asked to
-    /// end.
+    /// Waits until `deadline` or until `done` returns true. Fails on a stop signal.
     fn wait_until(&self, deadline: Instant, mut done: impl FnMut() -> bool) -> Result<(), Failure> {
         while !done() && self.clock.now() < deadline {
-            if self.events.wait(PACE.min(deadline.since(self.clock.now()))) == Some(Event::Stop) {
+            if self
+                .events
+                .wait(POLL_INTERVAL.min(deadline.since(self.clock.now())))
+                == Some(Event::Stop)
+            {
                 return Err(interrupted());
             }
         }
         Ok(())
     }
 
-    /// Kills the aggregator, if there is one, and starts a new one after a tenth of the planned
-    /// duration of the load.
+    /// Kills the aggregator, if any, and restarts it after a tenth of the planned duration.
     fn kill_the_aggregator(&mut self) -> Result<(), Failure> {
-        let missed = |cluster: &LocalCluster| {
-            let of = |name| {
-                cluster
-                    .reports()
-                    .iter()
-                    .map(|report| counter(report, name))
-                    .sum::<u64>()
-            };
-            (
-                of("node.agg_commits_received"),
-                of("node.agg_commits_missed"),
-            )
-        };
         let Some(mut aggregator) = self.cluster.aggregator.take() else {
             return Ok(());
         };
-        let (taken, before) = missed(self.cluster);
+        let before = AggCommits::count(self.cluster);
         aggregator.kill();
         self.progress.tell(format_args!(
             "killed the aggregator with kill -9 (pid {}); nodes had received {} messages from it",
             aggregator.pid(),
-            grouped(taken)
+            grouped(before.received)
         ));
         self.cluster.aggregator = Some(aggregator);
+
         let answered = self.clients.total();
         self.wait_until(self.clock.now() + self.length / 10, || false)?;
-        let (taken, after) = missed(self.cluster);
+        let after = AggCommits::count(self.cluster);
         self.progress.tell(format_args!(
-            "{} more operations answered without an aggregator; timeouts of the leader waiting \
-             for it: {}",
-            grouped(self.clients.total() - answered),
-            after.saturating_sub(before)
+        "{} more operations answered without an aggregator; timeouts of the leader waiting for it: \
+         {}",
+        grouped(self.clients.total() - answered),
+        after.missed.saturating_sub(before.missed)
         ));
+
         self.cluster.start_roles()?;
         self.progress.tell("started a new aggregator");
         self.wait_until(self.clock.now() + RECOVERY_TIMEOUT, || {
-            missed(self.cluster).0 > taken
+            AggCommits::count(self.cluster).received > after.received
         })?;
-        if missed(self.cluster).0 == taken {
+        if AggCommits::count(self.cluster).received == after.received {
             return Err(Failure::new(format!(
-                "the leader did not start to use the new aggregator within {RECOVERY_TIMEOUT:?}"
+                "the leader did not start using the new aggregator within {RECOVERY_TIMEOUT:?}"
             )));
         }
         self.progress.tell("the leader uses the new aggregator");
         Ok(())
     }
 
-    /// Kills the leader, and waits until the cluster answers again. Returns the killed node, the
-    /// time at which the signal was sent, and the time at which the process was gone.
-    fn kill_the_leader(&mut self) -> Result<(u16, Instant, Instant), Failure> {
+    /// Kills the leader and waits for the cluster to answer again.
+    fn kill_the_leader(&mut self) -> Result<Kill, Failure> {
         let clock = self.clock;
         let progress = self.progress;
         let answered = self.clients.total();
@@ -402,9 +417,12 @@ impl<'a> Run<'a> {
             return Err(
                 Failure::new("the cluster has a leader but answers no requests")
                     .means("Requests do not reach the nodes, or replies do not reach the clients.")
-                    .todo("A firewall may filter multicast on loopback: try --fan-out unicast."),
+                    .todo(
+                        "A firewall may be filtering multicast on loopback. Try --fan-out unicast.",
+                    ),
             );
         }
+
         let mut victim = None;
         self.wait_until(clock.now() + RECOVERY_TIMEOUT, || {
             victim = self.cluster.leader();
@@ -414,6 +432,7 @@ impl<'a> Run<'a> {
             || Failure::new("the cluster lost its leader under load and did not elect another");
         let victim = victim.ok_or_else(no_leader)?;
         let node = self.cluster.nodes.get_mut(&victim).ok_or_else(no_leader)?;
+
         let killed = clock.now();
         node.kill();
         let dead = clock.now();
@@ -422,22 +441,49 @@ impl<'a> Run<'a> {
             "killed the leader n{victim} with kill -9 (pid {})",
             node.pid()
         ));
+
         self.wait_until(dead + RECOVERY_TIMEOUT, || {
             self.clients.recovered().is_some()
         })?;
-        progress.tell(
-            match self
-                .clients
-                .recovered()
-                .map(|back| back.since(killed).as_secs_f64() * 1e3)
-            {
-                Some(ms) => format!("the cluster answers again {ms:.0} ms after the kill"),
-                None => {
-                    format!("the cluster did not answer within {RECOVERY_TIMEOUT:?} after the kill")
-                }
-            },
-        );
-        Ok((victim, killed, dead))
+        progress.tell(match self.clients.recovered() {
+            Some(recovered) => {
+                let ms = recovered.since(killed).as_secs_f64() * 1e3;
+                format!("the cluster answers again {ms:.0} ms after the kill")
+            }
+            None => format!("the cluster did not answer within {RECOVERY_TIMEOUT:?} of the kill"),
+        });
+
+        Ok(Kill {
+            node: victim,
+            signalled_at: killed,
+            dead_at: dead,
+        })
+    }
+}
+
+/// The killing of the leader.
+struct Kill {
+    node: u16,
+    signalled_at: Instant,
+    dead_at: Instant,
+}
+
+/// AggCommit counters, summed over all nodes.
+struct AggCommits {
+    received: u64,
+    missed: u64,
+}
+
+impl AggCommits {
+    fn count(cluster: &LocalCluster) -> Self {
+        let sum = |name| {
+            let reports = cluster.reports();
+            reports.iter().map(|report| counter(report, name)).sum()
+        };
+        Self {
+            received: sum("node.agg_commits_received"),
+            missed: sum("node.agg_commits_missed"),
+        }
     }
 }
 
@@ -448,6 +494,7 @@ fn summarize(report: &Report, progress: &ProgressLog) {
         .iter()
         .map(|replies| format!("n{} {}", replies.node, grouped(replies.replies)))
         .collect();
+
     progress.plain("");
     progress.plain(format_args!(
         "operations       {} answered, {} with unknown outcome, {} sent in bundles",
@@ -479,6 +526,7 @@ fn summarize(report: &Report, progress: &ProgressLog) {
         replies.join(", "),
         report.killed
     ));
+
     if report.drop > 0.0 {
         progress.plain(format_args!(
             "loss             {} % of datagrams; {} request bodies fetched from other nodes, {} \
@@ -513,14 +561,15 @@ fn summarize(report: &Report, progress: &ProgressLog) {
 }
 
 fn interrupted() -> Failure {
-    Failure::new(INTERRUPTED).means("The cluster is stopped; there is no result.")
+    Failure::new(INTERRUPTED).means("The cluster was stopped, so there is no result.")
 }
 
 fn copy_logs(cluster: &mut LocalCluster, directory: &std::path::Path) {
     _ = hovercraft_config::trusted::create_directory(directory);
     let logs = cluster.files.directory().to_owned();
     for (role, _) in cluster.processes() {
-        _ = std::fs::read(role.log(&logs))
-            .and_then(|log| hovercraft_config::trusted::write(&role.log(directory), log));
+        if let Ok(log) = std::fs::read(role.log(&logs)) {
+            _ = hovercraft_config::trusted::write(&role.log(directory), log);
+        }
     }
 }

@@ -1,5 +1,4 @@
-//! Report of a demo run: `report.json` for programs and `report.html` for readers, in one
-//! directory.
+//! The demo's report, written as `report.json` and `report.html`.
 
 use std::fmt::Write as _;
 use std::io;
@@ -11,75 +10,62 @@ use serde::Serialize;
 use crate::checked::Judgement;
 use crate::output::grouped;
 
-/// Length of one interval in the report's chart of completed operations, in milliseconds.
+/// Width of one interval in the throughput chart.
 pub(crate) const STEP_MS: u64 = 10;
 
-/// All results of a demo run.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Report {
-    /// Whether every check passed.
     pub passed: bool,
-    /// Number of nodes at the start.
     pub nodes: usize,
-    /// Name of the replication mode, such as `hovercraft`.
     pub mode: String,
-    /// How requests reached all nodes: `multicast` or `unicast`.
+    /// `multicast` or `unicast`.
     pub fan_out: String,
-    /// Number of concurrent clients.
     pub clients: usize,
-    /// Operations that each client kept in flight.
+    /// Per client.
     pub in_flight: usize,
     /// Planned duration of the load.
     pub seconds: f64,
-    /// Share of received datagrams that every node discarded on purpose.
+    /// Fraction of received datagrams that each node dropped.
     pub drop: f64,
-    /// Number of operations with a known outcome.
+    /// Operations with a known outcome.
     pub operations: u64,
-    /// Number of operations with an unknown outcome.
+    /// Operations with an unknown outcome.
     pub unknown: u64,
-    /// Operations per second over the whole load, including the failover.
+    /// Averaged over the whole run, including the failover.
     pub throughput_ops_s: u64,
-    /// Whether the clients slowed down to keep the history small enough for the check. Then the
-    /// throughput is the limit of the clients, not of the cluster.
+    /// Whether the clients throttled themselves to keep the history checkable, in which case the
+    /// throughput says nothing about the cluster's limit.
     pub limited_by_clients: bool,
-    /// Median time from submission to completion.
+    /// Median latency, from submission to completion.
     pub p50_us: u64,
-    /// 99th percentile of the time from submission to completion, in microseconds.
     pub p99_us: u64,
-    /// Highest latency of any operation, from submission to completion, in microseconds. It is
-    /// usually that of an operation that waited for the failover.
+    /// Usually an operation that waited for the failover.
     pub max_us: u64,
     /// Node id of the killed leader.
     pub killed: u16,
-    /// Node id of the leader at the end.
     pub leader_after: u16,
-    /// Milliseconds from the last completion before the leader was killed to the first completion
-    /// of an operation submitted after its process was gone. 0 if no such operation completed.
+    /// The gap in replies caused by the kill, or 0 if the cluster never recovered.
     pub failover_ms: f64,
-    /// Time at which the leader was killed, in milliseconds since the start of the load.
+    /// Measured from the start of the load.
     pub killed_at_ms: f64,
-    /// The verdict on the history. If the check gave up before it was decided, the run has not
-    /// passed.
+    /// An undecided check counts as a failure.
     #[serde(flatten)]
     pub judgement: Judgement,
-    /// Replies by node, as counted by the clients.
+    /// As counted by the clients.
     pub replies: Vec<Replies>,
-    /// Request bodies that the surviving nodes fetched from others, because the datagram of the
-    /// client was lost.
+    /// Bodies that the surviving nodes fetched from peers because the client's datagram was lost.
     pub bodies_fetched: u64,
-    /// Number of retransmissions by the clients.
     pub retransmitted: u64,
-    /// Number of operations that were sent in a bundle (one request with several operations).
+    /// Operations that were sent in bundles.
     pub bundled: u64,
     /// Path of the HTML report.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub report: Option<PathBuf>,
-    /// Number of operations that completed in each interval of [`STEP_MS`] milliseconds.
+    /// Completed operations per [`STEP_MS`] interval.
     #[serde(skip)]
     pub replies_by_step: Vec<u32>,
 }
 
-/// Number of replies from one node.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Replies {
     pub node: u16,
@@ -87,26 +73,27 @@ pub(crate) struct Replies {
 }
 
 impl Report {
-    /// The object that `demo --json` prints as its last line.
     pub(crate) fn to_json(&self) -> String {
         serde_json::to_string(self).unwrap_or_else(|error| format!("{{\"error\":\"{error}\"}}"))
     }
 
-    /// Result of the linearizability check in one word.
+    /// The result of the linearizability check, in one word.
     pub(crate) fn verdict(&self) -> &'static str {
-        match (self.judgement.linearizable, self.judgement.undecided) {
-            (true, _) => "yes",
-            (false, true) => "UNDECIDED",
-            (false, false) => "NO",
+        if self.judgement.linearizable {
+            "yes"
+        } else if self.judgement.undecided {
+            "UNDECIDED"
+        } else {
+            "NO"
         }
     }
 
-    /// Writes `report.json` and `report.html` into `directory`, and returns the path of the HTML
-    /// file.
+    /// Writes both files and returns the path of the HTML one.
     pub(crate) fn write(&mut self, directory: &Path) -> io::Result<PathBuf> {
         trusted::create_directory(directory)?;
         let html = directory.join("report.html");
         self.report = Some(html.clone());
+
         let mut value = serde_json::to_value(&*self).map_err(io::Error::other)?;
         value["step_ms"] = STEP_MS.into();
         value["replies_by_step"] = self.replies_by_step.clone().into();
@@ -130,6 +117,7 @@ impl Report {
                 escaped(&value)
             );
         };
+
         row(
             "cluster",
             format!(
@@ -183,6 +171,7 @@ impl Report {
                 self.failover_ms, self.killed
             ),
         );
+
         let replies: Vec<_> = self
             .replies
             .iter()
@@ -206,10 +195,11 @@ impl Report {
                 judgement.parts_name
             ),
         );
-        let reason = judgement
-            .reason
-            .as_deref()
-            .map_or_else(String::new, |why| format!("<pre>{}</pre>", escaped(why)));
+
+        let reason = match &judgement.reason {
+            Some(reason) => format!("<pre>{}</pre>", escaped(reason)),
+            None => String::new(),
+        };
         format!(
             "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"><title>HovercRaft \
              demo: {verdict}</title>\n<style>{STYLE}</style></head>\n<body><h1>HovercRaft demo: \
@@ -218,24 +208,18 @@ impl Report {
         )
     }
 
-    /// Returns an SVG chart of the completed operations over time, which marks when the leader was
-    /// killed.
+    /// Charts throughput over time, marking when the leader was killed.
     fn to_svg(&self) -> String {
         const WIDTH: f64 = 960.0;
         const HEIGHT: f64 = 260.0;
         const LEFT: f64 = 70.0;
         const TOP: f64 = 30.0;
         const BOTTOM: f64 = TOP + HEIGHT;
+
         let steps = self.replies_by_step.len().max(1) as f64;
         let per_second = 1000.0 / STEP_MS as f64;
-        let highest = f64::from(
-            self.replies_by_step
-                .iter()
-                .copied()
-                .max()
-                .unwrap_or(0)
-                .max(1),
-        );
+        let peak = self.replies_by_step.iter().copied().max().unwrap_or(0);
+        let highest = f64::from(peak.max(1));
         let x = |ms: f64| LEFT + ms / (steps * STEP_MS as f64) * WIDTH;
         let y = |count: f64| BOTTOM - count / highest * HEIGHT;
 
@@ -264,6 +248,7 @@ impl Report {
                 escaped(text)
             );
         };
+
         text(
             LEFT,
             TOP - 12.0,
@@ -274,6 +259,7 @@ impl Report {
             let rate = (highest * share * per_second) as u64;
             text(LEFT - 8.0, y(highest * share) + 4.0, "end", &grouped(rate));
         }
+
         let seconds = (steps * STEP_MS as f64 / 1000.0) as u64;
         for second in 0..=seconds {
             text(
@@ -283,6 +269,7 @@ impl Report {
                 &format!("{second} s"),
             );
         }
+
         let killed = format!("leader n{} killed", self.killed);
         text(
             x(self.killed_at_ms),
@@ -290,6 +277,7 @@ impl Report {
             "middle",
             &format!("{killed}, next reply after {:.0} ms", self.failover_ms),
         );
+
         _ = write!(
             svg,
             "<rect class=\"gap\" x=\"{:.1}\" y=\"{TOP}\" width=\"{:.1}\" \

@@ -1,4 +1,4 @@
-//! Checks of the disk that holds `data_dir`.
+//! Checks the disk that holds `data_dir`.
 
 use std::io::{self, Write as _};
 use std::path::Path;
@@ -14,44 +14,42 @@ use crate::health::Severity::{self, Critical, Warning};
 use crate::health::{Finding, SYNC_MAX, is_nearly_full};
 use crate::output::{short_bytes, short_time};
 
-/// Maximum number of syncs that `doctor` times. The measurement is short, because a running node
-/// shares the disk.
+/// Keeps the measurement short, since a running node may be using the disk.
 const SYNCS_MAX: usize = 15;
 const TIME_MAX: Duration = Duration::from_secs(1);
 
 pub(super) fn check(config: &ClusterConfig) -> Vec<Finding> {
-    let Some(data) = config
-        .data_dir
-        .as_ref()
-        .filter(|_| config.durability() != Durability::Memory)
-    else {
+    let Some(data) = &config.data_dir else {
         return Vec::new();
     };
-    // A node creates missing directories.
+    if config.durability() == Durability::Memory {
+        return Vec::new();
+    }
+
+    // The node creates missing directories, so check the nearest one that exists.
     let directory = data
         .ancestors()
         .find(|path| path.exists())
         .unwrap_or(Path::new("."));
+
     let failed = |error: io::Error| {
         let todo = match error.kind() {
             io::ErrorKind::StorageFull => {
                 "Enlarge the disk, or delete other files on it.".to_owned()
             }
             _ => format!(
-                "Give the user of the nodes the directory {}, with free space.",
+                "Make sure that {} is writable by the nodes' user and has free space.",
                 data.display()
             ),
         };
-        Critical
-            .of(
-                "disk",
-                format!("cannot write to {}: {error}", directory.display()),
-            )
-            .todo(todo)
+        let what = format!("cannot write to {}: {error}", directory.display());
+        Critical.of("disk", what).todo(todo)
     };
-    [space(directory), speed(config, directory)]
-        .map(|found| found.unwrap_or_else(failed))
-        .into()
+
+    vec![
+        space(directory).unwrap_or_else(failed),
+        speed(config, directory).unwrap_or_else(failed),
+    ]
 }
 
 fn space(directory: &Path) -> io::Result<Finding> {
@@ -67,6 +65,7 @@ fn space(directory: &Path) -> io::Result<Finding> {
         "A node exits below {}. Enlarge the disk, or delete other files on it.",
         short_bytes(space.floor())
     );
+
     Ok(if size < DiskSpace::SIZE_MIN {
         let minimum = DiskSpace::SIZE_MIN >> 20;
         Warning.of("disk", what).todo(format!(
@@ -85,12 +84,13 @@ fn speed(config: &ClusterConfig, directory: &Path) -> io::Result<Finding> {
     let mut file = create_unnamed(directory)?;
     let clock = Clock::new();
     let mut times = Vec::new();
-    while times.is_empty() || times.len() < SYNCS_MAX && clock.now() < Instant::ZERO + TIME_MAX {
-        let began = clock.now();
+    while times.is_empty() || (times.len() < SYNCS_MAX && clock.now() < Instant::ZERO + TIME_MAX) {
+        let started = clock.now();
         file.write_all(&[0xa5; 4096])?;
         file.sync_data()?;
-        times.push(clock.now().since(began));
+        times.push(clock.now().since(started));
     }
+
     times.sort();
     let median = times[times.len() / 2];
     let max = times[times.len() - 1];
@@ -99,13 +99,9 @@ fn speed(config: &ClusterConfig, directory: &Path) -> io::Result<Finding> {
         short_time(median),
         short_time(max)
     );
-    Ok(
-        if median > SYNC_MAX && config.durability() == Durability::Sync {
-            Warning
-                .of("disk", what)
-                .todo("Every operation waits that long. Move `data_dir` to a faster disk.")
-        } else {
-            Severity::Ok.of("disk", what)
-        },
-    )
+    if median > SYNC_MAX && config.durability() == Durability::Sync {
+        let todo = "Every operation waits that long. Move `data_dir` to a faster disk.";
+        return Ok(Warning.of("disk", what).todo(todo));
+    }
+    Ok(Severity::Ok.of("disk", what))
 }

@@ -1,4 +1,4 @@
-//! Checks of the clock and of the limits that the system sets.
+//! Checks the clock and the system's resource limits.
 
 use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_platform::machine;
@@ -9,34 +9,40 @@ use crate::health::Finding;
 use crate::health::Severity::{self, Advice, Warning};
 use crate::output::short_bytes;
 
-/// The process limits that `doctor` checks. Each entry has the resource, its name, the lowest safe
-/// value, and the ways to raise it.
-const LIMITS: [(Resource, &str, u64, &str); 3] = [
-    (
-        Resource::OpenFiles,
-        "open files",
-        512,
-        "`ulimit -n` or LimitNOFILE=",
-    ),
-    (
-        Resource::Processes,
-        "processes",
-        64,
-        "`ulimit -u` or LimitNPROC=",
-    ),
-    (
-        Resource::FileSize,
-        "file size",
-        1 << 32,
-        "`ulimit -f` or LimitFSIZE=",
-    ),
+struct Limit {
+    resource: Resource,
+    name: &'static str,
+    /// The lowest safe value.
+    min: u64,
+    raise_with: &'static str,
+}
+
+const LIMITS: [Limit; 3] = [
+    Limit {
+        resource: Resource::OpenFiles,
+        name: "open files",
+        min: 512,
+        raise_with: "`ulimit -n` or LimitNOFILE=",
+    },
+    Limit {
+        resource: Resource::Processes,
+        name: "processes",
+        min: 64,
+        raise_with: "`ulimit -u` or LimitNPROC=",
+    },
+    Limit {
+        resource: Resource::FileSize,
+        name: "file size",
+        min: 1 << 32,
+        raise_with: "`ulimit -f` or LimitFSIZE=",
+    },
 ];
 
 pub(super) fn clock() -> Finding {
     match machine::is_clock_synchronised() {
         None => Advice.of(
             "clock",
-            "the system does not tell whether the clock is synchronised",
+            "the system does not report whether the clock is synchronised",
         ),
         Some(false) => Advice
             .of("clock", "the clock is not synchronised")
@@ -48,14 +54,23 @@ pub(super) fn clock() -> Finding {
 pub(super) fn limits(config: &ClusterConfig) -> Vec<Finding> {
     const CHECK: &str = "limits";
     let mut findings = Vec::new();
-    for (resource, name, min, how) in LIMITS {
-        if let Some(limit) = process::limit(resource).filter(|limit| *limit < min) {
+    for Limit {
+        resource,
+        name,
+        min,
+        raise_with,
+    } in LIMITS
+    {
+        if let Some(limit) = process::limit(resource)
+            && limit < min
+        {
             let finding = Warning.of(CHECK, format!("the limit on {name} is {limit}"));
-            findings.push(finding.todo(format!("Raise it to at least {min}, with {how}.")));
+            findings.push(finding.todo(format!("Raise it to at least {min} with {raise_with}.")));
         }
     }
+
     let limits = &config.limits;
-    // Without `memory_bytes`, a durable node sizes its queues for the memory that it finds.
+    // Without `memory_bytes`, a durable node sizes its queues to fit the available memory.
     let (key, needed) = match config.durability() {
         Durability::Memory => (
             "log_bytes_max",
@@ -72,13 +87,15 @@ pub(super) fn limits(config: &ClusterConfig) -> Vec<Finding> {
                 .todo(format!("Give it more memory, or lower `limits.{key}`.")),
         );
     }
+
     if machine::has_processor_quota() {
         let finding = Advice.of(
             CHECK,
             "a CPU quota can pause a node for long enough to cause an election",
         );
-        findings.push(finding.todo("Remove CPUQuota= or the CPU limit of the container."));
+        findings.push(finding.todo("Remove CPUQuota= or the container's CPU limit."));
     }
+
     if config.realtime && !may_be_realtime() {
         let finding = Warning.of(
             CHECK,
@@ -86,6 +103,7 @@ pub(super) fn limits(config: &ClusterConfig) -> Vec<Finding> {
         );
         findings.push(finding.todo("Permit it with `ulimit -r 1` or LimitRTPRIO=1."));
     }
+
     if findings.is_empty() {
         findings.push(Severity::Ok.of(CHECK, "enough files, threads and memory"));
     }

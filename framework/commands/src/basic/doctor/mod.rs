@@ -1,4 +1,4 @@
-//! `hovercraft doctor`: checks this machine and the running cluster, and says what to change.
+//! `hovercraft doctor`: checks this machine and the running cluster, and suggests fixes.
 
 mod disk;
 mod machine;
@@ -12,6 +12,7 @@ use std::time::Duration;
 use hovercraft_config::ClusterConfig;
 use hovercraft_config::keys::KeySource;
 use hovercraft_core::NodeId;
+use hovercraft_core::node::StatusReport;
 use serde_json::json;
 
 use crate::catalog::{Catalog, catalog};
@@ -20,34 +21,46 @@ use crate::health::{Finding, Interval, Observer, diagnose, other_group};
 use crate::output::{Failure, counted, say, terminal_width, wrapped};
 use crate::place::find_config;
 
-/// Check this machine and the running cluster, and say what to change.
+/// Check this machine and the running cluster, and suggest fixes.
 ///
-/// On this machine it checks configuration, keys, multicast, MTU, socket buffers, clock, disk and
-/// limits. Then it watches the cluster for a moment. A problem there has the name of its alert and
-/// of its entry in docs/operations/runbook.md. Run it as the user of the nodes.
+/// First checks this machine's configuration, keys, multicast, MTU, socket buffers, clock, disk and
+/// limits, and then watches the cluster for a moment. Each cluster problem is named after its alert
+/// and its entry in docs/operations/runbook.md. Run this as the same user as the nodes.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Exit code 1 if a finding is CRITICAL or a WARNING.\n\n\
+#[command(
+    after_help = "Exit code 1 if there are any CRITICAL or WARNING findings.\n\n\
     Examples:\n  \
-        hovercraft doctor\n  \
-        hovercraft doctor --config cluster.toml --before-start    on each new machine\n  \
-        hovercraft doctor --watch 60                              for rare problems")]
+    hovercraft doctor\n  \
+    hovercraft doctor --config cluster.toml --before-start    on each new machine\n  \
+    hovercraft doctor --watch 60                              for intermittent problems"
+)]
 pub(crate) struct Args {
-    /// Configuration of the cluster [default: that of the cluster started by `hovercraft up`].
+    /// Cluster configuration file [default: the cluster started by `hovercraft up`].
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Check only this machine, as a node does when it starts: its name, key, datapath, ports and
-    /// stored data. This changes no file. Whether the other nodes admit the node shows only when it
-    /// starts.
+    /// Check only this machine, with the checks that a node runs at startup: its name, key,
+    /// datapath, ports and stored data. No files are changed. This cannot predict whether the other
+    /// nodes will admit the node.
     #[arg(long)]
     before_start: bool,
-    /// Node that is to start [default: all with an address of this machine].
+    /// Node to check [default: every node with an address on this machine].
     #[arg(long, value_name = "ID", requires = "before_start")]
     id: Option<u16>,
-    /// Service that the node is to run [default: any that can load its data].
-    #[arg(long, value_parser = Catalog::names(catalog().apps.iter()), requires = "before_start", hide = catalog().apps.len() < 2)]
+    /// Service that the node will run [default: any that can load its data].
+    #[arg(
+        long,
+        value_parser = Catalog::names(catalog().apps.iter()),
+        requires = "before_start",
+        hide = catalog().apps.len() < 2
+    )]
     app: Option<String>,
-    /// Time for which the cluster is watched, in seconds.
-    #[arg(long, value_name = "SECONDS", default_value = "2", value_parser = crate::command::parse_timeout)]
+    /// How long to watch the cluster, in seconds.
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value = "2",
+        value_parser = crate::command::parse_timeout
+    )]
     watch: Duration,
     /// Print the findings as one JSON object.
     #[arg(long)]
@@ -55,9 +68,10 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let config =
-        ClusterConfig::load(&find_config(args.config.as_deref())?).map_err(Failure::usage)?;
+    let path = find_config(args.config.as_deref())?;
+    let config = ClusterConfig::load(&path).map_err(Failure::usage)?;
     let own = network::own_nodes(&config);
+
     let mut local = configuration(&config);
     local.extend(keys(&config));
     local.extend(network::check(&config));
@@ -66,14 +80,15 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         local.extend(machine::limits(&config));
         local.extend(disk::check(&config));
     }
+
     let mut cluster = Vec::new();
     if args.before_start {
-        let nodes = args.id.map_or_else(
-            || own.iter().map(|entry| entry.node()).collect(),
-            |id| vec![NodeId(id)],
-        );
+        let nodes = match args.id {
+            Some(id) => vec![NodeId(id)],
+            None => own.iter().map(|entry| entry.node()).collect(),
+        };
         for finding in start::check(&config, &nodes, args.app.as_deref()) {
-            // All nodes of a machine share a key file, for example.
+            // Skip duplicates, such as findings about a key file that the nodes share.
             if !local.iter().any(|known| known.what == finding.what) {
                 local.push(finding);
             }
@@ -83,13 +98,12 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         cluster = watch(&config, args.watch, &mut service)
             .unwrap_or_else(|failure| vec![Critical.of("cluster", failure.what())]);
         if service.is_some() && !own.is_empty() {
-            local.extend(
-                catalog()
-                    .apps_named(service.as_deref())
-                    .flat_map(|app| (app.examine)()),
-            );
+            for app in catalog().apps_named(service.as_deref()) {
+                local.extend((app.examine)());
+            }
         }
     }
+
     let problems = problems(&local) + problems(&cluster);
     if args.json {
         say(json!({ "healthy": problems == 0, "machine": local, "cluster": cluster }));
@@ -108,8 +122,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     })
 }
 
-/// Counts the findings that are warnings or worse. Any such finding makes the `doctor` command
-/// fail.
+/// Counts the findings that fail the command: warnings or worse.
 fn problems(findings: &[Finding]) -> usize {
     findings
         .iter()
@@ -128,43 +141,38 @@ fn configuration(config: &ClusterConfig) -> Vec<Finding> {
             config.durability().name()
         ),
     )];
+
     let warnings = config.warnings();
-    // The warnings have this advice only for a cluster on several machines.
+    // `warnings` only includes this advice if the cluster spans several machines.
     let memory = config
         .memory_advice()
         .filter(|advice| !warnings.contains(advice));
-    findings.extend(
-        warnings
-            .iter()
-            .chain(&memory)
-            .map(|warning| Advice.of(CHECK, warning)),
-    );
+    for warning in warnings.iter().chain(&memory) {
+        findings.push(Advice.of(CHECK, warning));
+    }
     findings
 }
 
 fn keys(config: &ClusterConfig) -> Option<Finding> {
     let source = config.key_source();
-    Some(match &source {
-        // The configuration warns about it.
+    let path = match &source {
+        // Already covered by the configuration warnings.
         KeySource::Insecure => return None,
-        KeySource::Own(path) | KeySource::File(path) => match source.peek() {
-            Ok(None) => Severity::Ok.of(
-                "keys",
-                format!("the first process creates {}", path.display()),
-            ),
-            Ok(Some(keys)) => match (keys.check_expiry(), keys.warning()) {
-                (Err(error), _) => Critical.of("keys", error),
-                (Ok(()), Some(warning)) => Warning.of("keys", warning),
-                (Ok(()), None) => {
-                    Severity::Ok.of("keys", format!("{} is valid and private", path.display()))
-                }
-            },
-            Err(error) => Critical.of("keys", error),
+        KeySource::Own(path) | KeySource::File(path) => path.display(),
+    };
+
+    Some(match source.peek() {
+        Ok(None) => Severity::Ok.of("keys", format!("the first process creates {path}")),
+        Ok(Some(keys)) => match (keys.check_expiry(), keys.warning()) {
+            (Err(error), _) => Critical.of("keys", error),
+            (Ok(()), Some(warning)) => Warning.of("keys", warning),
+            (Ok(()), None) => Severity::Ok.of("keys", format!("{path} is valid and private")),
         },
+        Err(error) => Critical.of("keys", error),
     })
 }
 
-/// Returns the findings about the cluster, and sets `service` to the name that its nodes report.
+/// Watches the cluster for `time`, and sets `service` to the name that its nodes report.
 #[expect(
     clippy::disallowed_methods,
     reason = "rates need two reports with time between them"
@@ -187,12 +195,15 @@ fn watch(
         ));
         return Ok(findings);
     }
+
     std::thread::sleep(time);
     let interval = observer.observe()?;
     *service = interval.nodes.first().map(|node| node.now.service.clone());
     let mut findings = diagnose(&interval);
     findings.extend(differences(config, &interval));
-    if let Some(leader) = interval.leader().filter(|_| findings.is_empty()) {
+    if let Some(leader) = interval.leader()
+        && findings.is_empty()
+    {
         let replies = interval.increase(crate::reports::REPLIES);
         let what = format!(
             "n{} leads, and all nodes keep up; {replies} replies in {time:?}",
@@ -200,49 +211,46 @@ fn watch(
         );
         findings.push(Severity::Ok.of("cluster", what));
     }
-    if interval
-        .leader()
-        .is_some_and(|leader| leader.is_upgrade_held && leader.upgrade_waits.is_none())
-    {
-        let finding = Advice.of(
-            "upgrade",
-            "an operator holds the next change of the service's version",
-        );
+
+    if let Some(leader) = interval.leader() {
+        findings.extend(advice_from_leader(leader));
+    }
+
+    Ok(findings)
+}
+
+fn advice_from_leader(leader: &StatusReport) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if leader.is_upgrade_held && leader.upgrade_waits.is_none() {
+        let finding = Advice.of("upgrade", "an operator has put the next upgrade on hold");
         findings.push(
             finding.todo("If no trial is planned, run `hovercraft cluster upgrade release`."),
         );
     }
-    for peer in interval
-        .leader()
-        .iter()
-        .flat_map(|leader| &leader.peers)
-        .filter(|peer| peer.without_multicast)
-    {
-        let finding = Advice.of(
-            "multicast",
-            format!("that of the leader does not reach n{}", peer.node),
-        );
-        findings.push(finding.todo(
+
+    for peer in leader.peers.iter().filter(|peer| peer.without_multicast) {
+        let what = format!("the leader's multicast does not reach n{}", peer.node);
+        findings.push(Advice.of("multicast", what).todo(
             "Check `interface`, firewalls and switches (IGMP), or set fan_out = \"unicast\".",
         ));
     }
-    Ok(findings)
+    findings
 }
 
-/// Reports the nodes whose mode or durability differs from that in `config`.
+/// Reports nodes whose mode or durability differs from `config`.
 fn differences(config: &ClusterConfig, interval: &Interval) -> impl Iterator<Item = Finding> {
     interval.nodes.iter().filter_map(|node| {
         let id = node.now.node;
         let mode = &node.now.mode;
         let durability = &node.now.durability;
+        if mode == config.mode.name() && durability == config.durability().name() {
+            return None;
+        }
+
         let what =
             format!("n{id} runs with mode {mode} and durability {durability}, unlike this file");
-        let differs = mode != config.mode.name() || durability != config.durability().name();
-        differs.then(|| {
-            Warning
-                .of("configuration", what)
-                .todo("Give all machines the same file, and restart the node.")
-        })
+        let finding = Warning.of("configuration", what);
+        Some(finding.todo("Use the same file on all machines, and restart the node."))
     })
 }
 
@@ -250,15 +258,17 @@ fn print(heading: &str, findings: &[Finding]) {
     if findings.is_empty() {
         return;
     }
+
     say(heading);
-    findings
-        .iter()
-        .flat_map(|finding| lines(finding, terminal_width()))
-        .for_each(say);
+    for finding in findings {
+        for line in lines(finding, terminal_width()) {
+            say(line);
+        }
+    }
     say("");
 }
 
-/// Formats a finding as lines for a terminal that is `columns` wide.
+/// Wraps a finding to `columns`.
 fn lines(finding: &Finding, columns: usize) -> Vec<String> {
     let mut margin = format!("  {:<9}{:<16}", finding.severity.name(), finding.check);
     let blank = " ".repeat(margin.len());
@@ -272,7 +282,7 @@ fn lines(finding: &Finding, columns: usize) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use hovercraft_core::node::{StatusReport, Waits};
+    use hovercraft_core::node::Waits;
 
     use super::*;
     use crate::health::Activity;

@@ -1,4 +1,4 @@
-//! Checks of the network, as far as one machine can tell.
+//! Checks the network, as far as that's possible from one machine.
 
 use std::net::UdpSocket;
 
@@ -10,7 +10,7 @@ use r2p2_udp::{BufferSizes, Clock, Provider, Setup, SetupError, SocketOptions};
 use crate::health::Finding;
 use crate::health::Severity::{self, Advice, Warning};
 
-/// The nodes whose addresses belong to this machine.
+/// Returns the nodes whose address is on this machine.
 pub(super) fn own_nodes(config: &ClusterConfig) -> Vec<&NodeEntry> {
     config
         .nodes
@@ -20,16 +20,19 @@ pub(super) fn own_nodes(config: &ClusterConfig) -> Vec<&NodeEntry> {
 }
 
 pub(super) fn check(config: &ClusterConfig) -> Vec<Finding> {
-    let multicast = (config.fan_out != FanOut::Unicast).then(|| match config.fan_out_works() {
-        Ok(()) => Severity::Ok.of("multicast", "works on this machine"),
-        Err(error) => Advice.of("multicast", error),
-    });
-    [datapath(config)]
-        .into_iter()
-        .chain(multicast)
-        .chain(paths(config))
-        .chain(buffers(config))
-        .collect()
+    let multicast = match config.fan_out {
+        FanOut::Unicast => None,
+        FanOut::Auto => Some(match config.fan_out_works() {
+            Ok(()) => Severity::Ok.of("multicast", "works on this machine"),
+            Err(error) => Advice.of("multicast", error),
+        }),
+    };
+
+    let mut findings = vec![datapath(config)];
+    findings.extend(multicast);
+    findings.extend(paths(config));
+    findings.extend(buffers(config));
+    findings
 }
 
 fn datapath(config: &ClusterConfig) -> Finding {
@@ -52,11 +55,11 @@ fn datapath(config: &ClusterConfig) -> Finding {
     }
 }
 
-/// Does not attach, because a running node has the interface. `--before-start` does.
+/// Unlike `--before-start`, this doesn't attach, because a running node may own the interface.
 fn bypassing_datapath(config: &ClusterConfig) -> Finding {
     let name = &config.datapath;
     match Provider::named(name) {
-        // A machine with only clients does not need the datapath.
+        // A machine that only runs clients doesn't need the datapath.
         Err(error) if !own_nodes(config).is_empty() => Warning.of("datapath", error),
         _ => Severity::Ok.of(
             "datapath",
@@ -71,30 +74,29 @@ fn paths(config: &ClusterConfig) -> Vec<Finding> {
     for entry in &config.nodes {
         match Route::to(entry.peers) {
             Ok(route) => smallest = smallest.into_iter().chain([route.packet_max]).min(),
-            Err(error) => findings.push(
-                Warning
-                    .of(
-                        "route",
-                        format!("cannot send to n{} at {}: {error}", entry.id, entry.peers),
-                    )
-                    .todo("Check its address, and `ip route`."),
-            ),
+            Err(error) => {
+                let what = format!("cannot send to n{} at {}: {error}", entry.id, entry.peers);
+                let finding = Warning.of("route", what);
+                findings.push(finding.todo("Check its address and `ip route`."));
+            }
         }
     }
-    findings.extend(smallest.map(|payload| {
-        let what = format!("routes to the nodes carry datagrams of {payload} bytes");
-        // Nodes adapt to the paths between them. They do not know those of clients.
-        if payload >= config.packet_max().min(BASE_PACKET_MAX) {
-            return Severity::Ok.of("MTU", what);
-        }
-        Warning.of("MTU", what).todo(format!(
-            "Set `limits.packet_max = {payload}` on nodes and clients."
-        ))
-    }));
+
+    let Some(payload) = smallest else {
+        return findings;
+    };
+    let what = format!("routes to the nodes carry datagrams of {payload} bytes");
+    // Nodes adapt to the paths between them, but don't know the paths to clients.
+    if payload >= config.packet_max().min(BASE_PACKET_MAX) {
+        findings.push(Severity::Ok.of("MTU", what));
+    } else {
+        let todo = format!("Set `limits.packet_max = {payload}` on nodes and clients.");
+        findings.push(Warning.of("MTU", what).todo(todo));
+    }
     findings
 }
 
-/// Checks the system's limits for socket buffers. Returns `None` if the system hides them.
+/// Checks the socket buffer limits, if the system exposes them.
 fn buffers(config: &ClusterConfig) -> Option<Finding> {
     let [receive, send] = hovercraft_platform::network::buffer_limits()?;
     let sizes = BufferSizes {
@@ -103,10 +105,9 @@ fn buffers(config: &ClusterConfig) -> Option<Finding> {
         send_wanted: SocketOptions::default().send_buffer,
         send,
     };
-    let enough = || Severity::Ok.of("buffers", "the system permits the configured sizes");
-    Some(
-        sizes
-            .advice()
-            .map_or_else(enough, |advice| Advice.of("buffers", advice)),
-    )
+
+    Some(match sizes.advice() {
+        Some(advice) => Advice.of("buffers", advice),
+        None => Severity::Ok.of("buffers", "the system permits the configured sizes"),
+    })
 }

@@ -1,4 +1,4 @@
-//! The checks of the start of a node, for `doctor --before-start`.
+//! A node's startup checks, for `doctor --before-start`.
 
 use std::net::TcpListener;
 
@@ -13,64 +13,76 @@ use crate::catalog::catalog;
 use crate::health::Finding;
 use crate::health::Severity::{self, Critical, Warning};
 
-/// Runs the startup checks for each of `nodes`, without starting them. `app` names their service;
-/// with `None`, any service of this program may be used.
+/// Runs the startup checks for `nodes` without starting them. Any service will do if `app` is
+/// `None`.
 pub(super) fn check(config: &ClusterConfig, nodes: &[NodeId], app: Option<&str>) -> Vec<Finding> {
     if nodes.is_empty() {
         let finding = Critical.of(
             "ports",
-            "no node has an address of this machine, so no start was checked",
+            "no node has an address on this machine, so there is nothing to check",
         );
         return vec![
-            finding.todo("Compare `nodes` with `ip addr`. Behind NAT, name the node with --id."),
+            finding.todo("Compare `nodes` with `ip addr`. Behind NAT, select the node with --id."),
         ];
     }
     nodes
         .iter()
-        .flat_map(|node| of_node(config, *node, app))
+        .flat_map(|node| check_node(config, *node, app))
         .collect()
 }
 
-fn of_node(config: &ClusterConfig, node: NodeId, app: Option<&str>) -> Vec<Finding> {
+fn check_node(config: &ClusterConfig, node: NodeId, app: Option<&str>) -> Vec<Finding> {
     let mut config = config.clone();
     if let Some(app) = catalog().find_app(app.unwrap_or_default()) {
         (app.configure)(&mut config);
     }
+
     let (mut state, errors) = node::rehearse(&config, node);
-    let mut findings: Vec<Finding> = errors.iter().map(|error| of_error(node, error)).collect();
+    let mut findings: Vec<Finding> = errors
+        .iter()
+        .map(|error| error_finding(node, error))
+        .collect();
     let loaded = AnyApp::first_to_load(catalog().apps_named(app), &config, node, &mut state);
     if let Err(error) = &loaded {
         findings.push(Critical.of("service", format!("{node} cannot start: {error}")));
     }
+
     if let Some(what) = state.lost_data() {
         let finding = Warning.of(
             "disk",
-            format!("{node} cannot read {what}, and would not vote until it has fetched that"),
+            format!("{node} cannot read {what}, and would not vote until it has fetched it"),
         );
         findings.push(
-            finding.todo("Make sure that a member with intact data runs, or restore a backup."),
+            finding
+                .todo("Make sure that a member with intact data is running, or restore a backup."),
         );
     }
-    // A node starts without this port, but the others then notice its end only by its silence.
+
+    // A node can start without this port, but its peers then only detect a crash by timeout.
     let watched = config.entry(node).map(|entry| entry.local(entry.peers));
-    if let Some((at, error)) = watched.and_then(|at| Some((at, TcpListener::bind(at).err()?))) {
+    if let Some(at) = watched
+        && let Some(error) = TcpListener::bind(at).err()
+    {
         let finding = Warning.of(
             "ports",
             format!("{node} cannot listen for TCP connections at {at}: {error}"),
         );
-        findings.push(finding.todo("Find the program with `ss -tulnp`, or choose another port."));
+        findings.push(finding.todo("Find the process with `ss -tulnp`, or choose another port."));
     }
+
     if findings.is_empty() {
         findings.push(Severity::Ok.of(
             "start",
             format!("{node} can use its key, its ports and its data"),
         ));
     }
-    findings.extend(loaded.iter().flat_map(|(app, _)| (app.examine)()));
+    if let Ok((app, _)) = &loaded {
+        findings.extend((app.examine)());
+    }
     findings
 }
 
-fn of_error(node: NodeId, error: &StartError) -> Finding {
+fn error_finding(node: NodeId, error: &StartError) -> Finding {
     let check = match error {
         StartError::Key(error) => return Critical.of("keys", error),
         StartError::Config(_) => "configuration",

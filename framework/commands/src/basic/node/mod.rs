@@ -19,45 +19,48 @@ use crate::logging;
 use crate::output::Failure;
 use crate::signals::StopSignals;
 
-/// Time to wait until the host names in the configuration can be looked up.
+/// How long to wait for the configured host names to resolve.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Run one node of a cluster in the foreground, until Ctrl-C.
+/// Run one node in the foreground, until Ctrl-C.
 ///
-/// All nodes and clients of a cluster use the same configuration. A node with data continues from
-/// it. A node without data, as after every restart in memory mode, waits until its cluster adds it
-/// again (docs/internals/protocol/restart.md). A new cluster begins only with
-/// `hovercraft cluster init`.
+/// All nodes and clients of a cluster share one configuration. A node with stored data resumes from
+/// it. A node without any, such as one restarted in memory mode, waits for the cluster to add it
+/// again (see docs/internals/protocol/restart.md). Only `hovercraft cluster init` creates a new
+/// cluster.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Logs go to stderr. RUST_LOG sets the level, such as RUST_LOG=debug [default: \
-                  info].\n\nExit code 75 if the disk is full: restart the node with a backoff, \
-                  because each start frees what it can.\nExit code 78 if this program does not \
-                  fit the stored data or the cluster, or has changed replies.\n\nExamples:\n  \
-                  hovercraft node --config cluster.toml --id 1\n  hovercraft node --config \
-                  cluster.toml --id 3 --join    a new node, or one on another machine\n  \
-                  RUST_LOG=hovercraft=debug hovercraft node --config cluster.toml --id 2"
+    after_help = "Logs go to stderr. Set the level with RUST_LOG, for example RUST_LOG=debug \
+    [default: info].\n\n\
+    Exit code 75 if the disk is full. Restart the node with a backoff, because each start frees \
+    what space it can.\n\
+    Exit code 78 if this binary is incompatible with the stored data or the cluster, or replays \
+    the log with different replies.\n\n\
+    Examples:\n  \
+    hovercraft node --config cluster.toml --id 1\n  \
+    hovercraft node --config cluster.toml --id 3 --join    a new node, or one that has moved\n  \
+    RUST_LOG=hovercraft=debug hovercraft node --config cluster.toml --id 2"
 )]
 pub(crate) struct Args {
-    /// Configuration of the cluster (TOML).
+    /// Cluster configuration file (TOML).
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Id of this node in the configuration, 1 to 255.
+    /// This node's id in the configuration, from 1 to 255.
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u16).range(1..))]
     id: u16,
-    /// If the node has no data, ask to be added even if the cluster does not list it at this
-    /// address. The node receives a copy of the state, and becomes a voter when it has caught up.
-    /// The same as `join = true` for the node in the configuration.
+    /// If the node has no data, ask to join even if the cluster does not list it at this address.
+    /// The node receives a copy of the state, and becomes a voter once it has caught up. Equivalent
+    /// to `join = true` in the node's configuration.
     #[arg(long)]
     join: bool,
-    /// Continue although replaying the log gives different replies than before, for example after a
-    /// deliberate bug fix. INDEX is the log entry that the node reported when it stopped; a
-    /// difference at other entries still stops the node. The node takes a snapshot, so later starts
-    /// do not need this option. Going back to the previous program then no longer restores the
-    /// previous state. The same as `accept_changed_replies` for the node in the configuration.
+    /// Start even though replaying the log produces different replies than before, for example
+    /// after a bug fix. INDEX is the log entry that the node reported when it stopped; a difference
+    /// at any other entry still stops it. The node then takes a snapshot, so later starts do not
+    /// need this option, and rolling back to the previous binary no longer restores the previous
+    /// state. Equivalent to `accept_changed_replies` in the node's configuration.
     #[arg(long, value_name = "INDEX")]
     accept_changed_replies: Option<u64>,
-    /// Remember all writes, for `demo`.
+    /// Record all writes, for `demo`.
     #[arg(long, hide = true)]
     record: bool,
     #[command(flatten)]
@@ -73,6 +76,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         entry.join |= args.join;
         entry.accept_changed_replies = args.accept_changed_replies.or(entry.accept_changed_replies);
     }
+
     let app = args.service.app()?;
     (app.configure)(&mut config);
     let factory = match &app.recording_factory {
@@ -87,15 +91,15 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
     let node = Supervisor::spawn(&config, id, &app.name, factory.clone(), OnFailure::Stop)
         .map_err(failed)?;
-    let stopped_by_signals = node.clone();
-    signals.forward(move || stopped_by_signals.stop())?;
+    let handle = node.clone();
+    signals.forward(move || handle.stop())?;
     let _watchdog = Watchdog::start(node.clone())?;
 
     block_on(node.stopped()).map_err(failed)?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Chooses the exit code, which tells a process supervisor whether a restart can help.
+/// Picks the exit code, which tells a process supervisor whether a restart can help.
 fn failure(config: &ClusterConfig, id: NodeId, error: &NodeError) -> Failure {
     let message = format!("{error:#}");
     match error.kind() {
@@ -108,9 +112,9 @@ fn failure(config: &ClusterConfig, id: NodeId, error: &NodeError) -> Failure {
             Failure::disk_full(message)
                 .means(disk.unwrap_or_default())
                 .todo(
-                    "Enlarge the disk or delete other files on it. Delete no other files in the \
-                     data directory. After the restart, `hovercraft doctor` checks whether the \
-                     quota fits the disk.",
+                    "Enlarge the disk or delete other files on it, but none in the data directory. \
+                     After the restart, run `hovercraft doctor` to check that the quota fits the \
+                     disk.",
                 )
         }
         _ => Failure::new(message),

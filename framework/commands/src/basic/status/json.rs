@@ -10,9 +10,8 @@ use serde_json::{Value, json};
 use super::survey::{NoStatus, NodeReply, RoleReply, Survey};
 use crate::reports::{REPLIES, counter, members, quota_to_json};
 
-/// Describes the cluster. `nodes` has every process that was asked, and `members` has the
-/// membership with the state of each member. Unreported values are `null` or an empty list.
-/// `problem` says why the command fails, if it does.
+/// Describes the cluster, with every queried process under `nodes` and the membership under
+/// `members`. Unreported values are `null` or an empty list.
 pub(super) fn all(
     config: &Path,
     survey: &Survey,
@@ -27,9 +26,14 @@ pub(super) fn all(
             }
             json
         }
-        None => {
-            json!({ "cluster": null, "epoch": null, "changing": null, "members": [], "removed": [], "awaited": [] })
-        }
+        None => json!({
+            "cluster": null,
+            "epoch": null,
+            "changing": null,
+            "members": [],
+            "removed": [],
+            "awaited": [],
+        }),
     };
 
     let newest = survey.newest();
@@ -55,7 +59,7 @@ pub(super) fn all(
     json
 }
 
-/// Describes the membership alone. `error` says why the state of the nodes is missing.
+/// Describes only the membership. `error` explains why the nodes' state is missing.
 pub(super) fn only_members(config: &Path, all: &MembersReport, error: &str) -> Value {
     let mut json = membership(all);
     json["config"] = json!(config);
@@ -69,7 +73,6 @@ fn membership(all: &MembersReport) -> Value {
     json
 }
 
-/// Adds what a member has reported to its entry in the membership.
 fn add_state(member: &mut Value, report: Option<&StatusReport>) {
     member["reachable"] = report.is_some().into();
     member["ready"] = report
@@ -104,9 +107,15 @@ fn node_to_json(node: &NodeReply) -> Value {
     let report = match &node.status {
         Ok(report) => report,
         Err(NoStatus::Denied(error) | NoStatus::Unreachable(error)) => {
-            return json!({ "node": id, "address": node.address, "reachable": false, "error": error });
+            return json!({
+                "node": id,
+                "address": node.address,
+                "reachable": false,
+                "error": error,
+            });
         }
     };
+
     let peer = |peer: &PeerStatus| {
         json!({
             "node": peer.node,
@@ -125,6 +134,7 @@ fn node_to_json(node: &NodeReply) -> Value {
         service_us,
     } = report.waits;
     let waits = json!({ "socket_us": socket_us, "disk_us": disk_us, "service_us": service_us });
+    let latency: serde_json::Map<_, _> = report.histograms.iter().map(histogram_to_json).collect();
 
     json!({
         "node": id,
@@ -162,7 +172,7 @@ fn node_to_json(node: &NodeReply) -> Value {
         "state_hash": report.state_hash.map(|hash| format!("{hash:016x}")),
         "peers": report.peers.iter().map(peer).collect::<Vec<_>>(),
         "counters": counters_to_json(&report.counters),
-        "latency": report.histograms.iter().map(histogram_to_json).collect::<serde_json::Map<_, _>>(),
+        "latency": latency,
     })
 }
 

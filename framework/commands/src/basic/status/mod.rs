@@ -20,57 +20,61 @@ use crate::health;
 use crate::output::{Failure, say, tell};
 use crate::place::find_config;
 
-/// Show the members of a cluster, its leader, and the state of every node.
+/// Show a cluster's members, its leader, and the state of every node.
 ///
-/// The command asks the nodes of the configuration, and any further members that they name. Each
-/// node reports its own state. Below the table, the leader reports the progress of the other nodes,
-/// and every node lists what it refused or lost, by reason. With a key that may not operate the
-/// cluster, the command shows only the members.
+/// Queries the configured nodes and any other members that they know about. The table shows each
+/// node's own view of its state. Below it are the leader's view of the followers' progress, and
+/// what each node has rejected or lost, by reason. With a key that has no operator permission, only
+/// the members are shown.
 ///
-/// The epoch rises with each change of the members. A `voter` counts in every majority; a `learner`
-/// receives the log and has no vote. While a change is in progress, majorities of the old and of
-/// the new voters are needed: `joining` counts only in the new one, `leaving` only in the old one.
+/// The epoch increases with each membership change. A `voter` counts towards every majority, while
+/// a `learner` receives the log but does not vote. During a change, both the old and the new voters
+/// need a majority: `joining` counts only towards the new one, and `leaving` only towards the old
+/// one.
 #[derive(clap::Args, Debug)]
-#[command(
-    after_help = "Columns:\n  first, last      indexes of the first and the last entry in \
-                        the log\n  commit, applied  indexes of the last committed and the last \
-                        executed entry\n  replies          replies sent by the node, and its share \
-                        of all replies\n  program          version of the service in the node's \
-                        program\n  member           role in the membership, or else `awaited` (has \
-                        to join again), `removed`, `no` (has not joined) or `other cluster`\n  \
-                        address          address at which the node was asked\n\n\
-    With --verbose:\n  unordered        requests that were received but are not in the log yet\n  \
-                        pending          requests that the leader has not ordered yet\n  \
-                        missing          request bodies that the node has to fetch from \
-                        others\n\n\
-    Exit code 1 if the cluster does not serve, if no leader with a majority answers, if the nodes \
-                        belong to different clusters, or if the key may not operate the cluster. \
-                        With --json, `problem` or `error` says which. A failed minority leaves the \
-                        exit code at 0; `hovercraft cluster wait` succeeds only if all members are \
-                        ready.\n\n\
-    Examples:\n  hovercraft status\n  hovercraft status --verbose          also queues, all \
-                        addresses, and the settings\n  hovercraft status --counters         every \
-                        counter of every node\n  hovercraft status --json | jq '.nodes[] | \
-                        .role'\n  hovercraft status --json | jq '.members[] | select(.reachable | \
-                        not) | .node'"
-)]
+#[command(after_help = "Columns:\n  \
+    first, last      first and last index in the log\n  \
+    commit, applied  last committed and last executed index\n  \
+    replies          replies sent by the node, and its share of the total\n  \
+    binary           service version that the node's binary was built with\n  \
+    member           role in the membership, or `awaited` (has to rejoin), `removed`, `no` (has \
+    not joined) or `other cluster`\n  \
+    address          address that was queried\n\n\
+    With --verbose:\n  \
+    unordered        requests received but not yet in the log\n  \
+    pending          requests that the leader has not ordered yet\n  \
+    missing          request bodies that the node has to fetch from its peers\n\n\
+    Exit code 1 if the cluster is not serving, no leader with a majority answers, the nodes belong \
+    to different clusters, or the key has no operator permission. With --json, `problem` or \
+    `error` gives the reason. A failed minority still gives exit code 0; use `hovercraft cluster \
+    wait` to require that all members are ready.\n\n\
+    Examples:\n  \
+    hovercraft status\n  \
+    hovercraft status --verbose          add queues, all addresses and the settings\n  \
+    hovercraft status --counters         every counter of every node\n  \
+    hovercraft status --json | jq '.nodes[] | .role'\n  \
+    hovercraft status --json | jq '.members[] | select(.reachable | not) | .node'")]
 pub(crate) struct Args {
-    /// Configuration of the cluster [default: that of the cluster started by `hovercraft up`].
+    /// Cluster configuration file [default: the cluster started by `hovercraft up`].
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Print everything as one JSON object.
     #[arg(long)]
     json: bool,
-    /// Also print the queues of each node, all addresses of the members, and the cluster's
-    /// settings.
+    /// Also print each node's queues, all member addresses, and the cluster's settings.
     #[arg(long, short)]
     verbose: bool,
-    /// Print all counters, and not only those of dropped packets and requests.
+    /// Print all counters, not just those for dropped packets and requests.
     #[arg(long)]
     counters: bool,
-    /// Time limit for the reply of a node in seconds, at most 3600. Members that the configuration
-    /// does not list are asked afterwards, with the same limit.
-    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = crate::command::parse_timeout)]
+    /// How long to wait for a node's reply, in seconds (at most 3600). Members missing from the
+    /// configuration are queried afterwards, with the same timeout.
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value = "1",
+        value_parser = crate::command::parse_timeout
+    )]
     timeout: Duration,
 }
 
@@ -82,7 +86,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
     let (survey, roles) = ask(&config, timeout);
 
-    // Such an error says nothing about the nodes, so a table of unreachable ones would be invented.
+    // This error says nothing about the nodes, so don't list them as unreachable.
     if let Some(error) = survey.denial() {
         match survey.members() {
             Some(members) if args.json => say(json::only_members(&path, members, error)),
@@ -94,21 +98,18 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
     let split = health::other_group(&config, survey.reports())
         .or_else(|| health::two_clusters(survey.reports()));
-    let problem = split
-        .as_ref()
-        .map(|finding| finding.what.clone())
-        .or_else(|| survey.problem());
+    let problem = match &split {
+        Some(finding) => Some(finding.what.clone()),
+        None => survey.problem(),
+    };
     if args.json {
         say(json::all(&path, &survey, &roles, problem.as_deref()));
     } else {
-        say(text::all(
-            &survey,
-            &roles,
-            Detail {
-                verbose: args.verbose,
-                counters: args.counters,
-            },
-        ));
+        let detail = Detail {
+            verbose: args.verbose,
+            counters: args.counters,
+        };
+        say(text::all(&survey, &roles, detail));
     }
 
     if let Some(finding) = &split {
@@ -121,7 +122,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     })
 }
 
-/// Asks the nodes and the network roles at the same time, so that they share the time limit.
+/// Queries the nodes and network roles concurrently, so that they share one timeout.
 fn ask(config: &ClusterConfig, timeout: Duration) -> (Survey, Vec<RoleReply>) {
     let options = &ClientOptions {
         timeout,

@@ -1,4 +1,4 @@
-//! Asks the nodes of a cluster, and matches their replies with its membership.
+//! Queries a cluster's nodes and matches their replies to the membership.
 
 use std::thread;
 
@@ -15,31 +15,29 @@ use r2p2::Address;
 use crate::health::{self, Finding};
 use crate::local::leader_of;
 
-/// The replies of the configured nodes, and of the members that they name.
+/// Replies from the configured nodes and any other members that they know about.
 pub(super) struct Survey {
     nodes: Vec<NodeReply>,
     /// `None` if no node knows a membership, as before `cluster init`.
     overview: Option<Overview>,
 }
 
-/// What the process at one address has replied.
+/// The result of querying one address.
 pub(super) struct NodeReply {
-    /// The node that has replied, or else the one that is expected at the address.
+    /// The node that replied, or the one expected at this address if none did.
     pub(super) id: NodeId,
     pub(super) address: Address,
     pub(super) status: Result<StatusReport, NoStatus>,
     members: Option<MembersReport>,
 }
 
-/// Why there is no status report of a node.
 #[derive(Clone, Debug)]
 pub(super) enum NoStatus {
-    /// The key or the socket of this program is at fault, so the node may well be running.
+    /// Our own key or socket is at fault, so the node may well be running.
     Denied(String),
     Unreachable(String),
 }
 
-/// What the aggregator, the gateway or the router has replied.
 pub(super) struct RoleReply {
     pub(super) name: &'static str,
     pub(super) status: Result<RoleStatus, StatusError>,
@@ -49,20 +47,19 @@ pub(super) struct RoleReply {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Standing {
     Member(MemberId, MemberRole),
-    /// The node has lost its state, and has to join again.
+    /// Lost its state and has to rejoin.
     Awaited,
-    /// The node was a member until it was removed.
     Removed,
-    /// The node has not joined yet, or is not the incarnation that is the member.
+    /// Hasn't joined yet, or is a different incarnation from the member.
     NoMember,
-    /// The node belongs to another group or cluster.
+    /// Belongs to another group or cluster.
     Foreign,
-    /// No membership is known, or the nodes do not replicate.
+    /// No membership is known, or the nodes are unreplicated.
     Unknown,
 }
 
 impl Survey {
-    /// Asks all nodes in `options`, and then the other members. No reply depends on a leader.
+    /// Queries the nodes in `options`, then the remaining members. Works without a leader.
     pub(super) fn take(options: &ClientOptions) -> Self {
         Self::with(&options.nodes, |nodes| {
             ask_all(&ClientOptions {
@@ -90,9 +87,9 @@ impl Survey {
             }
 
             asked.extend(further.iter().map(|(_, address)| *address));
-            ask(&further)
-                .into_iter()
-                .for_each(|reply| survey.add(reply));
+            for reply in ask(&further) {
+                survey.add(reply);
+            }
         }
     }
 
@@ -102,25 +99,22 @@ impl Survey {
         };
         let all = &members.membership.members;
 
-        // With one name for all nodes, the configuration does not tell which node has an address.
+        // If all nodes share one host name, the configuration doesn't say which address is whose.
         for node in self.nodes.iter_mut().filter(|node| node.status.is_err()) {
-            if let Some((id, _)) = all
-                .iter()
-                .find(|(_, member)| member.addresses.requests == node.address)
-            {
+            let mut members = all.iter();
+            let found = members.find(|(_, member)| member.addresses.requests == node.address);
+            if let Some((id, _)) = found {
                 node.id = id.node();
             }
         }
 
-        // An overview takes the first report of a node, and a former incarnation may still be
-        // running.
+        // `Overview` uses each node's first report, so sort those from former incarnations last.
         let mut reports: Vec<StatusReport> = self.reports().cloned().collect();
         reports.sort_by_key(|report| !all.keys().any(|id| is_from(report, *id)));
         self.overview = Some(Overview::new(members, reports));
     }
 
-    /// Returns the members without a report. One that has answered at another address, as behind
-    /// NAT, is not among them.
+    /// Returns the members that haven't replied at any address (behind NAT, it may be another).
     fn silent_members(&self) -> Vec<(NodeId, Address)> {
         let members = self
             .members()
@@ -132,32 +126,28 @@ impl Survey {
             .collect()
     }
 
-    /// Adds the reply of a member. It replaces the silence at an outdated address of that node.
+    /// Adds a member's reply, replacing a failed query to its stale address.
     fn add(&mut self, reply: NodeReply) {
-        match self
-            .nodes
-            .iter_mut()
-            .find(|node| node.id == reply.id && node.status.is_err())
-        {
-            Some(outdated) => *outdated = reply,
+        let is_stale = |node: &&mut NodeReply| node.id == reply.id && node.status.is_err();
+        match self.nodes.iter_mut().find(is_stale) {
+            Some(stale) => *stale = reply,
             None => self.nodes.push(reply),
         }
     }
 
-    /// The configured nodes in their order, followed by the other members.
+    /// The configured nodes in order, followed by the other members.
     pub(super) fn nodes(&self) -> &[NodeReply] {
         &self.nodes
     }
 
-    /// The reports of all nodes that have answered, whether they are members or not.
+    /// All reports, including those from non-members.
     pub(super) fn reports(&self) -> impl Iterator<Item = &StatusReport> + Clone {
         self.nodes
             .iter()
             .filter_map(|node| node.status.as_ref().ok())
     }
 
-    /// The reports without those of other clusters, whose terms and leaders say nothing about this
-    /// one.
+    /// Excludes other clusters, whose terms and leaders say nothing about this one.
     pub(super) fn own_reports(&self) -> impl Iterator<Item = &StatusReport> {
         self.reports()
             .filter(move |report| !self.is_foreign(report))
@@ -176,8 +166,7 @@ impl Survey {
         self.overview.as_ref().map(Overview::members)
     }
 
-    /// Returns the report of a member. Another node, incarnation or cluster may answer at its
-    /// address.
+    /// Returns a member's report, ignoring any other node, incarnation or cluster at its address.
     pub(super) fn report_of(&self, id: MemberId) -> Option<&StatusReport> {
         self.overview
             .as_ref()?
@@ -185,8 +174,8 @@ impl Survey {
             .filter(|report| is_from(report, id))
     }
 
-    /// Returns the report of the member with the highest commit index, which knows the latest
-    /// settings and quota.
+    /// Returns the member report with the highest commit index, and so the latest settings and
+    /// quota.
     pub(super) fn newest(&self) -> Option<&StatusReport> {
         let members = self.members()?.membership.members.keys();
         members
@@ -194,12 +183,12 @@ impl Survey {
             .max_by_key(|report| report.commit)
     }
 
-    /// Returns the node that reports itself as the leader.
+    /// Returns the node that claims to be the leader.
     pub(super) fn leader(&self) -> Option<NodeId> {
         leader_of(self.own_reports()).map(NodeId)
     }
 
-    /// Returns the report of the leader. Unreplicated nodes have no leader.
+    /// Always `None` for unreplicated nodes.
     pub(super) fn leader_report(&self) -> Option<&StatusReport> {
         self.own_reports()
             .filter(|report| report.role == "leader")
@@ -207,22 +196,16 @@ impl Survey {
     }
 
     pub(super) fn standing(&self, node: &NodeReply) -> Standing {
-        let Some(overview) = self
-            .overview
-            .as_ref()
-            .filter(|overview| !overview.members().is_unreplicated())
-        else {
+        let Some(members) = self.members().filter(|members| !members.is_unreplicated()) else {
             return Standing::Unknown;
         };
-        if node
-            .status
-            .as_ref()
-            .is_ok_and(|report| self.is_foreign(report))
+        if let Ok(report) = &node.status
+            && self.is_foreign(report)
         {
             return Standing::Foreign;
         }
 
-        let membership = &overview.members().membership;
+        let membership = &members.membership;
         match (membership.of_node(node.id), &node.status) {
             (Some((id, _)), Ok(report)) if self.report_of(id) != Some(report) => Standing::NoMember,
             (Some((id, member)), _) => Standing::Member(id, member.role),
@@ -232,8 +215,7 @@ impl Survey {
         }
     }
 
-    /// Returns why the members are not ready, as `cluster wait` does, and then why other nodes are
-    /// not.
+    /// Lists why nodes aren't ready: members first, as in `cluster wait`, and then the rest.
     pub(super) fn unready(&self) -> Vec<String> {
         let mut reasons = self
             .overview
@@ -244,20 +226,20 @@ impl Survey {
             self.members()
                 .is_some_and(|all| all.membership.of_node(node.id).is_some())
         };
-        let others = self.nodes.iter().filter(|node| !is_member(node));
-        reasons.extend(others.filter_map(|node| {
-            Some(format!(
-                "{}: {}",
-                node.id,
-                node.status.as_ref().ok()?.unready()?
-            ))
-        }));
+
+        for node in self.nodes.iter().filter(|node| !is_member(node)) {
+            if let Ok(report) = &node.status
+                && let Some(reason) = report.unready()
+            {
+                reasons.push(format!("{}: {reason}", node.id));
+            }
+        }
         reasons
     }
 
-    /// Returns a finding if the cluster does not serve.
+    /// Returns a finding if the cluster isn't serving.
     pub(super) fn outage(&self) -> Option<Finding> {
-        // The outage advises starting each silent node, but a removed one would only exit again.
+        // The finding advises starting each silent node, but a removed one would just exit again.
         let silent = self
             .nodes
             .iter()
@@ -266,14 +248,14 @@ impl Survey {
         health::outage(&Vec::from_iter(self.own_reports()), &silent)
     }
 
-    /// Returns why the cluster may be unable to commit, even if its nodes report that it serves.
+    /// Explains why the cluster may be unable to commit even though its nodes claim to be serving.
     pub(super) fn leader_problem(&self) -> Option<&'static str> {
         if self.leader().is_none() {
             return Some("the nodes follow a leader that has not answered");
         }
 
-        // A leader reports that it serves until a timeout makes it step down. A voter that it hears
-        // counts as running, because that voter may be unreachable only from this machine.
+        // A leader claims to be serving until a timeout makes it step down. Count the voters it
+        // hears from as running, since they may be unreachable only from this machine.
         let leader = self.leader_report()?;
         let is_running = |id: MemberId| {
             let peer = leader
@@ -286,12 +268,12 @@ impl Survey {
             return None;
         }
         Some(
-            "the leader has no contact with a majority of the voters; read the logs of the \
+            "the leader has no contact with a majority of the voters; check the logs of the \
              missing ones",
         )
     }
 
-    /// Returns the outage or the problem of the leader, in one line.
+    /// Summarizes the outage or leader problem in one line.
     pub(super) fn problem(&self) -> Option<String> {
         match self.outage() {
             Some(outage) => outage.what.lines().next().map(str::to_owned),
@@ -299,7 +281,7 @@ impl Survey {
         }
     }
 
-    /// Returns the error if no node has reported, and this program's key or socket is a cause.
+    /// Returns the error if no node reported and our own key or socket is to blame.
     pub(super) fn denial(&self) -> Option<&str> {
         if self.reports().next().is_some() {
             return None;
@@ -320,12 +302,12 @@ fn is_from(report: &StatusReport, id: MemberId) -> bool {
     report.node == u32::from(id.node()) && report.incarnation == id.incarnation().0
 }
 
-/// Returns the latest membership of the cluster that has a leader. An abandoned cluster may have a
-/// higher epoch.
+/// Returns the latest membership of the cluster that has a leader, even if an abandoned cluster has
+/// a higher epoch.
 ///
-/// If several have a leader, the one that knows the most nodes wins, because the terms of unrelated
-/// clusters are not comparable. A recovered cluster knows the nodes that it has left behind as
-/// removed, so there its higher term decides.
+/// Terms of unrelated clusters aren't comparable, so among several with a leader, the one that
+/// knows the most nodes wins. A recovered cluster still knows the nodes it left behind, as removed,
+/// so it ties and wins on its higher term.
 fn newest_members(nodes: &[NodeReply]) -> Option<&MembersReport> {
     let all = nodes.iter().filter_map(|node| node.members.as_ref());
     let known = |report: &MembersReport| {
@@ -334,6 +316,7 @@ fn newest_members(nodes: &[NodeReply]) -> Option<&MembersReport> {
             .filter(|node| knows(&report.membership, node))
             .count()
     };
+
     let cluster = all
         .clone()
         .max_by_key(|report| (report.leader.is_some(), known(report), report.term))?
@@ -357,15 +340,15 @@ fn knows(membership: &Membership, node: &NodeReply) -> bool {
             .any(|member| member.addresses.requests == node.address)
 }
 
-/// Asks each node in a thread of its own, so that a silent one does not delay the others.
+/// Uses a thread per node, so that an unresponsive one doesn't delay the others.
 fn ask_all(options: &ClientOptions) -> Vec<NodeReply> {
     thread::scope(|scope| {
         let spawn = |&(id, address)| scope.spawn(move || ask(options, id, address));
-        let asked: Vec<_> = options.nodes.iter().map(spawn).collect();
-        asked
+        let threads: Vec<_> = options.nodes.iter().map(spawn).collect();
+        threads
             .into_iter()
-            .map(|asked| {
-                asked
+            .map(|thread| {
+                thread
                     .join()
                     .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             })
@@ -395,7 +378,7 @@ fn ask(options: &ClientOptions, id: NodeId, address: Address) -> NodeReply {
                 members,
             }
         }
-        // Every valid key may ask for the members.
+        // Any valid key may query the members.
         Err(OperatorError::Forbidden(error)) => failed(
             NoStatus::Denied(error),
             operator.members_of(address, options.timeout).ok(),
@@ -611,7 +594,7 @@ pub(super) mod tests {
         assert_eq!(survey.members(), Some(&members()));
     }
 
-    /// Surveys a cluster of the voters 1 to 3, in which only the nodes of `running` answer.
+    /// Surveys a cluster of voters 1 to 3, in which only the `running` nodes answer.
     pub(in crate::basic::status) fn survey(configured: &[u16], running: &[StatusReport]) -> Survey {
         let configured: Vec<_> = configured
             .iter()

@@ -1,7 +1,7 @@
-//! The output of `status` for people.
+//! The human-readable output of `status`.
 //!
-//! Scripts find the leader as the line whose second word is `leader`, and read the first seven
-//! columns of the table by their position.
+//! Scripts rely on the leader's line having `leader` as its second word, and on the positions of
+//! the first seven columns.
 
 use std::collections::BTreeSet;
 
@@ -17,16 +17,15 @@ use crate::reports::{
     REPLIES, UPGRADE_FAILED, counter, counts_drops, describe_quota, members, version,
 };
 
-/// What the text shows beyond the summary.
 #[derive(Clone, Copy)]
 pub(super) struct Detail {
     /// Queues, all addresses, and the settings.
     pub(super) verbose: bool,
-    /// All counters, and not only those of dropped packets and requests.
+    /// All counters, not just those for drops.
     pub(super) counters: bool,
 }
 
-/// Describes the cluster and its nodes. An outage comes last, where it stays on the screen.
+/// Describes the cluster and its nodes. An outage goes last, so that it stays on screen.
 pub(super) fn all(survey: &Survey, roles: &[RoleReply], detail: Detail) -> String {
     let mut lines = Vec::from_iter(survey.members().and_then(heading));
     lines.push(table(survey).to_string());
@@ -37,25 +36,18 @@ pub(super) fn all(survey: &Survey, roles: &[RoleReply], detail: Detail) -> Strin
     lines.extend(quota.filter(|quota| quota.used > 0).map(describe_quota));
 
     let outage = survey.outage();
-    // An outage lists these facts itself.
+    // An outage report already covers these.
     if outage.is_none() {
         lines.extend(unready(survey));
         lines.extend(survey.reports().filter_map(halt));
         lines.extend(health::overload_of(survey.reports()).map(|finding| finding.what));
     }
     lines.extend(survey.reports().flat_map(divergence));
-    lines.extend(
-        survey
-            .reports()
-            .filter_map(health::missing_room)
-            .map(|finding| finding.what),
-    );
-    lines.extend(
-        survey
-            .reports()
-            .find_map(health::unsafe_rollback)
-            .map(|finding| finding.what),
-    );
+    let no_space = survey.reports().filter_map(health::low_disk_space);
+    lines.extend(no_space.map(|finding| finding.what));
+    if let Some(finding) = survey.reports().find_map(health::unsafe_rollback) {
+        lines.push(finding.what);
+    }
 
     for report in survey.reports() {
         if detail.counters {
@@ -72,34 +64,28 @@ pub(super) fn all(survey: &Survey, roles: &[RoleReply], detail: Detail) -> Strin
 
     if detail.verbose {
         lines.push(format!("\n{}", queues(survey)));
-        lines.extend(
-            survey
-                .members()
-                .map(|all| format!("\n{}", members::table(all))),
-        );
+        if let Some(all) = survey.members() {
+            lines.push(format!("\n{}", members::table(all)));
+        }
         lines.extend(survey.newest().and_then(settings));
     }
 
     if let Some(outage) = outage {
-        lines.push(
-            format!("\n{}\n{}", outage.what, outage.todo)
-                .trim_end()
-                .to_owned(),
-        );
+        let text = format!("\n{}\n{}", outage.what, outage.todo);
+        lines.push(text.trim_end().to_owned());
     } else if let Some(problem) = survey.leader_problem() {
         lines.push(format!("\n{problem}"));
     }
     lines.join("\n")
 }
 
-/// Describes the membership alone, for a key that may not ask for the state of the nodes.
+/// Describes only the membership, for a key that may not query the nodes' state.
 pub(super) fn only_members(all: &MembersReport) -> String {
     let mut lines = Vec::from_iter(heading(all));
     lines.push(members::table(all).to_string());
     lines.join("\n")
 }
 
-/// Names the cluster, its epoch and its leader. Unreplicated nodes have none of these.
 fn heading(all: &MembersReport) -> Option<String> {
     if all.is_unreplicated() {
         return None;
@@ -113,38 +99,30 @@ fn heading(all: &MembersReport) -> Option<String> {
 
 fn table(survey: &Survey) -> Table {
     let mut table = Table::new(&[
-        "node", "role", "term", "first", "last", "commit", "applied", "replies", "program",
+        "node", "role", "term", "first", "last", "commit", "applied", "replies", "binary",
         "member", "address",
     ]);
     let total: u64 = survey
         .reports()
         .map(|report| counter(report, REPLIES))
         .sum();
+
     for node in survey.nodes() {
         let mut row = vec![node.id.to_string()];
         if let Ok(report) = &node.status {
             let replies = counter(report, REPLIES);
             row.push(report.role.clone());
-            row.extend(
-                [
-                    report.term,
-                    report.first,
-                    report.last,
-                    report.commit,
-                    report.applied,
-                ]
-                .map(|n| n.to_string()),
-            );
+            row.push(report.term.to_string());
+            let indexes = [report.first, report.last, report.commit, report.applied];
+            row.extend(indexes.map(|index| index.to_string()));
             row.push(format!("{replies} ({}%)", replies * 100 / total.max(1)));
             row.push(format!("v{}", report.program_version));
         } else {
             row.push("unreachable".to_owned());
             row.extend(["-"; 7].map(str::to_owned));
         }
-        row.extend([
-            describe_standing(survey.standing(node)),
-            node.address.to_string(),
-        ]);
+        row.push(describe_standing(survey.standing(node)));
+        row.push(node.address.to_string());
         table.row(row);
     }
     table
@@ -162,7 +140,7 @@ fn describe_standing(standing: Standing) -> String {
     }
 }
 
-/// Names what all nodes should have in common. If they differ, it lists each value.
+/// Describes what all nodes should have in common, listing every value if they differ.
 fn setup(survey: &Survey) -> Option<String> {
     let describe = |name: &str, value: fn(&StatusReport) -> &str| {
         let values: BTreeSet<&str> = survey
@@ -181,6 +159,7 @@ fn setup(survey: &Survey) -> Option<String> {
         describe("mode", |report| &report.mode),
         describe("durability", |report| &report.durability),
     ];
+
     parts
         .into_iter()
         .flatten()
@@ -196,20 +175,18 @@ fn unready(survey: &Survey) -> Option<String> {
     }
 }
 
-/// Says what to do if the service of a node executes nothing.
 fn halt(report: &StatusReport) -> Option<String> {
     let index = report.halted?;
     if report.has_upgrade_failed() {
         return Some(format!("n{} {UPGRADE_FAILED}", report.node));
     }
     Some(format!(
-        "n{} executes nothing, because the service has panicked on entry {index}; its log says \
-         more, and `hovercraft cluster skip {index}` skips the entry",
+        "n{} executes nothing, because the service panicked on entry {index}; see its log for \
+         details, or skip the entry with `hovercraft cluster skip {index}`",
         report.node
     ))
 }
 
-/// Describes how the state of a node differs from that of the others, if it does.
 fn divergence(report: &StatusReport) -> Vec<String> {
     let node = report.node;
     let mut lines = Vec::new();
@@ -225,8 +202,8 @@ fn divergence(report: &StatusReport) -> Vec<String> {
     }
     if let Some(index) = report.disputed_at {
         lines.push(format!(
-            "n{node} differs from another replica at entry {index}, and no majority agrees; its \
-             log says more"
+            "n{node} differs from another replica at entry {index}, and no majority agrees; see \
+             its log for details"
         ));
     }
     if !lines.is_empty() {
@@ -263,33 +240,27 @@ fn queues(survey: &Survey) -> Table {
     table
 }
 
-/// Lists the replicated settings. An unreplicated node has none.
 fn settings(report: &StatusReport) -> Option<String> {
     if report.settings.is_empty() && report.skipped.is_empty() {
         return None;
     }
 
-    let values = report
-        .settings
-        .iter()
-        .map(|setting| format!("\n  {} = {}", setting.name, setting.value));
-    let skipped = if report.skipped.is_empty() {
-        String::new()
-    } else {
-        format!("\n  skipped: {:?}", report.skipped)
-    };
-    Some(format!(
-        "\nsettings:{}{skipped}",
-        values.collect::<String>()
-    ))
+    let mut text = "\nsettings:".to_owned();
+    for setting in &report.settings {
+        text += &format!("\n  {} = {}", setting.name, setting.value);
+    }
+    if !report.skipped.is_empty() {
+        text += &format!("\n  skipped: {:?}", report.skipped);
+    }
+    Some(text)
 }
 
-/// Formats the gauges of the aggregator, gateway or router, followed by its counters.
 fn describe_role(RoleReply { name, status }: &RoleReply, detail: Detail) -> String {
     let status = match status {
         Ok(status) => status,
         Err(error) => return format!("{name}: {error}"),
     };
+
     let short = |name: &str| {
         name.split_once('.')
             .map_or(name, |(_, short)| short)
@@ -300,6 +271,7 @@ fn describe_role(RoleReply { name, status }: &RoleReply, detail: Detail) -> Stri
         .iter()
         .map(|gauge| format!("{} {}", short(&gauge.name), gauge.value));
     let gauges = gauges.collect::<Vec<_>>().join(", ");
+
     if detail.counters {
         return format!(
             "\n{name} at {}: {gauges}{}",
@@ -313,42 +285,14 @@ fn describe_role(RoleReply { name, status }: &RoleReply, detail: Detail) -> Stri
     format!("{name} at {}: {gauges}{dropped}", status.address)
 }
 
-/// Describes the replication progress of each follower, as the leader reports it.
+/// Describes the leader's view of each follower's progress.
 fn peers(survey: &Survey) -> Option<String> {
     let leader = survey.leader_report()?;
-    let describe = |peer: &PeerStatus| {
-        let heard = match peer.heard_us_ago {
-            Some(us) if us < 1_000_000 => format!("last heard {:.1} ms ago", us as f64 / 1000.0),
-            Some(us) => format!("last heard {:.1} s ago", us as f64 / 1_000_000.0),
-            None => "no contact".to_owned(),
-        };
-        let copies = if peer.without_multicast {
-            ", gets copies because multicast does not reach it"
-        } else {
-            ""
-        };
-        let own = survey.own_reports().find(|report| report.node == peer.node);
-        let lost = if own.is_none() && is_heard(peer) {
-            "; its own report did not arrive in time"
-        } else {
-            ""
-        };
-        let step = match (peer.needs_snapshot, peer.in_step) {
-            (true, _) => "needs a snapshot, ",
-            // Without contact the leader does not know how far the follower is.
-            _ if peer.heard_us_ago.is_none() => "",
-            (false, true) if own.is_some_and(|report| report.unready().is_some()) => {
-                "gets new entries but is not ready, "
-            }
-            (false, true) => "keeps up, ",
-            (false, false) => "lags behind, ",
-        };
-        format!(
-            "  n{}: matched {}, applied {}, {} replies pending, {step}{heard}{copies}{lost}",
-            peer.node, peer.matched, peer.applied, peer.owed
-        )
-    };
-    let lines: Vec<String> = leader.peers.iter().map(describe).collect();
+    let lines: Vec<String> = leader
+        .peers
+        .iter()
+        .map(|peer| describe_peer(survey, peer))
+        .collect();
     if lines.is_empty() {
         return None;
     }
@@ -359,7 +303,44 @@ fn peers(survey: &Survey) -> Option<String> {
     ))
 }
 
-/// Lists those counters of dropped packets and requests that are not 0. `None` if all are.
+fn describe_peer(survey: &Survey, peer: &PeerStatus) -> String {
+    let own = survey.own_reports().find(|report| report.node == peer.node);
+    let progress = if peer.needs_snapshot {
+        "needs a snapshot, "
+    } else if peer.heard_us_ago.is_none() {
+        // Without contact, the leader can't know how far along the follower is.
+        ""
+    } else if !peer.in_step {
+        "lags behind, "
+    } else if own.is_some_and(|report| report.unready().is_some()) {
+        "gets new entries but is not ready, "
+    } else {
+        "keeps up, "
+    };
+
+    let heard = match peer.heard_us_ago {
+        Some(us) if us < 1_000_000 => format!("last heard {:.1} ms ago", us as f64 / 1000.0),
+        Some(us) => format!("last heard {:.1} s ago", us as f64 / 1_000_000.0),
+        None => "no contact".to_owned(),
+    };
+    let copies = if peer.without_multicast {
+        ", gets copies because multicast does not reach it"
+    } else {
+        ""
+    };
+    let lost = if own.is_none() && is_heard(peer) {
+        "; its own report did not arrive in time"
+    } else {
+        ""
+    };
+
+    format!(
+        "  n{}: matched {}, applied {}, {} replies pending, {progress}{heard}{copies}{lost}",
+        peer.node, peer.matched, peer.applied, peer.owed
+    )
+}
+
+/// Lists the non-zero drop counters, if any.
 fn drops(counters: &[CounterValue]) -> Option<String> {
     let dropped = counters
         .iter()
@@ -374,7 +355,6 @@ fn drops(counters: &[CounterValue]) -> Option<String> {
     }
 }
 
-/// Lists all counters, each after a line break.
 fn counter_lines(counters: &[CounterValue]) -> String {
     counters
         .iter()

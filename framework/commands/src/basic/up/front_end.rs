@@ -1,4 +1,4 @@
-//! The front end that `up` starts beside the nodes: see [`FrontEnd`].
+//! The [`FrontEnd`] that `up` starts alongside the nodes.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
@@ -9,12 +9,9 @@ use crate::output::Failure;
 use crate::place::ClusterFiles;
 use crate::processes::{self, Event, Events, Process, Role};
 
-/// Interval between attempts to connect to the front end (such as the Redis proxy) while waiting
-/// for its process to start.
-const PACE: Duration = Duration::from_millis(5);
+const CONNECT_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The child process of a local cluster's front end, a TCP server through which clients use the
-/// service. The process is killed when this value is dropped.
+/// A front end's child process, which is killed on drop.
 pub(super) struct LocalFrontEnd {
     kind: FrontEnd,
     pub(super) address: SocketAddr,
@@ -22,16 +19,12 @@ pub(super) struct LocalFrontEnd {
 }
 
 impl LocalFrontEnd {
-    /// Starts a front end, a TCP server through which clients use the service. It listens on
-    /// `port`, or on any free port if `port` is 0 or in use.
+    /// Starts a front end on `port`, or on any free port if that is 0 or in use.
     pub(super) fn start(kind: FrontEnd, port: u16, files: &ClusterFiles) -> Result<Self, Failure> {
         let free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port))?.local_addr();
-        let cannot = |error| {
-            Failure::new(format!(
-                "cannot start the process of the front end: {error}"
-            ))
-        };
-        let address = free(port).or_else(|_| free(0)).map_err(cannot)?;
+        let address = free(port)
+            .or_else(|_| free(0))
+            .map_err(|error| Failure::new(format!("cannot start the front end: {error}")))?;
         Self::spawn(kind, address, files)
     }
 
@@ -48,19 +41,18 @@ impl LocalFrontEnd {
         })
     }
 
-    /// Waits until the front end, a child process that serves clients over TCP, accepts
-    /// connections. Returns false if this program is asked to stop before then.
+    /// Waits until the front end accepts connections. Returns `false` on a stop signal.
     pub(super) fn wait_ready(&mut self, events: &Events) -> Result<bool, Failure> {
         while TcpStream::connect(self.address).is_err() {
             if let Some(status) = self.process.just_ended() {
                 return Err(Failure::new(format!(
-                    "the front end {} at its start",
+                    "the front end {} during startup",
                     processes::describe(status)
                 ))
                 .means(format!("Its log ends with:\n{}", self.process.log_tail()))
-                .todo("The whole cluster is stopped. Fix the cause, then start it again."));
+                .todo("The whole cluster was stopped. Fix the cause and start it again."));
             }
-            if events.wait(PACE) == Some(Event::Stop) {
+            if events.wait(CONNECT_INTERVAL) == Some(Event::Stop) {
                 return Ok(false);
             }
         }
@@ -68,16 +60,13 @@ impl LocalFrontEnd {
     }
 
     pub(super) fn replace_if_killed(&mut self, files: &ClusterFiles) -> Result<(), Failure> {
-        if self
-            .process
-            .needs_replacement(Role::FrontEnd(self.kind.command))
-        {
+        let role = Role::FrontEnd(self.kind.command);
+        if self.process.needs_replacement(role) {
             *self = Self::spawn(self.kind, self.address, files)?;
         }
         Ok(())
     }
 
-    /// Returns the command line of a client that connects to this front end, for `up` to suggest.
     pub(super) fn client(&self) -> String {
         (self.kind.client)(self.address.port())
     }

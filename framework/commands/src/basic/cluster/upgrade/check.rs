@@ -1,5 +1,4 @@
-//! `hovercraft cluster upgrade check`: checks whether this program is compatible with a running
-//! cluster or a backup.
+//! `hovercraft cluster upgrade check`: checks this binary against a running cluster or a backup.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -19,22 +18,29 @@ use crate::basic::cluster::restore;
 use crate::catalog::{Catalog, catalog};
 use crate::output::{Failure, say};
 
-/// Check whether this program fits the running cluster, or a backup. Nothing is changed.
+/// Check whether this binary is compatible with the running cluster or a backup.
 ///
-/// Run it with the new program, before the first node is restarted. It compares name, version and
-/// schemas, and says whether the version would change and whether old clients keep working. With
-/// --backup it also loads the state and runs the migration, which needs as much memory as a node.
-/// It does not notice changed behaviour.
+/// Run this with the new binary before restarting the first node. It changes nothing. It compares
+/// the service's name, version and schemas, and reports whether the version would change and
+/// whether old clients would keep working. With --backup, it also loads the state and runs the
+/// migration, which needs as much memory as a node. It cannot detect changes in behaviour.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Exit code 1 if the program does not fit, or no leader \
-                        answers.\n\nExamples:\n  hovercraft cluster upgrade check\n  hovercraft \
-                        cluster upgrade check --backup ./backup-monday    needs no cluster")]
+#[command(
+    after_help = "Exit code 1 if the binary is incompatible or no leader answers.\n\n\
+    Examples:\n  \
+    hovercraft cluster upgrade check\n  \
+    hovercraft cluster upgrade check --backup ./backup-monday    no cluster needed"
+)]
 pub(super) struct Args {
     /// Directory written by `hovercraft cluster backup`, or one `.snapshot` file in it.
     #[arg(long, value_name = "PATH")]
     backup: Option<PathBuf>,
-    /// Service to check [default: the one with the name of the cluster's service].
-    #[arg(long, value_parser = Catalog::names(catalog().apps.iter()), hide = catalog().apps.len() < 2)]
+    /// Service to check [default: the one that the cluster runs].
+    #[arg(
+        long,
+        value_parser = Catalog::names(catalog().apps.iter()),
+        hide = catalog().apps.len() < 2
+    )]
     app: Option<String>,
     #[command(flatten)]
     options: Options,
@@ -52,51 +58,67 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             ("the cluster", (contact.config.clone(), state))
         }
     };
-    let in_force = state
+    let active = state
         .in_force()
-        .ok_or_else(|| Failure::new(format!("{subject} names no service")))?;
+        .ok_or_else(|| Failure::new(format!("{subject} does not record a service")))?;
+
     let apps = catalog().apps_named(args.app.as_deref());
-    let (_, own) = AnyApp::first_to_load(apps, &config, NodeId(1), &mut state).map_err(|error| {
-        if args.options.json {
-            say(json!({ "compatible": false, "version_in_force": in_force.version(), "error": error }));
+    let own = match AnyApp::first_to_load(apps, &config, NodeId(1), &mut state) {
+        Ok((_, own)) => own,
+        Err(error) => {
+            if args.options.json {
+                say(json!({
+                    "compatible": false,
+                    "version_in_force": active.version(),
+                    "error": error,
+                }));
+            }
+            return Err(Failure::new(format!(
+                "this binary is incompatible with {subject}: {error}"
+            )));
         }
-        Failure::new(format!("this program does not fit {subject}: {error}"))
-    })?;
+    };
+
     let name = own.name();
-    let from = in_force.version();
+    let from = active.version();
     let to = own.version();
-    let (keep_working, clients) = old_clients(&in_force, &own);
+    let (keep_working, clients) = old_clients(&active, &own);
     let mut lines = vec![format!(
-        "this program fits {subject}: it has version {to} of {name}"
+        "this binary is compatible with {subject}: it has version {to} of {name}"
     )];
     if from == to {
         lines.push(format!("the version stays {from}"));
     } else {
-        lines.extend([
-            format!("the version changes from {from} to {to} when all members run this program"),
-            clients,
-        ]);
+        lines.push(format!(
+            "the version changes from {from} to {to} when all members run this binary"
+        ));
+        lines.push(clients);
     }
-    let format_changes = own.format() != in_force.format();
+
+    let format_changes = own.format() != active.format();
     if format_changes {
         lines.push(format!(
-            "{} replaces {} when all members run this program",
+            "{} replaces {} when all members run this binary",
             own.format(),
-            in_force.format()
+            active.format()
         ));
     }
-    lines.extend(match (args.backup.is_some(), from == to) {
-        (true, true) => Some("the state loads".to_owned()),
-        (true, false) => Some(format!(
-            "the state loads, and its change to version {to} succeeds"
-        )),
-        (false, true) => None,
-        (false, false) => Some(
-            "the change of the state was not tried; check a backup with --backup PATH".to_owned(),
-        ),
-    });
-    let doubt = own.doubt(&in_force);
-    lines.extend(doubt.iter().map(|doubt| format!("warning: {doubt}")));
+
+    if args.backup.is_some() {
+        lines.push(if from == to {
+            "the state loads".to_owned()
+        } else {
+            format!("the state loads and migrates to version {to}")
+        });
+    } else if from != to {
+        lines.push("the migration was not tested; use --backup PATH to test it".to_owned());
+    }
+
+    let doubt = own.doubt(&active);
+    if let Some(doubt) = &doubt {
+        lines.push(format!("warning: {doubt}"));
+    }
+
     let json = json!({
         "compatible": true,
         "service": name,
@@ -112,7 +134,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the configuration for the service, and the state in the latest backup at `path`.
+/// Loads the configuration and the latest backup at `path`.
 fn of_backup(path: &Path, config: Option<&Path>) -> Result<(ClusterConfig, StoredState), Failure> {
     if !path.exists() {
         return Err(Failure::usage(format!(
@@ -120,39 +142,37 @@ fn of_backup(path: &Path, config: Option<&Path>) -> Result<(ClusterConfig, Store
             path.display()
         )));
     }
-    let config = config
-        .map(ClusterConfig::load)
-        .transpose()
-        .map_err(Failure::usage)?
-        .unwrap_or_default();
+
+    let config = match config {
+        Some(path) => ClusterConfig::load(path).map_err(Failure::usage)?,
+        None => ClusterConfig::default(),
+    };
+
     let all = Backup::list(&files(), path).map_err(Failure::new)?;
-    let snapshot_store = FileSnapshotStore::inspect(&files(), &restore::choose(&all, true)?.path)
-        .map_err(Failure::new)?;
-    Ok((
-        config,
-        StoredState::of_backup(snapshot_store).map_err(Failure::new)?,
-    ))
+    let backup = restore::choose(&all, true)?;
+    let store = FileSnapshotStore::inspect(&files(), &backup.path).map_err(Failure::new)?;
+    let state = StoredState::of_backup(store).map_err(Failure::new)?;
+    Ok((config, state))
 }
 
-/// Whether clients that were built with the service `old` keep working with `new`, and a sentence
-/// that says so.
+/// Returns whether clients built against `old` keep working with `new`, and an explanation.
 fn old_clients(old: &Descriptor, new: &Descriptor) -> (bool, String) {
     let clients = format!("clients of version {}", old.version());
     match (old.client_hello().fit(new), new.client_hello().fit(old)) {
         (Fit::Foreign(difference), _) => (
             false,
-            format!("{clients} are refused after the change: {difference}"),
+            format!("{clients} will be rejected after the upgrade: {difference}"),
         ),
         (Fit::Ahead, _) => (
             false,
-            format!("{clients} know variants that this program lacks, and refuses"),
+            format!("{clients} have variants that this binary does not know and will reject"),
         ),
         (Fit::Covered, Fit::Covered) => (true, format!("{clients} keep working")),
         (Fit::Covered, _) => (
             true,
             format!(
-                "{clients} keep working, but report a reply or an event of a new variant as an \
-                 error"
+                "{clients} keep working, but report an error for a reply or event with a new \
+                 variant"
             ),
         ),
     }

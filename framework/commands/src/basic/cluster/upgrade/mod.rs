@@ -1,4 +1,4 @@
-//! `hovercraft cluster upgrade`: shows, holds and releases the change of the service's version.
+//! `hovercraft cluster upgrade`: shows, holds and releases a service upgrade.
 
 mod check;
 
@@ -14,20 +14,22 @@ use super::contact::{Contact, Options, no_leader, parse_node};
 use crate::output::{Failure, Table};
 use crate::reports::{UPGRADE_FAILED, version};
 
-/// Show, hold or release the change of the service's version; check a new program.
+/// Show, hold or release a service upgrade, or check a new binary.
 ///
-/// The version changes by itself, at one log entry, when all members run the same newer program. So
-/// does the format of HovercRaft's messages and files. Until then each node can go back to the old
-/// program. Without a subcommand, this shows the version in force, the program of each member, and
-/// what the change waits for.
+/// Once all members run the same newer binary, the cluster automatically switches to its service
+/// version at one log entry. HovercRaft's own message and file formats switch in the same way.
+/// Until then, any node can roll back to the old binary. Without a subcommand, this shows the
+/// active version, each member's binary, and what the upgrade is waiting for.
 #[derive(clap::Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
 #[command(
-    after_help = "Exit code 1 if no node answers, or there is no leader.\n\nExamples:\n  \
-                  hovercraft cluster upgrade\n  hovercraft cluster upgrade check                  \
-                  with the new program, before the first restart\n  hovercraft cluster upgrade \
-                  hold                   keep the way back open for a trial\n  hovercraft cluster \
-                  upgrade release\n  hovercraft cluster upgrade release --without 3    n3 is down"
+    after_help = "Exit code 1 if no node answers or there is no leader.\n\n\
+    Examples:\n  \
+    hovercraft cluster upgrade\n  \
+    hovercraft cluster upgrade check                  run the new binary before restarting\n  \
+    hovercraft cluster upgrade hold                   keep rollback possible during a trial\n  \
+    hovercraft cluster upgrade release\n  \
+    hovercraft cluster upgrade release --without 3    n3 is down"
 )]
 pub(super) struct Args {
     #[command(subcommand)]
@@ -38,31 +40,30 @@ pub(super) struct Args {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Show the version in force, the program of each member, and what the change waits for.
+    /// Show the active version, each member's binary, and what the upgrade is waiting for.
     #[command(after_help = "Examples:\n  hovercraft cluster upgrade show --json")]
     Show(Options),
-    /// Keep the version in force, even when all members run a newer program.
+    /// Stay on the active version, even when all members run a newer binary.
     ///
-    /// Run this before the last node is restarted. The hold outlasts restarts and changes of the
-    /// leader, and ends with `release`. The next upgrade needs a new hold.
+    /// Run this before restarting the last node. The hold survives restarts and leader changes, and
+    /// lasts until `release`. It does not carry over to the next upgrade.
     #[command(after_help = "Examples:\n  hovercraft cluster upgrade hold")]
     Hold(Options),
     Release(Release),
     Check(check::Args),
 }
 
-/// End the hold, so that the version changes when all members run the same newer program.
+/// Release the hold, so that the upgrade proceeds once all members run the same newer binary.
 ///
-/// After the change no node can go back to the old program.
+/// After that, no node can roll back to the old binary.
 #[derive(clap::Args, Debug)]
-#[command(
-    after_help = "Examples:\n  hovercraft cluster upgrade release\n  hovercraft cluster upgrade \
-                  release --without 3"
-)]
+#[command(after_help = "Examples:\n  \
+    hovercraft cluster upgrade release\n  \
+    hovercraft cluster upgrade release --without 3")]
 struct Release {
-    /// Change the version now, although this node is down. All other members must run the same
-    /// newer program, and be a majority. The node stays a member, and needs the new program when it
-    /// returns. Can be repeated. It works with or without a hold.
+    /// Upgrade now, even though this node is down. The other members must form a majority and all
+    /// run the same newer binary. The node remains a member, and needs the new binary when it
+    /// returns. May be repeated, and works with or without a hold.
     #[arg(long, value_name = "NODE", value_parser = parse_node, value_delimiter = ',')]
     without: Vec<NodeId>,
     #[command(flatten)]
@@ -79,6 +80,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         ) => options,
         Some(Command::Check(args)) => return check::run(args),
     };
+
     let mut contact = Contact::new(options)?;
     match &args.command {
         Some(Command::Hold(_)) => contact.operator.hold_upgrade(contact.timeout)?,
@@ -90,15 +92,15 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
     let overview = contact.operator.overview(contact.timeout)?;
     options.print(to_json(&overview), to_text(&overview));
-    if matches!(args.command, None | Some(Command::Show(_))) && overview.members().leader.is_none()
-    {
+
+    let is_show = matches!(args.command, None | Some(Command::Show(_)));
+    if is_show && overview.members().leader.is_none() {
         return Err(no_leader());
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns all members, and the nodes that have to join again. Each comes with its status report,
-/// or `None` if it did not reply.
+/// Yields the members and the nodes waiting to rejoin, each with its status if it replied.
 fn nodes(overview: &Overview) -> impl Iterator<Item = (NodeId, Option<&StatusReport>)> {
     let membership = &overview.members().membership;
     let nodes = membership
@@ -109,7 +111,7 @@ fn nodes(overview: &Overview) -> impl Iterator<Item = (NodeId, Option<&StatusRep
     nodes.map(|node| (node, overview.status(node)))
 }
 
-/// The report of the leader, or else of the member that has committed most.
+/// Returns the leader's report, or failing that, the one with the highest commit index.
 fn newest(overview: &Overview) -> Option<&StatusReport> {
     overview.leader().ok().or_else(|| {
         nodes(overview)
@@ -118,48 +120,47 @@ fn newest(overview: &Overview) -> Option<&StatusReport> {
     })
 }
 
-/// Whether the member with this `status` no longer needs the previous version of the service, not
-/// even after a restart. `false` if the member did not reply.
+/// Whether a member is known not to need the previous version, even after a restart.
 fn has_left_previous(overview: &Overview, status: Option<&StatusReport>) -> bool {
-    status
-        .zip(newest(overview))
-        .is_some_and(|(status, newest)| {
-            (status.version_in_force, status.format_in_force)
-                == (newest.version_in_force, newest.format_in_force)
-                && !status.needs_previous_version
-        })
+    let Some((status, newest)) = status.zip(newest(overview)) else {
+        return false;
+    };
+    status.version_in_force == newest.version_in_force
+        && status.format_in_force == newest.format_in_force
+        && !status.needs_previous_version
 }
 
 fn to_text(overview: &Overview) -> String {
-    let mut table = Table::new(&["node", "program", "fingerprint", "in force", "knows format"]);
+    let mut table = Table::new(&["node", "binary", "fingerprint", "active", "max format"]);
     for (node, status) in nodes(overview) {
-        let cells = status.map_or(vec!["unreachable".to_owned()], |status| {
-            let program = status.program_version;
-            let in_force = status.version_in_force;
-            vec![
-                format!("v{program}"),
+        let cells = match status {
+            Some(status) => vec![
+                format!("v{}", status.program_version),
                 format!("#{:016x}", status.program_fingerprint),
-                format!("v{in_force}"),
+                format!("v{}", status.version_in_force),
                 status.program_format.to_string(),
-            ]
-        });
+            ],
+            None => vec!["unreachable".to_owned()],
+        };
         table.row([node.to_string()].into_iter().chain(cells));
     }
+
     let mut lines = Vec::from_iter(version(newest(overview)));
     lines.push(table.to_string());
     let failed =
         nodes(overview).filter(|(_, status)| status.is_some_and(StatusReport::has_upgrade_failed));
     lines.extend(failed.map(|(node, _)| format!("{node} {UPGRADE_FAILED}")));
+
     if newest(overview).is_some_and(|newest| newest.version_since > 0) {
         let behind = nodes(overview).filter(|(_, status)| !has_left_previous(overview, *status));
         let behind: Vec<String> = behind.map(|(node, _)| node.to_string()).collect();
         lines.push(if behind.is_empty() {
-            "all members restart from a snapshot of this version, so the next program can drop the \
+            "all members restart from a snapshot of this version, so the next binary can drop the \
              previous one"
                 .into()
         } else {
             format!(
-                "the next program must keep the previous version, which {} may still need",
+                "the next binary must keep the previous version, which {} may still need",
                 behind.join(", ")
             )
         });
@@ -180,6 +181,7 @@ fn to_json(overview: &Overview) -> Value {
         })
     };
     let newest = newest(overview);
+    let needs_previous = !nodes(overview).all(|(_, status)| has_left_previous(overview, status));
     json!({
         "service": newest.map(|status| &status.service),
         "version_in_force": newest.map(|status| status.version_in_force),
@@ -187,7 +189,7 @@ fn to_json(overview: &Overview) -> Value {
         "since": newest.map(|status| status.version_since),
         "held": newest.map(|status| status.is_upgrade_held),
         "waits": newest.and_then(|status| status.upgrade_waits.as_ref()),
-        "needs_previous_version": !nodes(overview).all(|(_, status)| has_left_previous(overview, status)),
+        "needs_previous_version": needs_previous,
         "members": nodes(overview).map(member).collect::<Vec<_>>(),
     })
 }
