@@ -1067,37 +1067,23 @@ impl ClusterConfig {
 
 /// The datapath of nodes and network roles.
 impl ClusterConfig {
-    /// Returns the provider of the datapath of `node`. One that bypasses the kernel is
-    /// [attached](Provider::attach) to its interface.
+    /// Returns the configured datapath's provider, [attached](Provider::attach) to its interface if
+    /// it bypasses the kernel.
     ///
-    /// A node does this when it starts. An application calls it earlier, so that it can drop its
-    /// capabilities before it starts any thread.
+    /// `advertised` lists the addresses that others send to, such as [`NodeEntry::advertised`].
+    /// With `interface = "auto"`, the first one selects the interface.
+    ///
+    /// Nodes and network roles call this when they start. Call it earlier yourself to drop your
+    /// capabilities before spawning any threads.
     ///
     /// # Errors
-    /// If the binary does not have this datapath, a privilege is missing, or the interface is
-    /// unsuitable or in use.
-    pub fn attach_datapath(&self, node: NodeId) -> Result<Provider, SetupError> {
-        let entry = self.entry(node);
-        let own = entry.as_ref().map(|entry| entry.peers);
-        let advertised: Vec<_> = entry
-            .iter()
-            .flat_map(|entry| [entry.peers, entry.requests])
-            .collect();
+    /// Fails if the binary doesn't include this datapath, a privilege is missing, the interface is
+    /// unsuitable or in use, or the advertised addresses are on another interface.
+    pub fn attach_datapath(&self, advertised: &[Address]) -> Result<Provider, SetupError> {
         datapath::attach(
             Provider::named(&self.datapath)?,
-            || self.interface_at(own),
-            &advertised,
-        )
-    }
-
-    /// Like [`attach_datapath`](Self::attach_datapath), for the process that advertises the address
-    /// `own`.
-    #[doc(hidden)]
-    pub fn attach_datapath_at(&self, own: Option<Address>) -> Result<Provider, SetupError> {
-        datapath::attach(
-            Provider::named(&self.datapath)?,
-            || self.interface_at(own),
-            &[],
+            || self.interface_at(advertised.first().copied()),
+            advertised,
         )
     }
 

@@ -46,8 +46,8 @@ enum DeviceError {
     #[error("this host has no route to {0}; check `ip address` and `ip route`")]
     NoRoute(IpAddr),
     #[error(
-        "the node's address is on {0}, so no datagram would bypass the kernel; set `interface` to \
-         that or to auto"
+        "this process's address is on {0}, so no datagram would bypass the kernel; set \
+         `interface` to that or to auto"
     )]
     Elsewhere(String),
 }
@@ -103,6 +103,10 @@ mod tests {
         ClusterConfig::parse(text).unwrap()
     }
 
+    fn attach_node(config: &ClusterConfig, id: u16) -> Result<Provider, SetupError> {
+        config.attach_datapath(&config.entry(NodeId(id)).unwrap().advertised())
+    }
+
     /// Registers the bypassing datapath `probe`. It never attaches, and its error is the
     /// interface's name.
     fn register_probe() {
@@ -154,7 +158,7 @@ mod tests {
 
         let client = parse("client.datapath = 'xdp'").client_options();
         for error in [
-            config.attach_datapath(NodeId(1)).unwrap_err(),
+            attach_node(&config, 1).unwrap_err(),
             client.attach_datapath().unwrap_err(),
         ] {
             assert!(error.to_string().contains("the `xdp` feature"), "{error}");
@@ -201,7 +205,7 @@ mod tests {
     fn an_interface_that_does_not_exist_is_named() {
         register_probe();
         let config = parse("datapath = 'probe'\nfan_out = 'unicast'\ninterface = 'absent0'");
-        let error = config.attach_datapath(NodeId(1)).unwrap_err().to_string();
+        let error = attach_node(&config, 1).unwrap_err().to_string();
         assert!(
             error.contains("no network interface \"absent0\""),
             "{error}"
@@ -214,7 +218,7 @@ mod tests {
         let loopback = Interface::Loopback.resolve().unwrap().name;
         let mut config =
             parse("datapath = 'probe'\nfan_out = 'unicast'\nclient.datapath = 'probe'");
-        assert_eq!(probed(config.attach_datapath(NodeId(2))), loopback);
+        assert_eq!(probed(attach_node(&config, 2)), loopback);
 
         let is_card =
             |card: &LocalInterface| card.up && !card.loopback && !card.addresses.is_empty();
@@ -225,23 +229,21 @@ mod tests {
             .ok_or("this host has only loopback");
         let card = prerequisites::require!("interface", card);
         let own = Address::new(card.addresses[0], 7401);
-        assert_eq!(probed(config.attach_datapath_at(Some(own))), card.name);
+        assert_eq!(probed(config.attach_datapath(&[own])), card.name);
 
         config.nodes[0].peers = own;
         config.nodes[1].peers = "198.51.100.2:7401".parse().unwrap();
-        assert_eq!(
-            probed(config.attach_datapath(NodeId(2))),
-            card.name,
-            "behind NAT"
-        );
+        assert_eq!(probed(attach_node(&config, 2)), card.name, "behind NAT");
         assert_eq!(probed(config.client_options().attach_datapath()), card.name);
 
         config.interface = "loopback".to_owned();
-        assert_eq!(probed(config.attach_datapath(NodeId(2))), loopback);
-        let error = config.attach_datapath(NodeId(1)).unwrap_err().to_string();
-        assert!(
-            error.contains(&format!("address is on {}", card.name)),
-            "{error}"
-        );
+        assert_eq!(probed(attach_node(&config, 2)), loopback);
+        for result in [attach_node(&config, 1), config.attach_datapath(&[own])] {
+            let error = result.unwrap_err().to_string();
+            assert!(
+                error.contains(&format!("address is on {}", card.name)),
+                "{error}"
+            );
+        }
     }
 }

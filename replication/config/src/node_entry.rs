@@ -170,6 +170,11 @@ impl NodeEntry {
         NodeId(self.id)
     }
 
+    /// Returns the node's `peers` and `requests` addresses, in that order.
+    pub fn advertised(&self) -> [Address; 2] {
+        [self.peers, self.requests]
+    }
+
     /// Addresses that the membership records for the node.
     #[doc(hidden)]
     pub fn addresses(&self) -> Addresses {

@@ -7,8 +7,8 @@ use r2p2_udp::{Provider, SetupError};
 
 use crate::output::Failure;
 
-/// Attaches a kernel-bypass datapath for the process at `own`, then drops the capabilities that
-/// this required.
+/// Attaches a kernel-bypass datapath for the `advertised` addresses, then drops the capabilities
+/// that this required.
 ///
 /// Capabilities granted for bypass are dropped with other datapaths too, because a systemd drop-in
 /// or file capabilities apply to every node on the host.
@@ -17,27 +17,19 @@ use crate::output::Failure;
 /// threads are exempt because they drop their own.
 pub(super) fn attach_and_drop_capabilities(
     config: &ClusterConfig,
-    own: Address,
+    advertised: &[Address],
 ) -> Result<(), Failure> {
-    if !Provider::is_bypassing(&config.datapath) {
-        let needs_raw_socket = config
-            .router
-            .as_ref()
-            .is_some_and(|router| !router.servers.is_empty());
-        return if were_granted_for_bypass() && !needs_raw_socket {
-            drop_capabilities()
-        } else {
-            Ok(())
-        };
+    if Provider::is_bypassing(&config.datapath) {
+        config
+            .attach_datapath(advertised)
+            .map_err(|error| match error {
+                SetupError::Unknown(_) => Failure::usage(error),
+                // Like a port that's in use, this may succeed on the next attempt.
+                _ => Failure::new(error),
+            })?;
+    } else if !were_granted_for_bypass() {
+        return Ok(());
     }
-
-    config
-        .attach_datapath_at(Some(own))
-        .map_err(|error| match error {
-            SetupError::Unknown(_) => Failure::usage(error),
-            // Like a port that's in use, this may succeed on the next attempt.
-            _ => Failure::new(error),
-        })?;
     drop_capabilities()
 }
 

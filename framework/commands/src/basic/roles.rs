@@ -65,29 +65,50 @@ pub(crate) struct RouterArgs {
 }
 
 pub(crate) fn gateway(args: &GatewayArgs) -> Result<ExitCode, Failure> {
-    let address = |config: &ClusterConfig| Some(config.gateway?.address);
-    run(std::slice::from_ref(&args.config), address, |configs| {
-        roles::gateway(&configs[0])
-    })
+    run(NetworkRole::Gateway, std::slice::from_ref(&args.config))
 }
 
 pub(crate) fn aggregator(args: &AggregatorArgs) -> Result<ExitCode, Failure> {
-    run(&args.config, ClusterConfig::aggregator, roles::aggregator)
+    run(NetworkRole::Aggregator, &args.config)
 }
 
 pub(crate) fn router(args: &RouterArgs) -> Result<ExitCode, Failure> {
-    let address = |config: &ClusterConfig| Some(config.router.as_ref()?.address);
-    run(std::slice::from_ref(&args.config), address, |configs| {
-        roles::router(&configs[0])
-    })
+    run(NetworkRole::Router, std::slice::from_ref(&args.config))
 }
 
-/// `address` returns `None` if the role isn't configured, leaving `start` to report that.
-fn run(
-    configs: &[PathBuf],
-    address: fn(&ClusterConfig) -> Option<Address>,
-    start: impl FnOnce(&[ClusterConfig]) -> Result<StartedRole, RoleStartError>,
-) -> Result<ExitCode, Failure> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NetworkRole {
+    Gateway,
+    Aggregator,
+    Router,
+}
+
+impl NetworkRole {
+    /// Returns `None` if the role isn't configured, leaving `start` to report that.
+    fn address(self, config: &ClusterConfig) -> Option<Address> {
+        match self {
+            Self::Gateway => Some(config.gateway?.address),
+            Self::Aggregator => config.aggregator(),
+            Self::Router => Some(config.router.as_ref()?.address),
+        }
+    }
+
+    /// A router needs a raw socket to forward requests to plain servers as if from their clients.
+    fn needs_raw_socket(self, config: &ClusterConfig) -> bool {
+        let router = config.router.as_ref();
+        self == Self::Router && router.is_some_and(|router| !router.servers.is_empty())
+    }
+
+    fn start(self, configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartError> {
+        match self {
+            Self::Gateway => roles::gateway(&configs[0]),
+            Self::Aggregator => roles::aggregator(configs),
+            Self::Router => roles::router(&configs[0]),
+        }
+    }
+}
+
+fn run(kind: NetworkRole, configs: &[PathBuf]) -> Result<ExitCode, Failure> {
     logging::start();
     let configs: Vec<ClusterConfig> = configs
         .iter()
@@ -96,11 +117,15 @@ fn run(
         .map_err(Failure::usage)?;
 
     let signals = StopSignals::listen()?;
-    if let Some(address) = address(&configs[0]) {
-        bypass::attach_and_drop_capabilities(&configs[0], address)?;
+    // A raw socket needs `CAP_NET_RAW`. Validation rules out kernel bypass in that case, so there
+    // is nothing to attach either.
+    if let Some(address) = kind.address(&configs[0])
+        && !kind.needs_raw_socket(&configs[0])
+    {
+        bypass::attach_and_drop_capabilities(&configs[0], &[address])?;
     }
 
-    let role = start(&configs).map_err(|error| match error {
+    let role = kind.start(&configs).map_err(|error| match error {
         RoleStartError::Config(_)
         | RoleStartError::NoSection { .. }
         | RoleStartError::NoAggregator { .. }
@@ -118,5 +143,26 @@ fn run(
         Err(error) => Err(Failure::new(format!(
             "the {name} stopped because of an error: {error}"
         ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hovercraft_config::RouterSection;
+
+    use super::*;
+
+    #[test]
+    fn only_a_router_with_plain_servers_needs_a_raw_socket() {
+        let mut config = ClusterConfig::default();
+        let mut router = RouterSection::default();
+        config.router = Some(router.clone());
+        assert!(!NetworkRole::Router.needs_raw_socket(&config));
+
+        router.servers.push("10.0.0.1:8000".parse().unwrap());
+        config.router = Some(router);
+        assert!(NetworkRole::Router.needs_raw_socket(&config));
+        assert!(!NetworkRole::Gateway.needs_raw_socket(&config));
+        assert!(!NetworkRole::Aggregator.needs_raw_socket(&config));
     }
 }

@@ -62,7 +62,7 @@ impl Launcher {
                  (`setcap cap_sys_nice+ep`), or raise the limit (`ulimit -r 1`)"
             );
         }
-        let provider = config.attach_datapath(node)?;
+        let provider = config.attach_datapath(&entry.advertised())?;
         Ok(Self {
             config: config.clone(),
             entry,

@@ -31,7 +31,7 @@ pub fn rehearse(config: &ClusterConfig, node: NodeId) -> (StoredState, Vec<Start
     };
     let mut errors = Vec::from_iter(keys(config, &entry).err());
     let provider = config
-        .attach_datapath(node)
+        .attach_datapath(&entry.advertised())
         .map_err(|error| errors.push(error.into()))
         .unwrap_or_default();
     errors.extend(ports(config, &entry, &provider).err());

@@ -318,7 +318,7 @@ fn start(
 ) -> Result<StartedRole, RoleStartError> {
     let (watch, keys) = keys(config)?.unzip();
     let datapath = config
-        .attach_datapath_at(Some(at.advertised))
+        .attach_datapath(&[at.advertised])
         .map_err(shell::RoleStartError::from)?;
     let options = RoleOptions {
         datapath,

@@ -87,7 +87,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let failed = |error| failure(&config, id, &error);
     let signals = StopSignals::listen()?;
     if let Some(entry) = config.entry(id) {
-        bypass::attach_and_drop_capabilities(&config, entry.peers)?;
+        bypass::attach_and_drop_capabilities(&config, &entry.advertised())?;
     }
     let node = Supervisor::spawn(&config, id, &app.name, factory.clone(), OnFailure::Stop)
         .map_err(failed)?;
