@@ -1,23 +1,23 @@
-//! The needs of the storage on a machine: files, a small database, and background threads.
+//! What storage needs from the OS: files, a small database and background threads.
 //!
-//! `hovercraft-storage` calls these traits. They are defined below it, so that its unit tests can
-//! use `hovercraft-simulated-disk`, which implements them.
+//! The traits live here so that `hovercraft-storage` can be unit-tested against
+//! `hovercraft-simulated-disk`.
 //!
 //! # Contract
-//! A change is visible as soon as its call returns, and survives the end of the process. It
-//! survives a power loss only after a sync:
+//! Changes are visible immediately and survive a process crash, but survive power loss only once
+//! synced:
 //!
-//! | change | is safe after |
+//! | Change | Durable after |
 //! |---|---|
-//! | contents and length of a file | [`File::sync_data`] |
-//! | creation, renaming or removal of a name | [`FileSystem::sync_directory`] of its directory |
-//! | values of a database | [`Database::sync`], and a sync of the database's directory once |
+//! | file contents and length | [`File::sync_data`] |
+//! | create, rename or remove | [`FileSystem::sync_directory`] on the parent |
+//! | database values | [`Database::sync`], plus one initial sync of its directory |
 //!
-//! Of the other changes, a power loss may keep any, in any order. A write may be torn at any
-//! multiple of 512 bytes. A renaming and a [`Database::put`] are atomic.
+//! Power loss may keep any subset of unsynced changes, and tear writes at 512-byte boundaries.
+//! Renames and [`Database::put`] are atomic.
 //!
-//! After a failed sync, the system may have given up the data and still show it to readers. A later
-//! sync then succeeds without writing that data.
+//! After a failed sync, the OS may discard dirty data yet still serve it to readers, and a later
+//! sync will succeed without writing it.
 
 use std::fmt::Debug;
 use std::io;
@@ -27,24 +27,24 @@ use std::sync::Arc;
 
 use crate::storage::{DiskSpace, StorageError};
 
-/// Size of a memory page in bytes. Everything written to a segment ends at a page boundary.
+/// Page size in bytes. Segment writes always end on a page boundary.
 pub const PAGE: u64 = 4096;
 
-/// A shared handle of a file system.
+/// A shared file system handle.
 pub type Files = Arc<dyn FileSystem>;
 
-/// The purpose for which a file is opened.
+/// How to open a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
-    /// Reading an existing file.
+    /// Read an existing file.
     Read,
-    /// Reading and writing. A missing file is created.
+    /// Read and write, creating the file if needed.
     Write,
-    /// Writing a new, empty file that only this user can access. It replaces an existing one.
+    /// Write a new, owner-only file, replacing any existing one.
     Replace,
 }
 
-/// The kind of object that a path names.
+/// What a path refers to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     /// A regular file.
@@ -53,95 +53,89 @@ pub enum Kind {
     Directory,
 }
 
-/// A file system. See the [module](self) for the contract. Errors are those of the system.
+/// A file system that follows the [contract](self).
 pub trait FileSystem: Debug + Send + Sync {
-    /// Returns what `path` names, or `None` if it is missing or cannot be reached.
+    /// Returns `None` if `path` is missing or inaccessible.
     fn kind(&self, path: &Path) -> Option<Kind>;
 
-    /// Returns the names in a directory, in any order.
+    /// Lists a directory in arbitrary order.
     fn list(&self, directory: &Path) -> io::Result<Vec<String>>;
 
     /// Opens a file.
     fn open(&self, path: &Path, access: Access) -> io::Result<Box<dyn File>>;
 
-    /// Gives a file or directory another name, and replaces a file of that name.
+    /// Renames a file or directory, replacing any file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Removes the name of a file, or a directory with its files. An open file remains readable.
+    /// Removes a file, or a directory and its files. Open files remain readable.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Returns the free space and the size of the file system that holds `path`. `None` if that
-    /// fails, or if it reports no size.
+    /// Free and total space of the file system containing `path`, if available.
     fn space(&self, path: &Path) -> Option<DiskSpace>;
 
-    /// Creates the directory `path` if it is missing, and makes sure that no other user can change
-    /// it. The parent directory must exist.
+    /// Ensures that a directory exists and other users can't modify it. Its parent must exist.
     fn create_directory(&self, path: &Path) -> Result<(), StorageError>;
 
-    /// Makes the created, renamed and removed names in a directory survive a power loss.
+    /// Makes a directory's entries durable.
     fn sync_directory(&self, path: &Path) -> Result<(), StorageError>;
 
-    /// Checks that no other user can change a file, or a directory and its contents. A missing path
-    /// passes.
+    /// Checks that other users can't modify `path` or its contents. A missing path passes.
     fn check_trusted(&self, path: &Path) -> Result<(), StorageError>;
 
-    /// Locks a directory until the result is dropped or the process ends. Fails with
-    /// [`StorageError::InUse`] if it is locked.
+    /// Locks a directory until the guard is dropped, or fails with [`StorageError::InUse`].
     fn lock(&self, directory: &Path) -> Result<Box<dyn Debug + Send>, StorageError>;
 
-    /// Opens the database in a directory, or creates both.
+    /// Opens a directory's database, creating both if needed.
     fn open_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError>;
 
-    /// Opens a temporary copy of the database in a directory, and changes no file there.
+    /// Opens a temporary copy of a directory's database, leaving the original untouched.
     fn copy_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError>;
 
-    /// Starts `job` in the background. An implementation may defer the job until the caller waits
-    /// for it, but no longer.
+    /// Runs `job` in the background, at the latest when the caller waits for it.
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<Box<dyn Background>>;
 }
 
 /// An open file.
 pub trait File: Debug + Send {
-    /// Length of the file in bytes.
+    /// The file's length in bytes.
     fn size(&self) -> io::Result<u64>;
 
-    /// Fills `to` from the offset `at`. Fails with `UnexpectedEof` if the file is too short.
+    /// Fills `to` from offset `at`, or fails with `UnexpectedEof`.
     fn read_exact_at(&self, to: &mut [u8], at: u64) -> io::Result<()>;
 
-    /// Writes all `bytes` at the offset `at`. After an error, any prefix of them may be written.
+    /// Writes `bytes` at offset `at`. On error, any prefix may have been written.
     fn write_all_at(&self, bytes: &[u8], at: u64) -> io::Result<()>;
 
-    /// Makes the contents and the length of the file survive a power loss.
+    /// Makes the contents and length durable.
     fn sync_data(&self) -> io::Result<()>;
 
-    /// Like [`File::sync_data`], but includes the other attributes of the file.
+    /// Like [`File::sync_data`], but includes metadata.
     fn sync_all(&self) -> io::Result<()> {
         self.sync_data()
     }
 
-    /// Asks the system to drop its cached copy of these bytes, so that the next read comes from the
-    /// disk. A page that extends beyond `offsets` stays cached, and so may a page that is not
-    /// synced.
+    /// Evicts a range from the page cache, so the next read hits the disk. Partially covered pages
+    /// stay cached, and dirty ones may.
     fn bypass_cache(&self, offsets: Range<u64>);
 }
 
-/// A database of a few small values that are overwritten in place.
+/// A store for a few small values that are overwritten in place.
 pub trait Database: Debug + Send + Sync {
     /// Returns the value of a key.
     fn get(&self, key: &str) -> Result<Option<Vec<u8>>, StorageError>;
 
-    /// Sets the values of these keys, either all or none.
+    /// Sets several values atomically.
     fn put(&self, values: &[(&str, Vec<u8>)]) -> Result<(), StorageError>;
 
-    /// Makes all values survive a power loss.
+    /// Makes all values durable.
     fn sync(&self) -> Result<(), StorageError>;
 }
 
-/// A job that [`FileSystem::spawn`] has started.
+/// A job started by [`FileSystem::spawn`].
 pub trait Background: Debug + Send {
-    /// Whether the job has ended.
+    /// Whether the job has finished.
     fn is_finished(&self) -> bool;
 
-    /// Waits until the job has ended, by returning or by a panic.
+    /// Blocks until the job returns or panics.
     fn wait(self: Box<Self>);
 }

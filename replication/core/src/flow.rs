@@ -1,72 +1,55 @@
-//! The parts that all bulk flows between nodes share: catching up, fetching bodies, and copying
-//! snapshots (docs/internals/protocol/loss.md#missing-body,
-//! docs/internals/protocol/loss.md#lost-or-reordered-append,
-//! docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
+//! Congestion control and timeouts for bulk transfers between nodes: catch-up, body fetches and
+//! snapshots.
 //!
-//! A [`Flow`] limits the bytes in flight with the controller of [`r2p2::congestion`]. A
-//! [`RoundTrip`] says how long to wait for a reply.
+//! See docs/internals/protocol/loss.md#missing-body and
+//! docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
 
 use std::time::Duration;
 
 use r2p2::congestion::{InFlight, PathDelay, Window, WindowLimits};
 use r2p2::{Instant, RttEstimator};
 
-/// Maximum number of bytes in flight in one bulk transfer between nodes, such as a snapshot
-/// transfer. It is enough for 1 Gbit/s with a round trip of 67 ms.
+/// Maximum bytes in flight per transfer; enough for 1 Gbit/s at a 67 ms round trip.
 pub(crate) const FLOW_BYTES_MAX: usize = 8 << 20;
 
-/// Initial congestion window in bytes. That much data occupies a link of 10 Mbit/s for half an
-/// election timeout.
+/// Initial window in bytes: half an election timeout at 10 Mbit/s.
 pub(crate) const INITIAL: usize = 64 << 10;
 
-/// Growth of the congestion window per round trip, in bytes. If 1 % of the datagrams are lost at
-/// random, growth and loss balance at half a megabyte in flight or more.
+/// Window growth per round trip, in bytes. Sustains at least 0.5 MB in flight at 1% random loss.
 const UNIT: usize = 32 << 10;
 
-/// Minimum congestion window in bytes, however long the queues are, so that clients cannot starve a
-/// flow.
+/// Minimum window in bytes, so that client traffic can't starve a transfer.
 const MIN: usize = 8 << 10;
 
-/// Maximum number of bytes by which one lost message shrinks the window. One lost datagram loses a
-/// whole message, so random loss would otherwise allow only one long message in each round trip.
+/// Maximum bytes charged for a lost message. Losing one datagram loses the whole message, so random
+/// loss would otherwise limit us to one large message per round trip.
 const LOSS_MAX: usize = 8 << 10;
 
-/// Upper bound on the retransmission timeout of bulk transfers between nodes, however long the
-/// measured round trip is.
+/// Caps the retransmission timeout regardless of the round trip.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// The queueing delay that a measured round trip indicates, which decides how the congestion window
-/// changes.
+/// The queueing indicated by a round-trip sample.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) enum Queueing {
-    /// The message is not known to have waited in a queue, so the congestion window may grow.
+    /// No sign of a queue; the window may grow.
     #[default]
     None,
-    /// The message was delayed by a queue, which may be only a short burst. The congestion window
-    /// neither shrinks nor grows. If it kept growing, it would be several times larger by the time
-    /// the queue counts as congestion.
+    /// Possibly just a burst. The window holds steady, or it would have multiplied by the time the
+    /// queue counts as standing.
     Begun,
-    /// The network path has a persistent (standing) queue, so the congestion window shrinks. The
-    /// value is the delay in excess of the target.
+    /// A standing queue, with the delay above target; the window shrinks.
     Standing(Duration),
 }
 
 impl Queueing {
-    /// Records a round trip on `path`, and returns the queueing that it indicates.
     pub(crate) fn observe(path: &mut PathDelay, now: Instant, round_trip: Duration) -> Self {
-        let excess = path.observe(now, round_trip);
-        excess.map_or(
-            if path.has_waited() {
-                Self::Begun
-            } else {
-                Self::None
-            },
-            Self::Standing,
-        )
+        match path.observe(now, round_trip) {
+            Some(excess) => Self::Standing(excess),
+            None if path.has_waited() => Self::Begun,
+            None => Self::None,
+        }
     }
 
-    /// Adapts a congestion window to the delivery of `message`, according to the queueing (`self`)
-    /// that was observed on its path.
     pub(crate) fn adapt(self, window: &mut Window, now: Instant, message: InFlight) {
         match self {
             Self::None => window.acknowledged(now, message, None),
@@ -76,8 +59,7 @@ impl Queueing {
     }
 }
 
-/// The congestion window and the bytes in flight of one bulk transfer between nodes, such as
-/// catching up a follower or copying a snapshot.
+/// Congestion state of one transfer, in bytes.
 #[derive(Debug)]
 pub(crate) struct Flow {
     window: Window,
@@ -85,8 +67,6 @@ pub(crate) struct Flow {
 }
 
 impl Flow {
-    /// Creates the state of a bulk transfer between nodes, with nothing in flight. Its congestion
-    /// window grows to at most `bytes_max`.
     pub(crate) fn new(bytes_max: usize) -> Self {
         let limits = WindowLimits {
             unit: UNIT,
@@ -100,74 +80,58 @@ impl Flow {
         }
     }
 
-    /// Size of the transfer's congestion window in bytes.
     pub(crate) fn size(&self) -> usize {
         self.window.size()
     }
 
-    /// Number of further bytes that the congestion window allows in flight. The last message that
-    /// is sent may exceed this number.
+    /// Bytes that may still be sent. The last message may overshoot.
     pub(crate) fn room(&self) -> usize {
         self.size().saturating_sub(self.in_flight)
     }
 
-    /// Notes that a message of `len` bytes is in flight.
     pub(crate) fn sent(&mut self, now: Instant, len: usize) {
         self.in_flight += len;
-        // The window grows only if it has no room for another such message.
+        // Called for its side effect: the window only grows while it is the bottleneck.
         self.window.admits(now, self.in_flight, len);
     }
 
-    /// Removes a delivered message of `len` bytes, sent at `sent`, from the bytes in flight. Adapts
-    /// the congestion window to `queue`, the queueing delay that the message has met.
     pub(crate) fn arrived(&mut self, now: Instant, sent: Instant, len: usize, queue: Queueing) {
-        queue.adapt(
-            &mut self.window,
-            now,
-            InFlight {
-                sent,
-                cost: len,
-                total: self.in_flight,
-            },
-        );
+        let message = InFlight {
+            sent,
+            cost: len,
+            total: self.in_flight,
+        };
+        queue.adapt(&mut self.window, now, message);
         self.forget(len);
     }
 
-    /// Shrinks the congestion window because a message was lost. The message still counts as in
-    /// flight afterwards.
+    /// Shrinks the window. The message still counts as in flight.
     pub(crate) fn lost(&mut self, now: Instant, sent: Instant, len: usize) {
-        self.window.lost(
-            now,
-            InFlight {
-                sent,
-                cost: len.min(LOSS_MAX),
-                total: self.in_flight,
-            },
-        );
+        let message = InFlight {
+            sent,
+            cost: len.min(LOSS_MAX),
+            total: self.in_flight,
+        };
+        self.window.lost(now, message);
     }
 
-    /// Removes `len` bytes from the count of bytes in flight, without changing the congestion
-    /// window.
+    /// Releases in-flight bytes without adjusting the window.
     pub(crate) fn forget(&mut self, len: usize) {
         self.in_flight -= len;
     }
 }
 
-/// The timeout for replies from one node, which adapts to the measured round-trip time.
+/// An adaptive reply timeout for one peer.
 #[derive(Debug)]
 pub(crate) struct RoundTrip {
     estimator: RttEstimator,
-    /// Upper limit on the reply timeout for a nearby node. A node counts as nearby if its
-    /// round-trip time is less than half of this limit.
+    /// Caps the backoff, unless two round trips take longer.
     near_wait_max: Duration,
-    /// A time that the round trip probably does not exceed.
+    /// Likely upper bound on the round trip.
     bound: Duration,
 }
 
 impl RoundTrip {
-    /// Creates a round-trip estimate. Its retransmission timeout is `initial` until the first
-    /// reply, and never less than `min`. Exponential backoff raises the timeout to at most
-    /// `near_wait_max` or two round trips, whichever is longer.
     pub(crate) fn new(initial: Duration, min: Duration, near_wait_max: Duration) -> Self {
         let estimator = RttEstimator::new(initial, min, WAIT_MAX.max(near_wait_max));
         Self {
@@ -177,22 +141,19 @@ impl RoundTrip {
         }
     }
 
-    /// Time to wait for the reply to a message that is sent now.
     pub(crate) fn timeout(&self) -> Duration {
         self.estimator.timeout().min(self.wait_max())
     }
 
-    /// The smoothed round trip, once one was measured.
     pub(crate) fn smoothed(&self) -> Option<Duration> {
         self.estimator.smoothed()
     }
 
-    /// Updates the round-trip estimate with a reply that arrived `elapsed` after its message was
-    /// first sent.
+    /// Records a reply that arrived `elapsed` after the first transmission.
     ///
-    /// If the message was retransmitted, `elapsed` may overstate the round trip, so it only raises
-    /// the maximum timeout gradually. Without that increase, every message to a distant node would
-    /// be retransmitted, and the round trip to it would never be measured.
+    /// A retransmitted message may overstate the round trip, so it only raises the timeout cap
+    /// gradually. Ignoring it would mean retransmitting everything to a distant peer, and never
+    /// getting a sample.
     pub(crate) fn answered(&mut self, elapsed: Duration, was_retransmitted: bool) {
         if was_retransmitted {
             let before = self.bound.max(self.near_wait_max);
@@ -203,7 +164,7 @@ impl RoundTrip {
         }
     }
 
-    /// Records that no reply arrived within `waited`. Returns the next timeout.
+    /// Backs off, and returns the next timeout.
     pub(crate) fn timed_out(&mut self, waited: Duration) -> Duration {
         self.estimator.timed_out(waited);
         self.estimator.doubled(waited).min(self.wait_max())
@@ -220,14 +181,15 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Sends a message until its reply comes after `round_trip`. Returns the number of repetitions.
+    /// Returns how many retransmissions happen before a reply arrives after `round_trip`.
     fn exchange(estimate: &mut RoundTrip, round_trip: Duration) -> usize {
         let mut wait = estimate.timeout();
         let mut waited = wait;
         let mut repeats = 0;
         while waited < round_trip {
             wait = estimate.timed_out(wait);
-            (waited, repeats) = (waited + wait, repeats + 1);
+            waited += wait;
+            repeats += 1;
         }
         estimate.answered(round_trip, repeats > 0);
         repeats

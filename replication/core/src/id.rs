@@ -1,7 +1,5 @@
-//! Identifiers of nodes, members, groups, clusters, terms, log entries and programs.
-//!
-//! Most are defined in [`hovercraft_multicast::id`], because the aggregator and the gateway use
-//! them too.
+//! Identifier types, mostly shared with the aggregator and gateway via
+//! [`hovercraft_multicast::id`].
 
 use std::fmt;
 
@@ -9,13 +7,12 @@ pub use hovercraft_multicast::id::{
     ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term,
 };
 
-/// The program that a node runs.
+/// Identifies the binary that a node runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Program {
-    /// Version of the service that the program implements.
+    /// The service version it implements.
     pub version: u32,
-    /// Number that distinguishes this executable from others with the same service version; see
-    /// [`NodeConfig::build`](crate::NodeConfig::build).
+    /// See [`NodeConfig::build`](crate::NodeConfig::build).
     pub build: u64,
 }
 

@@ -1,23 +1,22 @@
 //! The replication protocol as deterministic state machines.
 //!
-//! This crate performs no I/O: it opens no socket or file, reads no clock, starts no thread and has
-//! no source of randomness but the seeds in its configuration.
+//! This crate performs no I/O. It doesn't open sockets or files, read clocks or spawn threads, and
+//! all randomness comes from the seeds in its configuration.
 //!
 //! [`Node`] is a member of a group, [`applier::Applier`] executes the log, and [`client::Endpoint`]
-//! is a client. Each takes datagrams, events and the time as arguments, and returns what the driver
-//! must do. There are two drivers: the `hovercraft-runtime` crate, and the simulator. The commands
-//! of operators and the start of a node are in `hovercraft-admin`. Services use the `hovercraft`
-//! crate instead of this one.
+//! is a client. Each is fed datagrams, events and the current time, and returns actions for its
+//! driver, which is either the `hovercraft-runtime` crate or the simulator. Operator commands and
+//! node startup live in `hovercraft-admin`. To write a service, use the `hovercraft` crate instead.
 //!
-//! The modules have an order, and each imports only earlier ones. `.ci/layers` lists and checks it.
+//! The modules are layered; `.ci/layers` lists and enforces the order.
 
 #![forbid(unsafe_code)]
 
 #[macro_use(guard, invariant, verify)]
 extern crate r2p2;
 
-/// Whether the named mutation (a deliberate bug) is active; see `mutation`. Only test builds have
-/// mutations. In all other builds the macro expands to `false`, so the bug is not compiled.
+/// Whether one of the given mutants is active. Without the `mutations` feature this expands to
+/// `false`, so the bugs are compiled out.
 #[cfg(feature = "mutations")]
 macro_rules! mutated {
     ($($mutation:ident)|+) => {
@@ -31,8 +30,7 @@ macro_rules! mutated {
     };
 }
 
-/// Expands to the required items of a `Service` whose requests do nothing, for tests that need only
-/// its state or its callbacks.
+/// Implements the required `Service` items as no-ops, for tests of state or callbacks.
 #[cfg(test)]
 macro_rules! unit_requests {
     () => {
@@ -92,7 +90,7 @@ pub use service::{
     SnapshotView, StateMachine, TooManyTimers, UnixTime,
 };
 
-/// Names and version numbers of the layouts of messages and state that this program writes.
+/// Names and versions of the message and state layouts that this build writes.
 pub const LAYOUTS: [(&str, u16); 2] = [
     ("messages", message::VERSION as u16),
     ("state", applier::frozen::VERSION),

@@ -1,12 +1,8 @@
-//! A fast hash function that gives the same results on every machine and in every version of the
-//! program.
-//!
-//! It compares replicas and derives seeds. It has no key, so it offers no protection against chosen
-//! inputs.
+//! A fast hash that is stable across platforms and versions, for comparing replicas and deriving
+//! seeds. It is unkeyed, so not safe against chosen inputs.
 
 const ROUND: u64 = 0x9e37_79b9_7f4a_7c15;
-/// Constants of the hash's four independent lanes, which let the multiplications for a long input
-/// run in parallel.
+/// Independent lanes let the CPU overlap the multiplications.
 const LANES: [u64; 4] = [
     0xa076_1d64_78bd_642f,
     0xe703_7ed1_a0b4_28db,
@@ -15,31 +11,29 @@ const LANES: [u64; 4] = [
 ];
 const BLOCK_LEN: usize = 16 * LANES.len();
 
-/// Hashes a short list of 64-bit integers.
 #[inline]
 pub(crate) const fn mix(words: &[u64]) -> u64 {
     let mut state = ROUND;
     let mut rest = words;
-    while let [word, behind @ ..] = rest {
-        (state, rest) = (fold(state ^ *word, ROUND) ^ word.rotate_left(32), behind);
+    while let [word, tail @ ..] = rest {
+        state = fold(state ^ *word, ROUND) ^ word.rotate_left(32);
+        rest = tail;
     }
     finish(state ^ words.len() as u64)
 }
 
-/// Hashes bytes.
 #[inline(always)]
 pub(crate) fn mix_bytes(bytes: &[u8]) -> u64 {
     if bytes.len() > size_of::<u64>() {
         return mix_long(bytes);
     }
-    // Most replies are this short. The block is then one word and zeros, which the compiler knows.
+
+    // Fast path for typical replies: the compiler can see that all but one word is zero.
+    let word = bytes
+        .iter()
+        .rfold(0, |word, byte| word << 8 | u64::from(*byte));
     let mut block = [0; BLOCK_LEN];
-    block[..8].copy_from_slice(
-        &bytes
-            .iter()
-            .rfold(0, |word, byte| word << 8 | u64::from(*byte))
-            .to_le_bytes(),
-    );
+    block[..8].copy_from_slice(&word.to_le_bytes());
     finish_bytes([ROUND; LANES.len()], &block, bytes.len())
 }
 
@@ -49,6 +43,7 @@ fn mix_long(bytes: &[u8]) -> u64 {
     for block in blocks {
         mix_block(&mut lanes, block);
     }
+
     let mut last = [0; BLOCK_LEN];
     last[..rest.len()].copy_from_slice(rest);
     finish_bytes(lanes, &last, bytes.len())
@@ -71,8 +66,7 @@ fn mix_block(lanes: &mut [u64; LANES.len()], block: &[u8; BLOCK_LEN]) {
     }
 }
 
-/// Multiplies `a` and `b`, and XORs the two halves of the 128-bit product. Every bit of the result
-/// then depends on every bit of both factors.
+/// Folded multiply: every output bit depends on all bits of both inputs.
 const fn fold(a: u64, b: u64) -> u64 {
     let product = a as u128 * b as u128;
     product as u64 ^ (product >> 64) as u64
@@ -94,8 +88,7 @@ mod tests {
 
     #[test]
     fn hashes_never_change() {
-        // Snapshots contain such hashes, and replicas of different versions compare them. These
-        // values must never change.
+        // Snapshots store these hashes, and replicas compare them across versions.
         assert_eq!(mix(&[]), FIXED[0]);
         assert_eq!(mix(&[1, 2, 3]), FIXED[1]);
         assert_eq!(mix_bytes(b""), FIXED[2]);
@@ -106,8 +99,9 @@ mod tests {
     #[test]
     fn short_bytes_hash_like_long_ones() {
         let bytes = b"HovercRaft";
-        (0..bytes.len())
-            .for_each(|len| assert_eq!(mix_bytes(&bytes[..len]), mix_long(&bytes[..len])));
+        for len in 0..bytes.len() {
+            assert_eq!(mix_bytes(&bytes[..len]), mix_long(&bytes[..len]));
+        }
     }
 
     #[test]
@@ -121,6 +115,7 @@ mod tests {
                 assert!(seen.insert(mix_bytes(&bytes)), "byte {at} of {len}");
             }
         }
+
         assert_ne!(mix(&[1, 2]), mix(&[2, 1]));
         assert_ne!(mix(&[0]), mix(&[0, 0]));
     }

@@ -1,5 +1,3 @@
-//! A point in the history of a cluster: [`Position`].
-
 use std::cmp::Ordering;
 use std::fmt;
 use std::str::FromStr;
@@ -8,18 +6,17 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::id::{ClusterId, LogIndex};
 
-/// A position in the log of one cluster.
+/// A position in a cluster's log.
 ///
-/// A client's `position()` is that of its latest reply. A replica that has executed the log up to
-/// there has all writes that the cluster has confirmed to this client, so reading from it gives
-/// read-your-writes consistency.
+/// A client's `position()` is that of its latest reply. A replica that has reached it has applied
+/// every write acknowledged to that client, so reading from it gives read-your-writes consistency.
 ///
-/// A restore, a recovery or an empty start creates a new cluster, which may have lost those writes
-/// and reuses their log indices. So a position names its cluster, and positions of different
-/// clusters are not comparable. The default position precedes all others.
+/// Restoring, recovering or reinitializing creates a new cluster, which may have lost those writes
+/// and reuses their log indexes. Positions therefore include their cluster, and aren't comparable
+/// across clusters. The default position precedes all others.
 ///
-/// The text form has at most 37 characters from `0-9`, `a-f` and `-`, so it fits a cookie, a header
-/// or a URL. Human-readable serde formats use it too. The text is not signed: a user who changes it
+/// The text form, also used by human-readable serde formats, is at most 37 characters from `0-9`,
+/// `a-f` and `-`, so it fits in a cookie, header or URL. It isn't signed: users who tamper with it
 /// can make their own reads stale, or make them wait and fail.
 ///
 /// ```
@@ -38,19 +35,18 @@ pub struct Position {
 }
 
 impl Position {
-    /// Returns the position after the whole log entry `index` of `cluster`.
+    /// The position just after entry `index`.
     #[doc(hidden)]
     pub const fn new(cluster: ClusterId, index: LogIndex) -> Self {
         Self { cluster, index }
     }
 
-    /// The cluster whose log this position belongs to.
     #[doc(hidden)]
     pub const fn cluster(self) -> ClusterId {
         self.cluster
     }
 
-    /// Index of the last log entry that a replica must have executed completely.
+    /// The last entry that a replica must have fully executed.
     #[doc(hidden)]
     pub const fn index(self) -> LogIndex {
         self.index
@@ -84,9 +80,9 @@ impl fmt::Debug for Position {
     }
 }
 
-/// The error of parsing a text that is not a [`Position`].
+/// An error parsing a [`Position`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("invalid position: expected a text such as 5f0c9d6e2b7a41c3-1042")]
+#[error("invalid position: expected a value like 5f0c9d6e2b7a41c3-1042")]
 #[non_exhaustive]
 pub struct ParsePositionError;
 
@@ -101,7 +97,6 @@ impl FromStr for Position {
     }
 }
 
-/// The form of a [`Position`] in binary formats.
 #[derive(Serialize, Deserialize)]
 #[serde(rename = "Position")]
 struct Binary {
@@ -112,27 +107,26 @@ struct Binary {
 impl Serialize for Position {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if serializer.is_human_readable() {
-            serializer.collect_str(self)
-        } else {
-            Binary {
-                cluster: self.cluster.0,
-                index: self.index,
-            }
-            .serialize(serializer)
+            return serializer.collect_str(self);
         }
+
+        let binary = Binary {
+            cluster: self.cluster.0,
+            index: self.index,
+        };
+        binary.serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Position {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         if deserializer.is_human_readable() {
-            String::deserialize(deserializer)?
-                .parse()
-                .map_err(de::Error::custom)
-        } else {
-            Binary::deserialize(deserializer)
-                .map(|binary| Self::new(ClusterId(binary.cluster), binary.index))
+            let text = String::deserialize(deserializer)?;
+            return text.parse().map_err(de::Error::custom);
         }
+
+        let binary = Binary::deserialize(deserializer)?;
+        Ok(Self::new(ClusterId(binary.cluster), binary.index))
     }
 }
 

@@ -1,89 +1,82 @@
-//! Why a request gets no reply: [`CallErrorKind`], and the texts by which a client recognizes a
-//! kind.
+//! Why calls fail, and the texts that identify each [`CallErrorKind`] on the wire.
 //!
-//! The status of a response says whether the request was executed: REFUSED means no, and SERVICE
-//! ERROR means yes (docs/internals/protocol/sessions.md). The start of the body tells the reasons
-//! with one status apart. No other module interprets these texts.
+//! A response's status says whether the request was executed: REFUSED means no, and SERVICE ERROR
+//! yes (docs/internals/protocol/sessions.md). The start of its body gives the reason, and only this
+//! module interprets it.
 //!
-//! Replicas cache and hash these texts like replies, so changing one makes different builds
-//! diverge.
+//! Replicas cache and hash these texts like replies, so changing one makes builds diverge.
 
-/// Start of the reason for refusing a write, because the client's key permits only reads.
+/// Refusal prefix for a write with a read-only key.
 pub const ONLY_READS: &str = "the key of this client permits only reads";
 
-/// Start of the reason for refusing a write, because the tables exceed the cluster's quota.
+/// Refusal prefix for a write while over quota.
 pub const OVER_QUOTA: &str = "the cluster's data exceeds its quota";
 
-/// Reason for refusing a write whose idempotency key was used with another request, or is tied to
-/// another session.
+/// Refusal of an idempotency key that is tied to another request or session.
 pub const KEY_REUSED: &str = "this idempotency key belongs to another request or session";
 
-/// Reason for refusing a request that an operator has skipped.
+/// Refusal of a request that an operator skipped.
 pub const SKIPPED: &str = "the request was skipped by decision of the operator";
 
-/// Replaces the reason for a refusal once it has left the reply cache.
+/// Stands in for a refusal evicted from the reply cache.
 pub const REASON_EVICTED: &str = "the nodes no longer know the reason";
 
-/// Start of the error for a reply that is too large or nested too deeply.
+/// Prefix for a reply that is too large or too deeply nested.
 pub(crate) const REPLY_TOO_LARGE: &str = "executed, but the reply ";
 
-/// Error for a retry whose original reply was dropped by a migration.
+/// For a retry whose cached reply was dropped by a migration.
 pub(crate) const LOST_IN_UPGRADE: &str =
     "executed before an upgrade that has changed requests or replies; the reply is lost";
 
-/// Start of the error for a read whose query has panicked. The panic's message follows.
+/// Followed by the panic message.
 pub(crate) const QUERY_PANICKED: &str = "the service panicked in a query: ";
 
-/// Error for a request that the leader has ordered as a read, and that the replier takes for a
-/// write.
 pub(crate) const MISCLASSIFIED: &str = "the leader classifies this request as a read, but the \
                                         answering node classifies it as a write; all versions of \
                                         a service must classify a request alike";
 
-/// Whether the service has executed a request that ended with an error.
+/// Whether the service executed a failed request.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Executed {
-    /// The request had no effect, and never will. It is safe to send it again.
+    /// The request had no effect, and never will. Retrying is safe.
     No,
-    /// The request was executed. Sending it again would execute it a second time.
+    /// The request was executed. Retrying would execute it again.
     Yes,
-    /// The request may have been executed, or may still be. Send a write again only if it is
-    /// idempotent, or with the same idempotency key.
+    /// The request may have been executed, or may still be. Retry a write only if it is idempotent,
+    /// or with the same idempotency key.
     Maybe,
 }
 
-/// The reason why a call has failed.
+/// The cause of a failed call.
 ///
-/// To decide whether a retry is safe, use `CallError::executed`, which also covers kinds that later
-/// releases add. Each variant states the values that it can have there.
+/// Each variant notes whether the request was executed. To decide whether a retry is safe, prefer
+/// `CallError::executed`, which also covers kinds added in future releases.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum CallErrorKind {
-    /// The request was never sent, because the client could not open a session in time, or the
-    /// replica cannot answer local reads at present. Not executed.
+    /// The request was never sent, because the client couldn't open a session in time, or the
+    /// replica can't currently serve local reads. Not executed.
     Unavailable,
-    /// The cluster or the network is overloaded, so the request was not admitted. Not executed.
+    /// The cluster or network was too overloaded to admit the request. Not executed.
     Overloaded,
     /// Too many requests are already waiting in this process. Not executed.
     QueueFull,
-    /// No reply arrived in time, or a local read has not reached its position. A request that was
-    /// sent may have been executed.
+    /// No reply arrived in time, or a local read didn't reach its position. May have been executed
+    /// if it was sent.
     Timeout,
-    /// The call was cancelled, or the client's socket or runtime has stopped working. A request
-    /// that was sent may have been executed.
+    /// The call was cancelled, or the client's socket or runtime failed. May have been executed if
+    /// it was sent.
     Cancelled,
-    /// The client's session has expired. An earlier transmission may have been executed. The next
-    /// call opens a new session.
+    /// The client's session expired; the next call opens a new one. May have been executed.
     SessionExpired,
-    /// A restored or recovered cluster has replaced the one to which the request was sent. That one
-    /// may have executed it. For a local read, its position belongs to another cluster.
+    /// The cluster was replaced by a restored or recovered one, and the original may have executed
+    /// the request. For a local read, the position is from another cluster.
     ClusterReplaced,
-    /// The client's key has expired or is revoked. A request that was sent may have been executed.
+    /// The client's key has expired or been revoked. May have been executed if it was sent.
     Unauthenticated,
-    /// The request is a write, and the client's key permits only reads. Not executed.
+    /// The request is a write, but the client's key is read-only. Not executed.
     PermissionDenied,
-    /// The tables exceed the cluster's quota, and the service does not allow this write above it.
-    /// Not executed.
+    /// The tables are over quota, and the service doesn't exempt this write. Not executed.
     OverQuota,
     /// The encoded request exceeds `limits.request_max`. Not executed.
     RequestTooLarge,
@@ -91,17 +84,17 @@ pub enum CallErrorKind {
     InvalidIdempotencyKey,
     /// The idempotency key was already used for a different request. Not executed.
     IdempotencyKeyReused,
-    /// The request made the service panic, and an operator has skipped it. Not executed.
+    /// The request made the service panic, and an operator skipped it. Not executed.
     Skipped,
-    /// The cluster has refused the request for another reason. For example, it runs a different
-    /// service, or a version that does not know the request. Not executed.
+    /// The cluster refused the request for another reason, such as running a different service, or
+    /// a version that doesn't support it. Not executed.
     Refused,
-    /// The service panicked in `query`, which changes nothing. Not executed.
+    /// The service panicked in `query`, which has no side effects. Not executed.
     QueryPanicked,
-    /// The request was treated as a read, but the service that received it classifies it as a
-    /// write. In a cluster whose nodes disagree on that, a retransmission may have been executed.
+    /// The request was treated as a read, but the service classifies it as a write. If the nodes
+    /// disagree about that, a retransmission may have been executed.
     Misclassified,
-    /// A `StateMachine` has answered with `Reply::fail`. Executed.
+    /// A `StateMachine` responded with `Reply::fail`. Executed.
     Service,
     /// The reply exceeds `limits.reply_max`, or is nested too deeply. Executed.
     ReplyTooLarge,
@@ -112,7 +105,6 @@ pub enum CallErrorKind {
 }
 
 impl CallErrorKind {
-    /// Classifies the body of a response with the status REFUSED.
     pub(crate) fn of_refusal(reason: &str) -> Self {
         match reason {
             KEY_REUSED => Self::IdempotencyKeyReused,
@@ -124,11 +116,10 @@ impl CallErrorKind {
     }
 }
 
-/// Classifies the body of a response with the status SERVICE ERROR. Also returns whether the
-/// request was executed, and the reason without the words that say so.
+/// Classifies the body of a SERVICE ERROR, and strips any "executed" wording from its text.
 ///
-/// Two errors of reads have this status although nothing was executed. Reads leave nothing in their
-/// session, so the status REFUSED could not rule out that a retransmission is executed.
+/// Two read errors use this status although nothing was executed. Reads leave no trace in their
+/// session, so REFUSED couldn't promise that a retransmission won't be.
 pub(crate) fn classify_failure(text: &str) -> (CallErrorKind, Executed, &str) {
     match text {
         LOST_IN_UPGRADE => (

@@ -1,4 +1,4 @@
-//! Errors in restoring a snapshot, and the reads that report them.
+//! Snapshot restore errors, and read helpers that produce them.
 
 use std::io::{self, Read};
 
@@ -9,50 +9,50 @@ use crate::service::Incompatibility;
 use crate::session::SnapshotError;
 use crate::storage::{StorageError, wrapped_open_files};
 
-/// Reason why a snapshot cannot be restored.
+/// Why a snapshot couldn't be restored.
 ///
-/// [`Stale`](Self::Stale) leaves the state unchanged. So do the other errors if they occur before
-/// the service's part of the snapshot. Otherwise the state is unspecified.
+/// The state is unchanged after [`Stale`](Self::Stale), or any error before the service's part of
+/// the snapshot. Otherwise it is unspecified.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum RestoreError {
-    /// The snapshot's bytes are damaged, or were written under another configuration.
+    /// The snapshot is corrupt, or was written with a different configuration.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
     /// Reading the snapshot failed.
     #[error("the snapshot cannot be read: {0}")]
     Read(String),
-    /// The file of the tables cannot be read or written.
+    /// Accessing the tables' file failed.
     #[error(transparent)]
     Tables(#[from] StorageError),
-    /// The snapshot is older than the present state.
-    #[error("the snapshot ends at entry {found}, this node has applied entry {applied}")]
+    /// The snapshot is older than the current state.
+    #[error("the snapshot ends at entry {found}, but this node has applied entry {applied}")]
     Stale {
-        /// Index of the last entry in the snapshot.
+        /// The snapshot's last index.
         found: LogIndex,
-        /// Index of the last entry applied by this node.
+        /// The node's applied index.
         applied: LogIndex,
     },
-    /// The snapshot has a version of the service that this program cannot execute.
+    /// This build doesn't support the snapshot's service version.
     #[error(transparent)]
     Incompatible(#[from] Incompatibility),
     /// The service returned an error or panicked.
     #[error("the service cannot restore its part of the snapshot: {0}")]
     Service(String),
-    /// The state that the service restored differs from the state that was saved.
+    /// The restored state differs from the saved one.
     #[error(
-        "the service restored another state than it had saved: its state hash is {found:016x} \
+        "the service restored a different state than it saved: its state hash is {found:016x} \
          instead of {expected:016x}"
     )]
     StateHash {
         /// Hash of the restored state.
         found: u64,
-        /// Hash of the state when the snapshot was taken.
+        /// Hash of the saved state.
         expected: u64,
     },
 }
 
 impl RestoreError {
-    /// Whether the snapshot has a version or a format that only another program can read.
+    /// Whether the snapshot's version or format needs a different build.
     pub fn is_incompatible(&self) -> bool {
         match self {
             Self::Incompatible(_) | Self::Snapshot(SnapshotError::Version { .. }) => true,
@@ -61,8 +61,7 @@ impl RestoreError {
         }
     }
 
-    /// Whether the file of the snapshot is damaged or truncated. The next start of the node
-    /// replaces it.
+    /// Whether the snapshot file is corrupt or truncated, in which case the next start replaces it.
     pub fn is_damage(&self) -> bool {
         matches!(
             self,
@@ -73,18 +72,16 @@ impl RestoreError {
     }
 }
 
-/// Reads exactly `len` bytes. At most 64 KiB are allocated in advance, because `len` may come from
-/// damaged data.
+/// Caps the up-front allocation, because `len` may be corrupt.
 pub(crate) fn read_exactly(from: &mut dyn Read, len: u64) -> Result<Vec<u8>, RestoreError> {
     let mut bytes = Vec::with_capacity(len.min(64 << 10) as usize);
     from.take(len)
         .read_to_end(&mut bytes)
         .map_err(|error| read_error(&error))?;
-    if bytes.len() as u64 == len {
-        Ok(bytes)
-    } else {
-        Err(SnapshotError::Truncated.into())
+    if bytes.len() as u64 != len {
+        return Err(SnapshotError::Truncated.into());
     }
+    Ok(bytes)
 }
 
 pub(crate) fn array<const LEN: usize>(from: &mut dyn Read) -> Result<[u8; LEN], RestoreError> {

@@ -1,19 +1,15 @@
-//! [`SmallBytes`]: bytes that need no allocation if they are few.
-
 use std::fmt;
 use std::ops::Deref;
 
 use bytes::{Bytes, BytesMut};
 
-/// Maximum length that is stored inline, without an allocation. It fills the space that the enum
-/// needs anyway for a [`Bytes`] and its tag.
+/// The most that fits inline without making the enum larger than a tagged [`Bytes`].
 const SHORT_MAX: usize = 38;
 
-/// A byte string that is stored inline if it is short. It holds a cached reply, or a value of a
-/// table.
+/// A cached reply or table value, stored inline if short.
 ///
-/// Every node stores both for every write, and most have only a few bytes. Long ones are
-/// reference-counted, because snapshots and views copy them.
+/// Most are only a few bytes, and every write stores both. Long ones are reference-counted, because
+/// snapshots and views clone them.
 #[derive(Clone)]
 pub(crate) enum SmallBytes {
     Short { len: u8, bytes: [u8; SHORT_MAX] },
@@ -26,6 +22,7 @@ impl SmallBytes {
         if from.len() > SHORT_MAX {
             return Self::Long(Bytes::copy_from_slice(from));
         }
+
         let mut bytes = [0; SHORT_MAX];
         bytes[..from.len()].copy_from_slice(from);
         Self::Short {
@@ -34,8 +31,7 @@ impl SmallBytes {
         }
     }
 
-    /// Replaces the contents by `from`. Reuses the existing memory if it has a suitable size and is
-    /// not shared.
+    /// Reuses the existing storage where possible.
     #[inline(always)]
     pub(crate) fn overwrite(&mut self, from: &[u8]) {
         match self {
@@ -58,8 +54,6 @@ impl SmallBytes {
         }
     }
 
-    /// Returns the contents as an owned `Bytes`. Short contents are copied, and long ones are
-    /// shared.
     pub(crate) fn to_bytes(&self) -> Bytes {
         match self {
             Self::Short { .. } => Bytes::copy_from_slice(self),

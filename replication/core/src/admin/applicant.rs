@@ -1,37 +1,35 @@
-//! A request to add a node to the group, and its wire format.
+//! Requests to add a node to the group.
 
 use super::command::{InvalidCommand, host, node_id};
 use crate::id::{Incarnation, NodeId};
 use crate::membership::{Addresses, HostName, UNCLAIMED};
 
-/// A node that is to become a member (docs/internals/protocol/restart.md).
+/// A node to be added to the group. See docs/internals/protocol/restart.md.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Applicant {
-    /// The node.
+    /// The node's id.
     pub node: NodeId,
-    /// Addresses of the node.
+    /// The node's addresses.
     pub addresses: Addresses,
-    /// Host name of the node, if it has one.
+    /// The node's host name, if any.
     pub name: Option<HostName>,
-    /// Random id that the joining process drew when it started without data. It is [`UNCLAIMED`] if
-    /// an operator adds the node before the node has started.
+    /// Boot id of the joining process, or [`UNCLAIMED`] if an operator adds the node in advance.
     pub boot_id: u64,
-    /// The node's previous incarnation, as far as the joining process knows; 0 if there is none.
+    /// The node's last incarnation known to the joining process, or 0.
     ///
-    /// The leader removes the member with this incarnation, if it still exists. It never removes a
-    /// later one, and does not add the process if a later one was removed, so a late copy of the
-    /// request has no effect.
+    /// The leader removes this incarnation if it is still a member. A delayed duplicate is
+    /// harmless, because the leader never removes a later incarnation, and rejects the applicant if
+    /// a later one has been removed.
     pub after: Incarnation,
-    /// Whether the node stays a learner. Otherwise it becomes a voter when it has caught up.
+    /// Whether the node stays a learner instead of being promoted once it has caught up.
     pub learner: bool,
-    /// Whether the node may join as a newcomer. If false, the node is added only if the membership
-    /// awaits its id, or already lists that id with this address or host name.
+    /// Whether the node may join as a newcomer. Otherwise the membership must be awaiting its id,
+    /// or already list it with this address or host name.
     pub join: bool,
 }
 
 impl Applicant {
-    /// Creates the request with which an operator adds `node` to the cluster before that node has
-    /// been started.
+    /// Creates an operator's request to add `node` before it has started.
     pub fn announced(node: NodeId, addresses: Addresses, learner: bool) -> Self {
         Self {
             node,
@@ -45,7 +43,7 @@ impl Applicant {
     }
 }
 
-/// An [`Applicant`] as it is sent, before its addresses are validated.
+/// The unvalidated wire form of an [`Applicant`].
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Application {
     #[prost(uint32, tag = "1")]
@@ -69,14 +67,14 @@ pub struct Application {
 }
 
 impl Application {
-    /// Returns the node that an operator wants to add, or `None` if a process applies for itself.
+    /// Returns the node that an operator is adding, or `None` if a process is applying for itself.
     pub fn announced_node(&self) -> Option<NodeId> {
-        node_id(self.node)
-            .ok()
-            .filter(|_| self.boot_id == UNCLAIMED)
+        if self.boot_id != UNCLAIMED {
+            return None;
+        }
+        node_id(self.node).ok()
     }
 
-    /// Validates the fields.
     pub(crate) fn applicant(&self) -> Result<Applicant, InvalidCommand> {
         let address = |text: &str, what| host(text).ok_or(InvalidCommand::Invalid { what });
         let addresses = Addresses {

@@ -1,4 +1,4 @@
-//! Queries and commands that an operator sends to a node.
+//! Queries and commands sent by operators.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::{Application, Entries, Precondition, RefusalReason};
 use crate::id::{ClusterId, LogIndex, NodeId};
 use crate::mixing::mix;
 
-/// Version of the commands and replies of this build. A node refuses commands of newer versions.
+/// Admin protocol version of this build. Nodes refuse commands with a newer version.
 pub const VERSION: u32 = 1;
 
 /// Maximum length of a command in bytes.
@@ -21,98 +21,94 @@ pub const COMMAND_LEN_MAX: usize = 1024;
 pub enum AdminMessage {
     /// A request for a report.
     Query(Query),
-    /// A command, with the state that its sender has seen.
+    /// A command, with the state its sender last observed.
     Command(AdminCommand, Precondition),
 }
 
-/// A request for a report. It is sent as a plain word, which every version understands.
+/// A request for a report, encoded as a plain word so that every version understands it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Query {
-    /// Asks for a [`StatusReport`](crate::node::StatusReport).
+    /// Requests a [`StatusReport`](crate::node::StatusReport).
     Status,
-    /// Asks for a [`MembersReport`](super::MembersReport).
+    /// Requests a [`MembersReport`](super::MembersReport).
     Members,
-    /// Asks for a [`ServiceReport`](super::ServiceReport).
+    /// Requests a [`ServiceReport`](super::ServiceReport).
     Service,
-    /// Asks for a [`SnapshotsReport`](super::SnapshotsReport).
+    /// Requests a [`SnapshotsReport`](super::SnapshotsReport).
     Snapshots,
 }
 
-/// A command to a node. Protobuf has no 16-bit integers, so node ids are `u32` here.
+/// A command to a node. Node ids are `u32` because protobuf has no 16-bit integers.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
 pub enum AdminCommand {
-    /// Adds a node to the group. The sender repeats the command until the reply contains the member
-    /// id that was assigned to the node.
+    /// Adds a node. The sender retries until the reply contains the assigned member id.
     #[prost(message, tag = "3")]
     Add(Application),
-    /// Removes this node from the group.
+    /// Removes the given node.
     #[prost(uint32, tag = "4")]
     Remove(u32),
-    /// Transfers leadership to this node. With 0, the leader chooses the follower with the longest
-    /// log among those that keep up and may lead.
+    /// Transfers leadership to the given node. 0 selects the eligible follower with the longest
+    /// log, excluding lagging ones.
     #[prost(uint32, tag = "5")]
     Transfer(u32),
-    /// Takes a snapshot, unless one covers this log index already. 0 stands for all entries that
-    /// the node has executed.
+    /// Takes a snapshot unless one already covers this index. 0 means the last executed entry.
     #[prost(uint64, tag = "6")]
     Snapshot(LogIndex),
-    /// Lets this node continue alone, after a majority of the group was lost for good. It must be
-    /// the receiving node, as a safeguard against a wrong address.
+    /// Lets a node continue alone after the permanent loss of a majority. The id must be the
+    /// receiver's, to guard against a wrong address.
     #[prost(uint32, tag = "7")]
     Recover(u32),
-    /// Reads a chunk of a snapshot. The reply is a [`ChunkReport`](super::ChunkReport), or a
-    /// refusal if there is no such chunk.
+    /// Reads a snapshot chunk as a [`ChunkReport`](super::ChunkReport).
     #[prost(message, tag = "8")]
     Chunk(Chunk),
-    /// Changes a setting of the cluster.
+    /// Changes a cluster setting.
     #[prost(message, tag = "9")]
     Set(Setting),
-    /// Skips an operation on which the service panics.
+    /// Skips an operation that makes the service panic.
     #[prost(message, tag = "10")]
     Skip(Operation),
-    /// Initializes a new cluster. A node obeys only if it has no data and is one of the founders.
+    /// Initializes a new cluster. The receiver must be a founder and have no data.
     #[prost(message, tag = "11")]
     Init(Founders),
-    /// Revokes the client key with this number, and ends its sessions.
+    /// Revokes a client key and closes its sessions.
     #[prost(fixed32, tag = "12")]
     Revoke(u32),
-    /// Accepts the revoked client key with this number again.
+    /// Reinstates a revoked client key.
     #[prost(fixed32, tag = "13")]
     Reinstate(u32),
-    /// Sets the quota on the size of the tables, in bytes.
+    /// Sets the table size quota, in bytes.
     #[prost(uint64, tag = "14")]
     Quota(u64),
-    /// Returns to the default quota.
+    /// Restores the default quota.
     #[prost(message, tag = "15")]
     DefaultQuota(()),
-    /// Confirms that the receiving node's clock is correct, although it has jumped. A leader then
-    /// briefly allows the cluster's time of day to jump to match the clocks.
+    /// Confirms that the receiver's clock is correct despite a jump. A leader then briefly lets the
+    /// cluster's time of day jump to match.
     #[prost(message, tag = "16")]
     AcceptTime(()),
-    /// Lets the receiving node replace its state with that of this node, which must be the leader.
-    /// It applies if no majority agrees on a state, or if the receiver has diverged and is waiting
-    /// for an operator's decision (docs/internals/protocol/divergence.md#replicas-that-differ).
+    /// Lets the receiver replace its state with that of the given node, which must be the leader.
+    /// Applies when no majority agrees on a state, or the receiver has diverged and awaits an
+    /// operator's decision. See docs/internals/protocol/divergence.md#replicas-that-differ.
     #[prost(uint32, tag = "17")]
     AcceptState(u32),
-    /// Keeps the active version of the service, even if all members run a newer build.
+    /// Pins the active version, even if all members run a newer build.
     #[prost(message, tag = "18")]
     Hold(()),
     /// Allows upgrades again after `Hold`.
     #[prost(message, tag = "19")]
     Release(Release),
-    /// Reads executed log entries. The reply is an [`EntriesReport`](super::EntriesReport) or a
-    /// refusal.
+    /// Reads executed log entries as an [`EntriesReport`](super::EntriesReport).
     #[prost(message, tag = "20")]
     Entries(Entries),
 }
 
-/// A chunk of a snapshot.
+/// Identifies a snapshot chunk.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Chunk {
-    /// Id of the snapshot.
+    /// The snapshot's id.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
-    /// Number of the chunk, from 0.
+    /// Zero-based chunk number.
     #[prost(uint64, tag = "2")]
     pub number: u64,
 }
@@ -120,7 +116,7 @@ pub struct Chunk {
 /// A new value for one of the [`Settings`](crate::log::settings::Settings).
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Setting {
-    /// Name of the setting.
+    /// The setting's name.
     #[prost(string, tag = "1")]
     pub name: String,
     /// The new value.
@@ -128,22 +124,22 @@ pub struct Setting {
     pub value: u64,
 }
 
-/// An operation in the log.
+/// Identifies an operation in the log.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Operation {
-    /// Index of the entry.
+    /// The entry's index.
     #[prost(uint64, tag = "1")]
     pub index: LogIndex,
-    /// Position in the entry: 0 unless the entry is a bundle.
+    /// Position within a bundle, otherwise 0.
     #[prost(uint32, tag = "2")]
     pub position: u32,
 }
 
-/// The conditions for releasing an upgrade.
+/// Arguments of [`AdminCommand::Release`].
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Release {
-    /// Nodes that are down. If there are any, the version changes immediately without waiting for
-    /// them, or the command is refused.
+    /// Nodes that are down. If non-empty, the upgrade either proceeds immediately without them or
+    /// is refused.
     #[prost(uint32, repeated, tag = "1")]
     pub without: Vec<u32>,
 }
@@ -177,10 +173,7 @@ impl AdminMessage {
         }
     }
 
-    /// Decodes a message from arbitrary bytes.
-    ///
-    /// # Errors
-    /// See [`InvalidCommand`].
+    /// Decodes a message from untrusted bytes.
     pub fn decode(bytes: &[u8]) -> Result<Self, InvalidCommand> {
         if let Some(query) = Query::decode(bytes) {
             return Ok(Self::Query(query));
@@ -192,10 +185,10 @@ impl AdminMessage {
         let message = CommandMessage::decode(bytes).map_err(|_| InvalidCommand::Malformed)?;
         match message.version {
             0 => Err(InvalidCommand::Malformed),
-            1..=VERSION => Ok(Self::Command(
-                message.command.ok_or(InvalidCommand::Unknown)?,
-                message.precondition,
-            )),
+            1..=VERSION => {
+                let command = message.command.ok_or(InvalidCommand::Unknown)?;
+                Ok(Self::Command(command, message.precondition))
+            }
             version => Err(InvalidCommand::Newer { version }),
         }
     }
@@ -223,21 +216,20 @@ impl Query {
 }
 
 impl AdminCommand {
-    /// Encodes the command for a node whose state is `precondition`.
+    /// Encodes the command together with its precondition.
     pub fn encode_with(&self, precondition: Precondition) -> Bytes {
-        CommandMessage {
+        let message = CommandMessage {
             version: VERSION,
             precondition,
             command: Some(self.clone()),
-        }
-        .encode_to_vec()
-        .into()
+        };
+        message.encode_to_vec().into()
     }
 
-    /// Returns whether the command only takes effect if its [`Precondition`] holds.
+    /// Whether the command is subject to its [`Precondition`].
     ///
-    /// `Init` and a process's own `Add` name boot ids instead, because their senders have no
-    /// cluster yet. `Chunk` and `Entries` change nothing.
+    /// `Init` and a process's own `Add` rely on boot ids instead, since their senders have no
+    /// cluster yet. `Chunk` and `Entries` are read-only.
     pub fn has_precondition(&self) -> bool {
         match self {
             Self::Init(_) | Self::Chunk(_) | Self::Entries(_) => false,
@@ -248,9 +240,8 @@ impl AdminCommand {
 }
 
 impl Founders {
-    /// Maps each initial member to the boot id of the process that is waiting to start as that
-    /// member. With [`UNCLAIMED`](crate::membership::UNCLAIMED), the cluster starts without the
-    /// node.
+    /// Creates the list from the boot id of each founder's waiting process. The cluster starts
+    /// without any node marked [`UNCLAIMED`](crate::membership::UNCLAIMED).
     pub fn new(boot_ids: &BTreeMap<NodeId, u64>) -> Self {
         Self {
             boot_ids: boot_ids
@@ -269,9 +260,8 @@ impl Founders {
     }
 }
 
-/// Derives the provisional id of a new cluster from `boot_ids`, the random ids of its initial
-/// members' processes. Two `Init` commands that name the same processes therefore start the same
-/// cluster. The result is only part of the cluster id; the first leader adds the rest later.
+/// Derives a new cluster's provisional id from its founders' boot ids, so that repeating an `Init`
+/// starts the same cluster. The first leader completes the id later.
 pub fn cluster_of(boot_ids: &BTreeMap<NodeId, u64>) -> ClusterId {
     let words: Vec<u64> = boot_ids
         .iter()
@@ -280,28 +270,28 @@ pub fn cluster_of(boot_ids: &BTreeMap<NodeId, u64>) -> ClusterId {
     ClusterId::of_origin(mix(&words) as u32)
 }
 
-/// Reason why a node cannot decode a command.
+/// An error decoding a command.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum InvalidCommand {
-    /// The command is too long.
-    #[error("the command has {len} bytes; the maximum is {COMMAND_LEN_MAX}")]
+    /// The command exceeds [`COMMAND_LEN_MAX`].
+    #[error("the command is {len} bytes long; the maximum is {COMMAND_LEN_MAX}")]
     TooLong {
-        /// Length of the command in bytes.
+        /// Actual length in bytes.
         len: usize,
     },
     /// The bytes are not a command.
     #[error("malformed command; use the same version of the binary as this node")]
     Malformed,
-    /// The command has a newer version.
+    /// The command is from a newer protocol version.
     #[error(
         "the command has version {version}, and this node understands versions up to {VERSION}; \
          upgrade the node, or use the same version of the binary as the node"
     )]
     Newer {
-        /// Version of the command.
+        /// The command's version.
         version: u32,
     },
-    /// This build does not know the command.
+    /// This build doesn't recognize the command.
     #[error(
         "this node does not know the command; upgrade the node, or use the same version of the \
          binary"
@@ -310,14 +300,14 @@ pub enum InvalidCommand {
     /// An argument is missing or invalid.
     #[error("the argument `{what}` of the command is missing or invalid")]
     Invalid {
-        /// Name of the argument.
+        /// The argument's name.
         what: &'static str,
     },
 }
 
 impl InvalidCommand {
-    /// Returns the reason code of the refusal. A command that may come from a later version is
-    /// reported as unsupported, because it is not the operator's mistake.
+    /// Commands that may come from a newer build count as unsupported rather than invalid, since
+    /// the operator made no mistake.
     pub(crate) fn reason(&self) -> RefusalReason {
         match self {
             Self::Newer { .. } | Self::Unknown => RefusalReason::Unsupported,

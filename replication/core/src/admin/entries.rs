@@ -1,5 +1,5 @@
-//! The query with which an archiver copies executed log entries, and its reply
-//! (docs/internals/protocol/archive.md#archive-and-replay).
+//! Lets an archiver copy executed log entries. See
+//! docs/internals/protocol/archive.md#archive-and-replay.
 
 use std::collections::BTreeMap;
 
@@ -11,85 +11,82 @@ use crate::id::{LogIndex, Program, Term};
 use crate::log::clock::LogClock;
 use crate::storage::hashes::StateHash;
 
-/// First byte of an [`EntriesReport`]. No protobuf message, and so no refusal, starts with it.
+/// Distinguishes a report from a refusal: no protobuf message starts with this byte.
 const MARK: u8 = 0xfe;
 
-/// Asks for one piece of the concatenated [records](crate::storage::StoredRecord) of a log range.
+/// Requests a piece of the concatenated [records](crate::storage::StoredRecord) of a log range.
 ///
-/// The pieces are addressed by byte, so a client can have many queries in flight although it does
-/// not know the sizes of the entries.
+/// Pieces are addressed by byte offset, so a client can pipeline queries without knowing the entry
+/// sizes.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Entries {
     /// Index of the first entry.
     #[prost(uint64, tag = "1")]
     pub first: LogIndex,
-    /// Index of the last entry. `None` stands for the last executed one, and also asks for a
-    /// [`LogStatus`].
+    /// Index of the last entry. `None` means the last executed one, and requests a [`LogStatus`].
     #[prost(uint64, optional, tag = "2")]
     pub last: Option<LogIndex>,
-    /// Offset of the piece in bytes, from the start of the first record.
+    /// Byte offset from the start of the first record.
     #[prost(uint64, tag = "3")]
     pub offset: u64,
 }
 
 impl Entries {
-    /// Maximum distance in bytes between the end of the first record and the piece. It bounds the
-    /// node's walk through its log.
+    /// Maximum bytes between the end of the first record and the piece, to bound the log scan.
     pub const DISTANCE_MAX: u64 = 512 << 10;
 }
 
 /// The reply to [`Entries`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct EntriesReport {
-    /// Id of the cluster whose log this is.
+    /// The cluster that owns the log.
     #[prost(fixed64, tag = "1")]
     pub cluster: u64,
-    /// The requested bytes. There are [`CHUNK_LEN`](crate::snapshot::CHUNK_LEN) of them, unless the
-    /// range ends, or the next entry is not in the node's memory. The node then loads it if it can.
+    /// Up to [`CHUNK_LEN`](crate::snapshot::CHUNK_LEN) bytes. Shorter only at the end of the range,
+    /// or if the next entry isn't in memory, in which case the node tries to load it.
     #[prost(bytes = "bytes", tag = "2")]
     pub piece: Bytes,
-    /// Present if the query names no last entry.
+    /// Present if [`Entries::last`] was `None`.
     #[prost(message, optional, tag = "3")]
     pub status: Option<LogStatus>,
 }
 
-/// A node's report on its executed entries.
+/// The state of a node's executed log.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct LogStatus {
     /// Whether the node is the leader.
     #[prost(bool, tag = "1")]
     pub is_leader: bool,
-    /// Index of the oldest entry that the node still has.
+    /// Index of the oldest retained entry.
     #[prost(uint64, tag = "2")]
     pub oldest: LogIndex,
-    /// Index of the last entry that the node has executed.
+    /// Index of the last executed entry.
     #[prost(uint64, tag = "3")]
     pub executed: LogIndex,
-    /// Term of the entry before the requested ones, or of the last executed entry if that is
-    /// earlier. `None` if the node no longer knows it.
+    /// Term of the entry before the range, or of the last executed entry if that is earlier. `None`
+    /// if no longer known.
     #[prost(uint64, optional, tag = "4")]
     pub previous_term: Option<Term>,
     /// The clock after the last executed entry.
     #[prost(message, required, tag = "5")]
     pub clock: LogClock,
-    /// A replay from a backup before this index may fail. The version changed there, which later
-    /// builds may be unable to repeat, or the replicas agreed on a state again after they had
-    /// differed.
+    /// Replaying from a backup older than this index may fail. It marks a version change, which
+    /// later builds may be unable to repeat, or the point where diverged replicas agreed again.
     #[prost(uint64, tag = "6")]
     pub base_min: LogIndex,
-    /// The newest state hash that a quorum has confirmed to this node.
+    /// The latest state hash confirmed by a quorum.
     #[prost(message, optional, tag = "7")]
     pub hash: Option<ConfirmedHash>,
-    /// The [skipped parts](crate::Skip::to_bits) of the requested entries, by index. The entry that
-    /// records such a decision comes later in the log, so a reader could not tell otherwise.
+    /// The [skipped parts](crate::Skip::to_bits) of the requested entries, by index. A reader can't
+    /// infer them, because skips are recorded later in the log.
     #[prost(btree_map = "uint64, uint64", tag = "8")]
     pub skips: BTreeMap<LogIndex, u64>,
-    /// Numbers of the revoked client keys.
+    /// Revoked client keys.
     #[prost(fixed32, repeated, tag = "9")]
     pub revoked: Vec<u32>,
 }
 
-/// A [`StateHash`] on which a quorum has agreed.
+/// A [`StateHash`] confirmed by a quorum.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct ConfirmedHash {
     #[prost(uint64, tag = "1")]
@@ -108,8 +105,7 @@ impl ConfirmedHash {
         self.index
     }
 
-    /// Whether `digest`, computed by a build with this `version` of the service, is of the same
-    /// state.
+    /// Whether `digest`, computed with this `version` of the service, describes the same state.
     pub fn matches(&self, digest: StateDigest, version: u32) -> bool {
         let own = digest.comparable(Program { version, build: 0 });
         let Self {
@@ -129,20 +125,12 @@ impl ConfirmedHash {
 }
 
 impl From<StateHash> for ConfirmedHash {
-    fn from(
-        StateHash {
-            index,
-            replies,
-            state,
-            is_of_tables,
-            ..
-        }: StateHash,
-    ) -> Self {
+    fn from(hash: StateHash) -> Self {
         Self {
-            index,
-            replies,
-            state,
-            is_of_tables,
+            index: hash.index,
+            replies: hash.replies,
+            state: hash.state,
+            is_of_tables: hash.is_of_tables,
         }
     }
 }
@@ -150,18 +138,18 @@ impl From<StateHash> for ConfirmedHash {
 impl EntriesReport {
     /// Encodes the report.
     pub fn emit(&self) -> Bytes {
-        let mut to = Vec::with_capacity(1 + self.encoded_len());
-        to.push(MARK);
-        self.encode(&mut to).expect("a vector grows as needed");
-        to.into()
+        let mut buf = Vec::with_capacity(1 + self.encoded_len());
+        buf.push(MARK);
+        self.encode(&mut buf).expect("a vector grows as needed");
+        buf.into()
     }
 
-    /// Decodes a report from arbitrary bytes. Returns `None` if they are not a valid report.
-    pub fn parse(from: &Bytes) -> Option<Self> {
-        if from.first() != Some(&MARK) {
+    /// Decodes a report, or returns `None` if it is malformed.
+    pub fn parse(bytes: &Bytes) -> Option<Self> {
+        if bytes.first() != Some(&MARK) {
             return None;
         }
-        Self::decode(from.slice(1..)).ok()
+        Self::decode(bytes.slice(1..)).ok()
     }
 }
 

@@ -1,4 +1,4 @@
-//! Report of the members of a group.
+//! The reply to a `members` query.
 
 use std::collections::BTreeMap;
 
@@ -9,34 +9,32 @@ use super::Precondition;
 use crate::id::{ClusterId, GroupId, LogIndex, MemberId, NodeId, Term};
 use crate::membership::{Member, Membership};
 
-/// Maximum length in bytes up to which a report of the members includes their host names. The
-/// report may go to an unverified client address. To limit amplification attacks, the names must
-/// not make it more than three times as long as the padded request.
+/// Reports larger than this many bytes omit host names. The client's address may be spoofed, so
+/// names must not amplify the padded request more than threefold.
 const WITH_NAMES_MAX: usize = 700;
 
-/// The members of a group, according to the latest committed membership that the answering node
-/// knows.
+/// The latest committed membership known to the responding node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MembersReport {
-    /// The group to which the answering node belongs.
+    /// The node's group.
     pub group: GroupId,
-    /// The cluster to which the answering node belongs, as far as the node knows it.
+    /// The node's cluster, as far as known.
     pub cluster: ClusterId,
-    /// The members, and the epoch (version number) of this membership.
+    /// The members and their epoch.
     pub membership: Membership,
     /// The leader, if known.
     pub leader: Option<NodeId>,
-    /// Term of the leader. Of several reports, the one with the highest term has the latest leader.
+    /// The leader's term. Of several reports, the highest term identifies the latest leader.
     pub term: Term,
     /// Index of the last settings or membership entry in the node's log, committed or not.
     pub config_index: LogIndex,
-    /// Whether the log has a later, uncommitted membership than `membership`.
+    /// Whether the log contains a newer, uncommitted membership.
     pub has_later_membership: bool,
 }
 
 impl MembersReport {
-    /// Encodes the report as protobuf, because programs of other versions read it. The host names
-    /// are omitted if the encoding would exceed 700 bytes with them.
+    /// Encodes the report as protobuf, which other versions can read. Host names are omitted if the
+    /// result would exceed 700 bytes.
     pub fn encode(&self) -> Bytes {
         let mut message = ReportMessage {
             membership: self.membership.emit(),
@@ -47,27 +45,28 @@ impl MembersReport {
             config_index: self.config_index,
             has_later_membership: self.has_later_membership,
         };
+
         if message.encoded_len() > WITH_NAMES_MAX {
-            message.membership = Membership {
+            let without_names = Membership {
                 names: BTreeMap::new(),
                 ..self.membership.clone()
-            }
-            .emit();
+            };
+            message.membership = without_names.emit();
         }
         message.encode_to_vec().into()
     }
 
-    /// Decodes a report from arbitrary bytes. Returns `None` if they are not a valid report, or if
-    /// it has an address that cannot belong to a host.
+    /// Decodes a report, or returns `None` if it is malformed or contains a non-host address.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let message = ReportMessage::decode(bytes).ok()?;
         let membership = Membership::parse(&message.membership)?;
-        if !membership
+
+        let addresses_are_valid = membership
             .members
             .values()
             .flat_map(|member| member.addresses.all())
-            .all(|at| at.is_host())
-        {
+            .all(|address| address.is_host());
+        if !addresses_are_valid {
             return None;
         }
         let leader = u16::try_from(message.leader)
@@ -85,12 +84,12 @@ impl MembersReport {
         })
     }
 
-    /// Returns the precondition for a command to the answering node.
+    /// Returns the precondition for a command to the responding node.
     pub const fn precondition(&self) -> Precondition {
         Precondition::new(self.cluster, self.term, self.config_index)
     }
 
-    /// Returns whether the node runs in `unreplicated` mode, where it leads without an election.
+    /// Whether the node runs in `unreplicated` mode, where it leads without an election.
     pub const fn is_unreplicated(&self) -> bool {
         self.leader.is_some() && self.term == 0
     }
@@ -103,7 +102,7 @@ impl MembersReport {
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct ReportMessage {
-    /// The membership, encoded by [`Membership::emit`].
+    /// Encoded by [`Membership::emit`].
     #[prost(bytes = "vec", tag = "1")]
     membership: Vec<u8>,
     #[prost(uint32, tag = "2")]
@@ -167,14 +166,8 @@ mod tests {
             let name = HostName::parse(&vec![b'a'; len]);
             let names = report.membership.voters().map(|id| (id, name.as_ref()));
             report.membership = report.membership.with_names(names).unwrap();
-            assert_eq!(
-                MembersReport::decode(&report.encode())
-                    .unwrap()
-                    .membership
-                    .names
-                    .len(),
-                kept
-            );
+            let decoded = MembersReport::decode(&report.encode()).unwrap();
+            assert_eq!(decoded.membership.names.len(), kept);
         }
     }
 
@@ -186,6 +179,7 @@ mod tests {
             Some(report.clone())
         );
         assert_eq!(report.leader().map(|(id, _)| id.node()), Some(NodeId(2)));
+
         let without_leader = MembersReport {
             leader: None,
             ..report
@@ -224,6 +218,7 @@ mod tests {
             });
             assert_eq!(MembersReport::decode(&report.encode()), None);
         }
+
         let without = report(|_, of| of.group_requests = None);
         assert!(MembersReport::decode(&without.encode()).is_some());
     }
@@ -237,7 +232,11 @@ mod tests {
         }
 
         #[test]
-        fn damaged_reports_are_safe(at in any::<prop::sample::Index>(), byte: u8, cut in 0..40usize) {
+        fn damaged_reports_are_safe(
+            at in any::<prop::sample::Index>(),
+            byte: u8,
+            cut in 0..40usize,
+        ) {
             let mut bytes = report(|_, _| ()).encode().to_vec();
             let place = at.index(bytes.len());
             bytes[place] = byte;

@@ -1,31 +1,27 @@
-//! Commands of operators and the replies of nodes: members, status, membership changes, leader
-//! transfer and snapshots. This module contains the data and its encoding. [`crate::node`] and the
-//! driver carry the commands out.
+//! Admin commands, their replies, and the wire format of both.
 //!
-//! A command is the body of a request with the extension *admin*
-//! (docs/internals/protocol/sessions.md), sent to a node's `requests` address. It does not go
-//! through the log, but the changes that it causes do.
+//! A command is a request with the *admin* extension (docs/internals/protocol/sessions.md), sent to
+//! a node's `requests` address and executed by [`crate::node`] or the driver. It bypasses the log,
+//! although the changes it causes are logged.
 //!
-//! | command | body | reply |
+//! | Command | Body | Reply |
 //! |---|---|---|
 //! | status | empty, or the word `status` | [`StatusReport`](crate::node::StatusReport) |
 //! | members | the word `members` | [`MembersReport`] |
 //! | service | the word `service` | [`ServiceReport`] |
 //! | snapshots | the word `snapshots` | [`SnapshotsReport`] |
-//! | chunk | protobuf, as below | [`ChunkReport`], or an [`AdminReply`] that refuses |
-//! | entries | protobuf, as below | [`EntriesReport`], or an [`AdminReply`] that refuses |
+//! | chunk | protobuf, as below | [`ChunkReport`], or a refusal ([`AdminReply`]) |
+//! | entries | protobuf, as below | [`EntriesReport`], or a refusal ([`AdminReply`]) |
 //! | all others | protobuf: version, [`Precondition`], [`AdminCommand`] | [`AdminReply`] |
 //!
-//! Any node answers the first six commands. A change of the membership or of the settings is for
-//! the leader, and the refusal of another node names the leader. A command about one node, such as
-//! `snapshot` or `recover`, acts on the node that receives it. A node that waits for its identity
-//! answers only `status` and `init`.
+//! Any node answers the first six. Membership and settings changes must go to the leader; other
+//! nodes refuse them with a leader hint. Per-node commands such as `snapshot` and `recover` act on
+//! the receiver. A node that has no identity yet answers only `status` and `init`.
 //!
-//! Datagrams can be lost, duplicated or late, so a command describes the desired state and not an
-//! action. If that state exists already, the command is accepted and does nothing. Otherwise it
-//! only takes effect if its [`Precondition`] holds. *Accepted* means that a change has begun, in a
-//! membership with the epoch of the reply or a later one. [`MembersReport`] shows when it is
-//! complete.
+//! Because datagrams can be lost, duplicated or delayed, commands are idempotent: each describes a
+//! desired state. If that state has already been reached, the command is an accepted no-op.
+//! Otherwise it takes effect only if its [`Precondition`] holds. *Accepted* means that the change
+//! has started, in the reply's epoch or a later one; poll [`MembersReport`] for completion.
 
 mod applicant;
 mod command;

@@ -1,13 +1,12 @@
-//! The state of a cluster that an operator saw before sending a command.
+//! Protection against stale commands.
 
 use crate::id::{ClusterId, LogIndex, Term};
 
-/// The state that a command expects to find on its node
-/// (docs/internals/protocol/membership.md#clients-and-a-group-that-changes).
+/// The state that a command expects its node to be in.
 ///
-/// A node reports its current state in its [`MembersReport`](super::MembersReport), and the sender
-/// copies that into the command. A datagram that arrives late therefore cannot change a cluster
-/// that has moved on. The default value matches no node that belongs to a cluster.
+/// The sender copies it from a [`MembersReport`](super::MembersReport), so a delayed datagram can't
+/// change a cluster that has moved on. The default value never matches a node in a cluster. See
+/// docs/internals/protocol/membership.md#clients-and-a-group-that-changes.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Precondition {
     #[prost(fixed64, tag = "1")]
@@ -19,8 +18,7 @@ pub struct Precondition {
 }
 
 impl Precondition {
-    /// Describes a node of `cluster` in `term`, whose last settings or membership entry is at
-    /// `config_index`.
+    /// Creates a precondition from a node's reported state.
     pub const fn new(cluster: ClusterId, term: Term, config_index: LogIndex) -> Self {
         Self {
             cluster: cluster.0,

@@ -1,4 +1,4 @@
-//! Replies of a node to commands.
+//! Replies to admin commands.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -7,79 +7,74 @@ use r2p2::Address;
 use super::command::{VERSION, host};
 use crate::id::{MemberId, NodeId};
 
-/// Reply of a node to a command that changes something.
+/// A node's reply to a mutating command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AdminReply {
-    /// The desired state is reached, or the change towards it has begun.
+    /// The desired state has been reached, or the change has started.
     Accepted {
-        /// Epoch (version number) of the membership in which the command was accepted.
+        /// The membership epoch in which the command was accepted.
         epoch: u64,
-        /// For an `Add` command, the new member id of the node, once it is certain. Otherwise
-        /// `None`.
+        /// For `Add`, the node's new member id once it is final.
         member: Option<MemberId>,
     },
-    /// The command is refused.
+    /// The command was refused.
     Refused(Refusal),
 }
 
-/// Refusal of a command.
+/// Details of a refused command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Refusal {
-    /// Machine-readable reason why the command was refused.
+    /// Machine-readable reason.
     pub reason: RefusalReason,
-    /// The reason in one sentence that says what to do.
+    /// A sentence telling the operator what to do.
     pub text: String,
-    /// The leader, if the node knows it.
+    /// The leader, if known.
     pub leader: Option<LeaderHint>,
 }
 
-/// Machine-readable reason why a node has refused an admin command.
+/// Why a node refused an admin command.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, prost::Enumeration)]
 #[repr(i32)]
 pub enum RefusalReason {
-    /// Another reason; see the text. Reasons of newer versions are decoded as this one.
+    /// See the text. Unknown reasons from newer versions also decode to this.
     Other = 0,
-    /// This node is not the leader. Send the command to the leader.
+    /// The command must be sent to the leader.
     NotLeader = 1,
-    /// Another change is in progress. Repeat the command later.
+    /// Another change is in progress; retry later.
     Busy = 2,
     /// The group has no such node.
     UnknownNode = 3,
-    /// The group would have no voter left.
+    /// The change would remove the last voter.
     LastVoter = 4,
-    /// The leader does not hear from a majority of the voters that the group would have after the
-    /// requested change.
+    /// The leader can't reach a majority of the resulting voters.
     NoQuorum = 5,
-    /// The command contradicts the present membership, for example because another member has the
-    /// same address.
+    /// The command conflicts with the current membership, such as by reusing an address.
     Conflict = 6,
-    /// This node cannot carry out the command in its mode or version, even as the leader.
+    /// The node's mode or version doesn't support the command, even as leader.
     Unsupported = 7,
     /// The command is malformed, or has an invalid argument.
     InvalidCommand = 8,
-    /// The sender's key has no right to operate the cluster.
+    /// The sender's key doesn't have operator permission.
     Forbidden = 9,
-    /// The node is not a member yet. It has no data, and waits until it is added or a cluster is
-    /// initialised.
+    /// The node has no data, and is waiting to be added or for a cluster to be initialized.
     Waiting = 10,
-    /// The node has not enough disk space to carry out the command.
+    /// The node doesn't have enough disk space.
     NoRoom = 11,
-    /// The command's [`Precondition`](super::Precondition) does not hold. Read the node's state
-    /// again before repeating the command.
+    /// The [`Precondition`](super::Precondition) failed. Reread the node's state before retrying.
     Outdated = 12,
 }
 
-/// The leader, and the address for commands to it.
+/// Where to redirect a command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LeaderHint {
-    /// The leader.
+    /// The leader's id.
     pub node: NodeId,
     /// The leader's unicast address for requests.
     pub requests: Address,
 }
 
 impl AdminReply {
-    /// Creates a refusal that does not name the leader.
+    /// Creates a refusal without a leader hint.
     pub fn refused(reason: RefusalReason, text: impl Into<String>) -> Self {
         Self::Refused(Refusal {
             reason,
@@ -121,15 +116,14 @@ impl AdminReply {
         message.encode_to_vec().into()
     }
 
-    /// Returns the refusal, if `bytes` say that the sender's key does not permit the command. A
-    /// node sends that in place of any report, so check this before you decode one.
+    /// Decodes a [`RefusalReason::Forbidden`] refusal. It can replace any report, so check for it
+    /// first.
     pub fn forbidden(bytes: &[u8]) -> Option<Refusal> {
         Self::refusal(bytes, RefusalReason::Forbidden)
     }
 
-    /// Decodes the reply `bytes` as a refusal with the reason "this node is not a member yet".
-    /// Returns `None` for any other reply. Such a node answers all queries with this refusal,
-    /// except a query for its status.
+    /// Decodes a [`RefusalReason::Waiting`] refusal, with which a node that isn't a member yet
+    /// answers every query except `status`.
     pub fn waiting(bytes: &[u8]) -> Option<Refusal> {
         Self::refusal(bytes, RefusalReason::Waiting)
     }
@@ -141,14 +135,18 @@ impl AdminReply {
         }
     }
 
-    /// Decodes a reply from arbitrary bytes. Returns `None` if they are not a valid reply.
+    /// Decodes a reply, or returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let reply = ReplyMessage::decode(bytes)
-            .ok()
-            .filter(|reply| reply.version > 0)?;
+        let reply = ReplyMessage::decode(bytes).ok()?;
+        if reply.version == 0 {
+            return None;
+        }
         match (reply.accepted, reply.refused) {
             (Some(AcceptedMessage { epoch, member }), None) => {
-                let member = Some(member).filter(|id| *id != 0).map(MemberId::from_raft);
+                let member = match member {
+                    0 => None,
+                    id => Some(MemberId::from_raft(id)),
+                };
                 Some(Self::Accepted { epoch, member })
             }
             (None, Some(refused)) => {
@@ -182,7 +180,7 @@ struct ReplyMessage {
 struct AcceptedMessage {
     #[prost(uint64, tag = "1")]
     epoch: u64,
-    /// Id of the added member as the `raft` crate encodes it, or 0 if no member was added.
+    /// Raft id of the added member, or 0.
     #[prost(uint64, tag = "2")]
     member: u64,
 }
@@ -248,12 +246,12 @@ mod tests {
 
     #[test]
     fn an_unknown_reason_is_decoded_as_other() {
-        let later = AdminReply::refused(RefusalReason::Busy, "no")
+        let mut later = AdminReply::refused(RefusalReason::Busy, "no")
             .encode()
             .to_vec();
         let at = later.len() - 5;
-        let mut later = later;
         assert_eq!(later[at], RefusalReason::Busy as u8);
+
         later[at] = 99;
         assert_eq!(
             AdminReply::decode(&later),

@@ -1,4 +1,4 @@
-//! The reply about the service that a group executes.
+//! The reply to a `service` query.
 
 use std::sync::Arc;
 
@@ -6,23 +6,20 @@ use bytes::Bytes;
 
 use crate::service::Descriptor;
 
-/// First byte of a report. It differs from that of a refusal, which is protobuf.
+/// Distinguishes a report from a protobuf refusal.
 const MARK: u8 = 0xfe;
 
-/// Describes the service that a group executes, according to the latest cluster settings that the
-/// replying node knows.
+/// The service that a group runs, according to the responding node's latest settings.
 ///
-/// A report can have many packets. So, like a status request, the request needs a key with the
-/// right to operate the cluster.
+/// The report can span many packets, so the query requires operator permission, like `status`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ServiceReport {
-    /// Name, version and schemas of the active service; `None` if the node's log has no settings
-    /// entry yet.
+    /// The active service, or `None` if the log has no settings entry yet.
     pub in_force: Option<Arc<Descriptor>>,
 }
 
 impl ServiceReport {
-    /// Encodes the report: the byte 0xfe, and [`Descriptor::emit`] if there is a service.
+    /// Encodes the report as 0xfe, followed by [`Descriptor::emit`] if there is a service.
     pub fn encode(&self) -> Bytes {
         [MARK]
             .into_iter()
@@ -30,7 +27,7 @@ impl ServiceReport {
             .collect()
     }
 
-    /// Decodes a report from arbitrary bytes. Returns `None` if they are not a valid report.
+    /// Decodes a report, or returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let in_force = match bytes.strip_prefix(&[MARK])? {
             [] => None,

@@ -1,51 +1,50 @@
-//! Replies about a node's snapshots, for backups. They have fixed layouts in network byte order.
+//! Snapshot reports, used for backups. Their layouts are fixed and big-endian.
 
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo};
 
-/// Maximum number of snapshots in a report. It is more than a node keeps.
+/// Maximum snapshots per report; more than a node retains.
 const SNAPSHOTS_MAX: usize = 16;
 
-/// List of a node's snapshots, oldest first, with 32 bytes for each ([`SnapshotInfo::emit`]).
+/// A node's snapshots, encoded in 32 bytes each by [`SnapshotInfo::emit`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotsReport {
-    /// The snapshots.
+    /// Oldest first.
     pub snapshots: Vec<SnapshotInfo>,
 }
 
-/// A chunk of a snapshot. It is encoded as the byte 0xff, the snapshot's identification, the
-/// chunk's number and checksum (u64 each), and the chunk.
+/// A snapshot chunk, encoded as 0xff, the snapshot info, the chunk's number and checksum (`u64`
+/// each), and its data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkReport {
-    /// The snapshot to which the chunk belongs.
+    /// The snapshot that contains the chunk.
     pub info: SnapshotInfo,
     /// The chunk.
     pub chunk: Chunk,
 }
 
-/// First byte of a reply that carries a snapshot chunk. It distinguishes such a reply from a
-/// refusal, which is encoded as protobuf.
+/// Distinguishes a chunk from a protobuf refusal.
 const CHUNK_MARK: u8 = 0xff;
 
 impl SnapshotsReport {
     /// Encodes the report.
     pub fn encode(&self) -> Bytes {
-        self.snapshots
+        let excess = self.snapshots.len().saturating_sub(SNAPSHOTS_MAX);
+        self.snapshots[excess..]
             .iter()
-            .rev()
-            .take(SNAPSHOTS_MAX)
-            .rev()
             .flat_map(SnapshotInfo::emit)
             .collect()
     }
 
-    /// Decodes a report from arbitrary bytes. Returns `None` if they are not a valid report.
+    /// Decodes a report, or returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (names, rest) = bytes.as_chunks();
-        let valid = rest.is_empty() && names.len() <= SNAPSHOTS_MAX;
-        valid.then(|| Self {
-            snapshots: names.iter().map(SnapshotInfo::parse).collect(),
+        let (infos, rest) = bytes.as_chunks();
+        if !rest.is_empty() || infos.len() > SNAPSHOTS_MAX {
+            return None;
+        }
+        Some(Self {
+            snapshots: infos.iter().map(SnapshotInfo::parse).collect(),
         })
     }
 }
@@ -58,34 +57,37 @@ impl ChunkReport {
             checksum,
             ref bytes,
         } = self.chunk;
-        let mut to = Vec::with_capacity(1 + SnapshotInfo::LEN + 16 + bytes.len());
-        to.put_u8(CHUNK_MARK);
-        to.put_slice(&self.info.emit());
-        to.put_u64(number);
-        to.put_u64(checksum);
-        to.put_slice(bytes);
-        to.into()
+
+        let mut buf = Vec::with_capacity(1 + SnapshotInfo::LEN + 16 + bytes.len());
+        buf.put_u8(CHUNK_MARK);
+        buf.put_slice(&self.info.emit());
+        buf.put_u64(number);
+        buf.put_u64(checksum);
+        buf.put_slice(bytes);
+        buf.into()
     }
 
-    /// Decodes a report from arbitrary bytes. Returns `None` if they are not a valid report. The
-    /// chunk's checksum is not verified here; the snapshot store does that.
-    pub fn decode(mut from: Bytes) -> Option<Self> {
-        if from.try_get_u8().ok()? != CHUNK_MARK {
+    /// Decodes a report, or returns `None` if it is malformed. Verifying the checksum is left to
+    /// the snapshot store.
+    pub fn decode(mut buf: Bytes) -> Option<Self> {
+        if buf.try_get_u8().ok()? != CHUNK_MARK {
             return None;
         }
-        let name = from.get(..SnapshotInfo::LEN)?.try_into().ok()?;
-        let info = SnapshotInfo::parse(name);
-        from.advance(SnapshotInfo::LEN);
-        let number = from.try_get_u64().ok()?;
-        let checksum = from.try_get_u64().ok()?;
-        (from.len() <= CHUNK_LEN).then_some(Self {
-            info,
-            chunk: Chunk {
-                number,
-                checksum,
-                bytes: from,
-            },
-        })
+
+        let info = SnapshotInfo::parse(buf.get(..SnapshotInfo::LEN)?.try_into().ok()?);
+        buf.advance(SnapshotInfo::LEN);
+        let number = buf.try_get_u64().ok()?;
+        let checksum = buf.try_get_u64().ok()?;
+        if buf.len() > CHUNK_LEN {
+            return None;
+        }
+
+        let chunk = Chunk {
+            number,
+            checksum,
+            bytes: buf,
+        };
+        Some(Self { info, chunk })
     }
 }
 
@@ -111,6 +113,7 @@ mod tests {
             };
             assert_eq!(SnapshotsReport::decode(&report.encode()), Some(report));
         }
+
         for len in [0, 1, CHUNK_LEN] {
             let chunk = Chunk {
                 number: 5,

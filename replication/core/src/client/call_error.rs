@@ -1,5 +1,3 @@
-//! The error of a call: [`CallError`].
-
 use std::borrow::Cow;
 use std::fmt;
 use std::time::Duration;
@@ -12,12 +10,12 @@ use crate::applier::LocalReadError;
 use crate::reasons::{CallErrorKind, Executed, classify_failure};
 use crate::service::InvalidKey;
 
-/// The reason why a call has no reply, and whether the service has executed its request.
+/// Why a call failed, and whether the service executed its request.
 ///
 /// The client has already retransmitted the request and followed leader changes, so an error is
-/// final. [`is_transient`](Self::is_transient) says whether a retry can help,
-/// [`executed`](Self::executed) whether it is safe, and [`kind`](Self::kind) names the cause. The
-/// `Display` text also has what the client has observed.
+/// final. Use [`is_transient`](Self::is_transient) to decide whether a retry can help,
+/// [`executed`](Self::executed) to decide whether it is safe, and [`kind`](Self::kind) for the
+/// cause. The `Display` text includes the client's diagnosis.
 ///
 /// An error that your service returns in its `Reply` type is a successful call, not a `CallError`.
 ///
@@ -34,9 +32,13 @@ use crate::service::InvalidKey;
 ///     }
 /// }
 ///
-/// let error = CallError::new(CallErrorKind::Timeout, Executed::Maybe, "no reply arrived within 2s");
+/// let reason = "no reply arrived within 2s";
+/// let error = CallError::new(CallErrorKind::Timeout, Executed::Maybe, reason);
 /// assert_eq!(http_status(&error), 504);
-/// assert_eq!(error.to_string(), "the request may or may not have been executed: no reply arrived within 2s");
+/// assert_eq!(
+///     error.to_string(),
+///     "the request may or may not have been executed: no reply arrived within 2s",
+/// );
 /// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct CallError(Box<Details>);
@@ -50,8 +52,8 @@ struct Details {
 }
 
 impl CallError {
-    /// Creates an error, for example to test how your code handles it. `reason` says what happened,
-    /// but not whether the request was executed.
+    /// Creates an error, for example to test your error handling. `reason` should describe the
+    /// cause without saying whether the request was executed.
     pub fn new(
         kind: CallErrorKind,
         executed: Executed,
@@ -70,19 +72,19 @@ impl CallError {
         self.0.kind
     }
 
-    /// Returns whether the service has executed the request.
+    /// Returns whether the service executed the request.
     ///
-    /// This describes one call. If the call was a retry with an idempotency key, an earlier call
-    /// may have been executed even if the result is [`Executed::No`]. A read changes nothing, so it
-    /// is always safe to retry.
+    /// This applies to this call only: when retrying with an idempotency key, an earlier attempt
+    /// may have been executed even if this returns [`Executed::No`]. Reads are always safe to
+    /// retry.
     pub fn executed(&self) -> Executed {
         self.0.executed
     }
 
-    /// Returns whether the cause may pass by itself, as a timeout or an overload does, so that a
-    /// retry may succeed. Other errors recur until the request, the key or the cluster is changed.
+    /// Returns whether the cause is temporary, like a timeout or overload, so that a retry may
+    /// succeed. Other errors persist until the request, key or cluster is changed.
     ///
-    /// Whether a retry is *safe* is a separate question; see [`executed`](Self::executed).
+    /// See [`executed`](Self::executed) for whether a retry is *safe*.
     pub fn is_transient(&self) -> bool {
         use CallErrorKind::{
             Cancelled, ClusterReplaced, Overloaded, QueueFull, SessionExpired, Timeout, Unavailable,
@@ -100,21 +102,18 @@ impl CallError {
         )
     }
 
-    /// Returns what happened, without saying whether the request was executed. If a `StateMachine`
-    /// has called `Reply::fail` or `Reply::refuse`, this is its text.
+    /// Describes the cause, without saying whether the request was executed. If a `StateMachine`
+    /// called `Reply::fail` or `Reply::refuse`, this is the text it passed.
     pub fn reason(&self) -> &str {
         &self.0.reason
     }
 
-    /// Returns why the cluster was silent, as far as the client could see. This is `Some` if the
-    /// client has timed out with the kind [`Unavailable`](CallErrorKind::Unavailable) or
-    /// [`Timeout`](CallErrorKind::Timeout).
+    /// Returns the client's diagnosis of why no reply arrived, if the call timed out as
+    /// [`Unavailable`](CallErrorKind::Unavailable) or [`Timeout`](CallErrorKind::Timeout).
     pub fn diagnosis(&self) -> Option<LastError> {
         self.0.diagnosis
     }
 
-    /// Converts the transport's result of an operation. `diagnosis` says why a client with this
-    /// `timeout` gets no replies.
     #[cold]
     pub(super) fn check(
         outcome: Outcome,
@@ -162,13 +161,13 @@ impl CallError {
         })
     }
 
-    /// Converts the body of a response with the status REFUSED.
+    /// Converts the body of a REFUSED response.
     #[doc(hidden)]
     pub fn of_refusal(reason: String) -> Self {
         Self::new(CallErrorKind::of_refusal(&reason), Executed::No, reason)
     }
 
-    /// Converts the body of a response with the status SERVICE ERROR.
+    /// Converts the body of a SERVICE ERROR response.
     #[doc(hidden)]
     pub fn of_failure(text: &[u8]) -> Self {
         let text = String::from_utf8_lossy(text);
@@ -176,8 +175,7 @@ impl CallError {
         Self::new(kind, executed, reason.to_owned())
     }
 
-    /// Adds the cause of a silence. If the cluster refuses the client's key, that is the whole
-    /// reason.
+    /// Attaches a diagnosis. A rejected key explains everything, so it replaces the error.
     fn diagnosed(mut self, diagnosis: LastError) -> Self {
         if let LastError::Key(refusal) = diagnosis {
             return Self::new(
@@ -242,7 +240,7 @@ impl From<LocalReadError> for CallError {
             }
             LocalReadError::Failed(text) => {
                 let (kind, executed, reason) = classify_failure(text);
-                // Only a retransmission could leave doubt, and a local read has none.
+                // Local reads are never retransmitted, so the outcome is certain.
                 let executed = if executed == Executed::Yes {
                     Executed::Yes
                 } else {
@@ -275,7 +273,7 @@ impl fmt::Display for CallError {
 }
 
 impl fmt::Debug for CallError {
-    /// Includes the whole message, because `unwrap` and a `main` that returns the error print this.
+    /// Includes the full message, since this is what `unwrap` and a failing `main` print.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CallError")
             .field("kind", &self.kind())
@@ -298,7 +296,7 @@ mod tests {
         CallError::check(outcome, Duration::from_secs(2), diagnosis).unwrap_err()
     }
 
-    /// The tests of real clusters cover the other kinds.
+    /// The remaining kinds are covered by tests against real clusters.
     #[test]
     fn rare_outcomes_say_whether_the_request_was_executed() {
         use CallErrorKind as Kind;

@@ -1,4 +1,4 @@
-//! The nodes of a group, as far as a client knows them.
+//! A client's view of the group's nodes.
 
 use std::collections::VecDeque;
 
@@ -7,21 +7,20 @@ use r2p2::Address;
 use crate::id::NodeId;
 use crate::membership::{Addresses, Membership};
 
-/// Maximum number of addresses kept of nodes that the client has learnt about, in addition to those
-/// of its configuration.
-const LEARNT_MAX: usize = 64;
+/// Limit on remembered node addresses, not counting seeds.
+const DISCOVERED_MAX: usize = 64;
 
-/// Destinations of a datagram that is meant for all nodes.
+/// Where to send a datagram meant for all nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Receivers {
-    /// An IP multicast address. The network makes the copies.
+    /// An IP multicast address.
     Multicast(Address),
-    /// The addresses of all receivers. The client sends a separate copy of the datagram to each.
+    /// A list of addresses, each of which is sent its own copy.
     Unicast(Vec<Address>),
 }
 
 impl Receivers {
-    /// Addresses to which the client sends.
+    /// Returns the addresses to send to.
     pub fn addresses(&self) -> &[Address] {
         match self {
             Self::Multicast(address) => std::slice::from_ref(address),
@@ -30,20 +29,18 @@ impl Receivers {
     }
 }
 
-/// A client's list of the group's current nodes, and the addresses of former ones.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Directory {
     epoch: u64,
-    /// The voters, each with its unicast address for requests.
+    /// The voters and their unicast request addresses.
     nodes: Vec<(NodeId, Address)>,
     group: Receivers,
     group_stays: bool,
-    /// The addresses in the client's configuration. They are the last resort: only `set_seeds`
-    /// replaces them, and no membership does.
+    /// Configured addresses, kept as a last resort across membership changes.
     seeds: Vec<Address>,
-    /// Node addresses that are not among `seeds`, in the order in which the client learnt them.
-    learnt: VecDeque<Address>,
-    /// Host names and ports of the members.
+    /// Discovered addresses other than `seeds`, oldest first.
+    discovered: VecDeque<Address>,
+    /// `name:port` of each named member.
     names: Vec<String>,
 }
 
@@ -61,60 +58,69 @@ impl Directory {
             group,
             group_stays,
             seeds,
-            learnt: VecDeque::new(),
+            discovered: VecDeque::new(),
             names: Vec::new(),
         }
     }
 
-    /// Adopts a membership if it is newer. Returns whether it was.
+    /// Adopts `membership` and returns `true` if it is newer.
     pub(super) fn learn(&mut self, membership: &Membership) -> bool {
         if membership.epoch <= self.epoch {
             return false;
         }
+
         self.epoch = membership.epoch;
         let address = |id| membership.get(id).map(|member| member.addresses.requests);
         self.nodes = membership
             .voters()
             .filter_map(|id| Some((id.node(), address(id)?)))
             .collect();
-        let names = membership.names.iter().filter_map(|(id, name)| {
-            let at = membership.get(*id)?.addresses;
-            // The name resolves to the `peers` address. It is useless to a client if the member
-            // takes requests at another IP address.
-            (at.requests.ip() == at.peers.ip()).then(|| name.with_port(at.requests.port()))
-        });
-        self.names = names.collect();
+
+        self.names = membership
+            .names
+            .iter()
+            .filter_map(|(id, name)| {
+                let addresses = membership.get(*id)?.addresses;
+                // The name resolves to the `peers` IP, so it's useless if requests go to another.
+                if addresses.requests.ip() != addresses.peers.ip() {
+                    return None;
+                }
+                Some(name.with_port(addresses.requests.port()))
+            })
+            .collect();
+
         let all = membership.members.values().map(|member| member.addresses);
         if let Receivers::Unicast(members) = &mut self.group
             && !self.group_stays
         {
-            // Learners are included, because they will need the requests' bodies.
+            // Learners need request bodies too.
             *members = all.clone().map(group_address).collect();
         }
-        for address in all
-            .map(|of| of.requests)
-            .filter(|address| !self.seeds.contains(address))
-        {
-            self.learnt.retain(|known| *known != address);
-            self.learnt.push_back(address);
+
+        for Addresses { requests, .. } in all {
+            if !self.seeds.contains(&requests) {
+                self.discovered.retain(|known| *known != requests);
+                self.discovered.push_back(requests);
+            }
         }
-        let excess = self.learnt.len().saturating_sub(LEARNT_MAX);
-        self.learnt.drain(..excess);
+        let excess = self.discovered.len().saturating_sub(DISCOVERED_MAX);
+        self.discovered.drain(..excess);
         true
     }
 
-    /// Replaces the addresses of the configuration. Returns whether they have changed.
+    /// Returns whether the seeds changed.
     pub(super) fn set_seeds(&mut self, seeds: Vec<Address>) -> bool {
         if seeds.is_empty() || seeds == self.seeds {
             return false;
         }
-        // The members stay known, whatever a name server states.
+
+        // Remember the current members even if DNS no longer lists them.
         for member in self.addresses() {
-            if !self.learnt.contains(&member) {
-                self.learnt.push_back(member);
+            if !self.discovered.contains(&member) {
+                self.discovered.push_back(member);
             }
         }
-        self.learnt.retain(|known| !seeds.contains(known));
+        self.discovered.retain(|known| !seeds.contains(known));
         self.seeds = seeds;
         true
     }
@@ -133,9 +139,7 @@ impl Directory {
         }
     }
 
-    /// Forgets the version number (epoch) of the known membership, so that the client accepts the
-    /// next membership whatever its number. This is needed when the next membership comes from a
-    /// different cluster.
+    /// Accepts the next membership regardless of its epoch, for use when switching clusters.
     pub(super) fn forget_epoch(&mut self) {
         self.epoch = 0;
     }
@@ -148,7 +152,6 @@ impl Directory {
         &self.nodes
     }
 
-    /// Returns the unicast request address of each voter.
     pub(super) fn addresses(&self) -> Vec<Address> {
         self.nodes.iter().map(|(_, address)| *address).collect()
     }
@@ -157,11 +160,10 @@ impl Directory {
         &self.group
     }
 
-    /// Returns one of the learnt and configured node addresses. Successive values of `turn` visit
-    /// each address once, the latest learnt first, and then start again.
+    /// Cycles through the known addresses as `turn` increases, most recently discovered first.
     pub(super) fn known(&self, turn: usize) -> Option<Address> {
         let turn = turn.checked_rem(self.known_len())?;
-        self.learnt
+        self.discovered
             .iter()
             .rev()
             .chain(&self.seeds)
@@ -169,27 +171,25 @@ impl Directory {
             .copied()
     }
 
-    /// Returns whether `address` is a configured seed or a node address that the client has learnt,
-    /// as listed by [`known`](Self::known).
     pub(super) fn knows(&self, address: Address) -> bool {
-        self.learnt.contains(&address) || self.seeds.contains(&address)
+        self.discovered.contains(&address) || self.seeds.contains(&address)
     }
 
     pub(super) fn known_len(&self) -> usize {
-        self.learnt.len() + self.seeds.len()
+        self.discovered.len() + self.seeds.len()
     }
 }
 
-/// Returns the address at which a member receives this client's unicast copy of a request for all
-/// nodes (docs/internals/protocol/networks.md#clients-behind-nat).
+/// Where to send a member's unicast copy of a group request.
 ///
-/// It is `group_requests` only on loopback, which is certainly free of NAT, and otherwise
-/// `requests`. A node replies from `requests`, so a symmetric NAT would drop each reply to a
-/// request sent to `group_requests`.
-fn group_address(of: Addresses) -> Address {
-    of.group_requests
-        .filter(|at| at.ip().is_loopback())
-        .unwrap_or(of.requests)
+/// Nodes reply from `requests`, so a symmetric NAT would drop replies to anything sent to
+/// `group_requests`. We only use that on loopback, where there can't be a NAT. See
+/// docs/internals/protocol/networks.md#clients-behind-nat.
+fn group_address(member: Addresses) -> Address {
+    match member.group_requests {
+        Some(address) if address.ip().is_loopback() => address,
+        _ => member.requests,
+    }
 }
 
 #[cfg(test)]
@@ -244,6 +244,7 @@ mod tests {
             [(NodeId(2), at(2, 1)), (NodeId(3), at(3, 1))]
         );
         assert_eq!(directory.group().addresses(), [at(2, 2), at(3, 2)]);
+
         let before = directory.clone();
         assert!(!directory.learn(&membership(4, [7])));
         assert!(!directory.learn(&membership(3, [7])));
@@ -253,24 +254,21 @@ mod tests {
     #[test]
     fn group_requests_go_to_all_members_and_single_requests_to_voters() {
         let mut directory = directory();
+        let learner = membership(1, [3])
+            .members
+            .values()
+            .next()
+            .unwrap()
+            .addresses;
         let (_, mut next) = membership(1, [1, 2])
-            .with_learner(
-                NodeId(3),
-                membership(1, [3])
-                    .members
-                    .values()
-                    .next()
-                    .unwrap()
-                    .addresses,
-                true,
-                Incarnation(0),
-            )
+            .with_learner(NodeId(3), learner, true, Incarnation(0))
             .unwrap();
-        next.members.values_mut().for_each(|member| {
+        for member in next.members.values_mut() {
             if member.addresses.requests == at(2, 1) {
                 member.addresses.group_requests = None;
             }
-        });
+        }
+
         assert!(directory.learn(&next));
         assert_eq!(directory.addresses(), [at(1, 1), at(2, 1)]);
         let receivers = directory.group().addresses();
@@ -318,26 +316,29 @@ mod tests {
         let mut directory = directory();
         directory.learn(&membership(1, [1, 2, 3]));
         assert_eq!(known(&directory), [at(3, 1), at(1, 1), at(2, 1)]);
-        for epoch in 2..=(LEARNT_MAX as u64) {
+
+        for epoch in 2..=(DISCOVERED_MAX as u64) {
             directory.learn(&membership(epoch, [epoch as u16 + 2]));
         }
-        assert_eq!(directory.known_len(), LEARNT_MAX + 2);
+        assert_eq!(directory.known_len(), DISCOVERED_MAX + 2);
         assert!(known(&directory).contains(&at(3, 1)));
+
         directory.learn(&membership(1000, [1000]));
-        assert_eq!(directory.known_len(), LEARNT_MAX + 2);
+        assert_eq!(directory.known_len(), DISCOVERED_MAX + 2);
         assert!(
             !known(&directory).contains(&at(3, 1)),
             "the oldest address was removed"
         );
         let all = known(&directory);
         assert_eq!(
-            (all[0], &all[LEARNT_MAX..]),
+            (all[0], &all[DISCOVERED_MAX..]),
             (at(1000, 1), &[at(1, 1), at(2, 1)][..])
         );
+
         directory.learn(&membership(1001, [4]));
         assert_eq!(
             (directory.known_len(), directory.known(0)),
-            (LEARNT_MAX + 2, Some(at(4, 1))),
+            (DISCOVERED_MAX + 2, Some(at(4, 1))),
             "each address is kept once"
         );
     }

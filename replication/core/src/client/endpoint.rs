@@ -1,13 +1,9 @@
-//! A client endpoint that follows the members of its group, without I/O.
+//! Adds membership discovery to [`r2p2::client::Client`].
 //!
-//! [`r2p2::client::Client`] can talk to servers, but does not know which ones there are. This
-//! module adds a [`Directory`] of the nodes and a [`Search`] for newer members. Replies contain the
-//! epoch of the membership (docs/internals/protocol/sessions.md). When a client receives a newer
-//! epoch than that of its directory, it asks for the members, first of all the node that answered.
-//! A client that receives no reply for a while asks all nodes that it has ever known.
-//!
-//! So every node can be replaced, one after the other or while no client is active, as long as one
-//! node that the client knows is still there.
+//! Replies carry the membership epoch (docs/internals/protocol/sessions.md). When that is newer
+//! than the [`Directory`], the [`Search`] queries the members, starting with the node that replied.
+//! If replies stop, it tries every node it knows of. A client therefore survives the replacement of
+//! all nodes, even while idle, as long as one node it knows is still up.
 
 use bytes::Bytes;
 use r2p2::client::{
@@ -24,68 +20,64 @@ use crate::admin::Query;
 use crate::id::{ClusterId, GroupId, NodeId};
 use crate::position::Position;
 
-/// A client endpoint that follows the members of its group. Use it like [`r2p2::client::Client`].
+/// An [`r2p2::client::Client`] that tracks the members of its group.
 #[derive(Debug)]
 pub struct Endpoint {
     core: Client,
     directory: Directory,
     search: Search,
     seen: Observations,
-    /// Whether the latest output was a completion, and no request for the membership is in flight.
-    /// `poll_output` then returns further completions on a fast path.
+    /// Enables the fast path of `poll_output`: the last output was a completion, and no membership
+    /// query is in flight.
     is_completing: bool,
 }
 
-/// The information with which a client first contacts the nodes of its replication group.
+/// The information a client needs to bootstrap.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Contacts {
-    /// The group. A client with sessions ignores nodes of any other group.
+    /// The group to connect to. Clients with sessions ignore nodes of other groups.
     pub group_id: GroupId,
-    /// Epoch (version number) of the membership to which the other fields belong. 0 if they may be
-    /// incomplete: the client then asks for the members as soon as it receives a reply.
+    /// The membership epoch that these contacts reflect. Use 0 if they may be incomplete, and the
+    /// client will query the members after its first reply.
     pub epoch: u64,
-    /// Nodes with their addresses for requests to a single node. One running node is sufficient.
+    /// Nodes and their unicast request addresses. One live node is enough.
     pub nodes: Vec<(NodeId, Address)>,
-    /// Destinations of requests that are meant for all nodes.
+    /// Where to send requests meant for all nodes.
     pub group: Receivers,
-    /// Whether `group` is the address of a gateway or router, which does not change with the
-    /// members.
+    /// Whether `group` is a gateway or router, and so independent of the membership.
     pub group_stays: bool,
 }
 
-/// An instruction of [`Endpoint::poll_output`] to the driver.
+/// An action returned by [`Endpoint::poll_output`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum EndpointOutput {
     /// Send a packet.
     Transmit {
-        /// Receiver of the packet.
+        /// The destination.
         to: Recipient,
         /// The UDP payload.
         packet: Bytes,
     },
-    /// An operation has ended.
+    /// An operation has completed.
     Done(Completion),
-    /// There is nothing more to do now. Call `handle_timeout` at this time at the latest. The text
-    /// names the reason.
+    /// Nothing left to do; call `handle_timeout` by this deadline. The string says what it is for.
     Timeout(Instant, &'static str),
 }
 
-/// Receiver of a packet.
+/// The destination of a packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Recipient {
-    /// The whole replica group: the packet goes to all [addresses](Receivers::addresses) that
-    /// [`Endpoint::group`] has at this time.
+    /// All current [addresses](Receivers::addresses) of [`Endpoint::group`].
     Group,
-    /// The packet goes only to the node at this address.
+    /// A single node.
     Address(Address),
 }
 
 impl Endpoint {
-    /// Creates a client for a replica group. `contacts` lists current or former nodes of that
-    /// group; the nodes in `config` are ignored.
+    /// Creates a client from `contacts`, which may be stale. The nodes in `config` are ignored.
     ///
-    /// If `config` disables sessions, the servers may be another implementation of the protocol.
-    /// The client then never queries the membership, and keeps using the nodes in `contacts`.
+    /// Without sessions, the servers may be another R2P2 implementation, so the client sticks to
+    /// `contacts` and never queries the membership.
     pub fn new(config: ClientConfig, contacts: Contacts, seed: u64) -> Self {
         let Contacts {
             group_id,
@@ -95,19 +87,23 @@ impl Endpoint {
             group_stays,
         } = contacts;
         let directory = Directory::new(epoch, nodes, group, group_stays);
-        // A gateway must see all requests, so direct reads are disabled behind one.
+
+        // A gateway must see every request, and its credits assume one operation per request.
         let direct_reads = config.direct_reads && !group_stays;
-        // Its credits count requests, which must therefore be single operations.
         let bundle_max = if group_stays { 1 } else { config.bundle_max };
         let delivery = match directory.group() {
             Receivers::Multicast(_) => Delivery::Multicast,
             Receivers::Unicast(_) if group_stays => Delivery::Forwarder,
             Receivers::Unicast(_) => Delivery::List,
         };
-        let probing = config.sessions.then(|| Probing {
-            request: Query::Members.encode(),
-            delivery,
-        });
+        let probing = if config.sessions {
+            Some(Probing {
+                request: Query::Members.encode(),
+                delivery,
+            })
+        } else {
+            None
+        };
         let config = ClientConfig {
             nodes: directory.addresses(),
             probing,
@@ -115,6 +111,7 @@ impl Endpoint {
             bundle_max,
             ..config
         };
+
         let core = Client::new(config, seed);
         let search = Search::new(group_id, core.config());
         Self {
@@ -126,11 +123,7 @@ impl Endpoint {
         }
     }
 
-    /// Accepts an operation, and returns the ticket that identifies its completion. See
-    /// [`Client::submit`].
-    ///
-    /// # Errors
-    /// See [`Client::submit`].
+    /// Submits an operation. See [`Client::submit`].
     pub fn submit(
         &mut self,
         now: Instant,
@@ -140,11 +133,7 @@ impl Endpoint {
         self.core.submit(now, class, body)
     }
 
-    /// Accepts an operation whose timeout counts from the earlier time `since`. See
-    /// [`Client::submit_since`].
-    ///
-    /// # Errors
-    /// See [`Client::submit`].
+    /// Submits an operation whose timeout started at `since`. See [`Client::submit_since`].
     pub fn submit_since(
         &mut self,
         now: Instant,
@@ -155,11 +144,7 @@ impl Endpoint {
         self.core.submit_since(now, since, class, body)
     }
 
-    /// Sends an admin request, such as a status request, to the node at `node` alone. See
-    /// [`Client::submit_admin`].
-    ///
-    /// # Errors
-    /// See [`Client::submit_admin`].
+    /// Sends an admin request to one node. See [`Client::submit_admin`].
     pub fn submit_admin(
         &mut self,
         now: Instant,
@@ -169,84 +154,77 @@ impl Endpoint {
         self.core.submit_admin(now, node, body)
     }
 
-    /// Sets the minimum time before later admin requests are retransmitted.
+    /// Sets the minimum retransmission delay for subsequent admin requests.
     pub fn set_admin_wait(&mut self, wait: std::time::Duration) {
         self.core.set_admin_wait(wait);
     }
 
-    /// Replaces the configured node addresses by the result of a new DNS lookup. The client asks
-    /// these addresses for the members when no node replies.
+    /// Replaces the seed addresses, which are queried when no node replies, after a DNS lookup.
     pub fn set_seeds(&mut self, seeds: Vec<Address>) {
         if self.directory.set_seeds(seeds) {
             self.search.resume();
         }
     }
 
-    /// The addresses that the configuration or a name server states for the nodes.
+    /// The node addresses from the configuration or DNS.
     pub fn seeds(&self) -> &[Address] {
         self.directory.seeds()
     }
 
-    /// Returns `name:port` for each member that has a host name. The driver resolves these names,
-    /// and passes the addresses to [`Self::set_seeds`].
+    /// `name:port` of each named member, for the driver to resolve and pass to [`Self::set_seeds`].
     pub fn member_names(&self) -> &[String] {
         self.directory.names()
     }
 
-    /// Handles a new address of the gateway or router, if the client uses one.
+    /// Updates the address of the gateway or router, if there is one.
     pub fn set_frontend(&mut self, frontend: Address) {
         self.directory.set_frontend(frontend);
     }
 
-    /// Gives up an operation, and returns whether it was outstanding. See [`Client::cancel`].
+    /// See [`Client::cancel`].
     pub fn cancel(&mut self, now: Instant, ticket: Ticket) -> bool {
         self.core.cancel(now, ticket)
     }
 
-    /// Takes the next event, such as a message from the service. See [`Client::poll_event`].
+    /// See [`Client::poll_event`].
     pub fn poll_event(&mut self) -> Option<Event> {
         self.core.poll_event()
     }
 
-    /// Returns whether `poll_event` has an event to return. See [`Client::has_event`].
+    /// See [`Client::has_event`].
     pub fn has_event(&self) -> bool {
         self.core.has_event()
     }
 
-    /// Ends the client's session, if there is one. See [`Client::close`].
+    /// See [`Client::close`].
     pub fn close(&mut self, now: Instant) {
         self.core.close(now);
     }
 
-    /// Ends the client's session, and lets the service see it as expired instead of closed. See
-    /// [`Client::abandon`].
+    /// See [`Client::abandon`].
     pub fn abandon(&mut self, now: Instant) {
         self.core.abandon(now);
     }
 
-    /// Keeps the session alive now, and opens one if there is none. See [`Client::renew`].
+    /// See [`Client::renew`].
     pub fn renew(&mut self, now: Instant) {
         self.core.renew(now);
     }
 
-    /// Returns the time until which the session certainly exists, if that is known. See
-    /// [`Client::session_until`].
+    /// See [`Client::session_until`].
     pub fn session_until(&self) -> Option<Instant> {
         self.core.session_until()
     }
 
-    /// Why the client gets no replies. Call this after an operation has ended without one, or after
-    /// [`Event::ContactLost`].
+    /// Diagnoses an operation that got no reply, or an [`Event::ContactLost`].
     pub fn last_error(&self, now: Instant) -> LastError {
-        self.core
-            .key_refusal()
-            .map_or_else(|| self.seen.last_error(now), LastError::Key)
+        match self.core.key_refusal() {
+            Some(refusal) => LastError::Key(refusal),
+            None => self.seen.last_error(now),
+        }
     }
 
-    /// Converts the outcome of one of this client's operations to the result that applications get.
-    ///
-    /// # Errors
-    /// The operation has ended without a reply.
+    /// Converts an operation's outcome to the result that applications see.
     #[inline]
     pub fn result(&self, now: Instant, outcome: Outcome) -> Result<Bytes, CallError> {
         match outcome {
@@ -255,38 +233,33 @@ impl Endpoint {
         }
     }
 
-    /// Returns the position in the log of this client's latest reply.
+    /// The log position of the latest reply.
     pub fn position(&self) -> Position {
         let NewestEntry { cluster, index } = self.core.newest_entry();
         Position::new(ClusterId(cluster), index)
     }
 
-    /// Ends all operations and the session, because the nodes refuse the client's key. See
-    /// [`Client::refuse_key`].
+    /// See [`Client::refuse_key`].
     pub fn refuse_key(&mut self, refusal: KeyRefusal) {
         self.core.refuse_key(refusal);
     }
 
-    /// Holds back new operations for a change of the client's key. Returns whether no operation is
-    /// in flight any more. See [`Client::begin_key_change`].
+    /// See [`Client::begin_key_change`].
     pub fn begin_key_change(&mut self) -> bool {
         self.core.begin_key_change()
     }
 
-    /// Completes a change of the client's authentication key, so that the client continues with the
-    /// new key. `owns_session` says whether the new key may use the current session; if not, the
-    /// session ends. See [`Client::end_key_change`].
+    /// See [`Client::end_key_change`].
     pub fn end_key_change(&mut self, owns_session: bool) {
         self.core.end_key_change(owns_session);
     }
 
-    /// Processes a UDP payload from `from`. See [`Client::handle_datagram`].
+    /// See [`Client::handle_datagram`].
     pub fn handle_datagram(&mut self, now: Instant, from: Address, packet: &[u8]) {
         self.handle_waiting_datagram(now, now, from, packet);
     }
 
-    /// Processes a UDP payload that has waited in its socket since it `arrived`. See
-    /// [`Client::handle_waiting_datagram`].
+    /// See [`Client::handle_waiting_datagram`].
     pub fn handle_waiting_datagram(
         &mut self,
         now: Instant,
@@ -294,117 +267,96 @@ impl Endpoint {
         from: Address,
         packet: &[u8],
     ) {
-        self.seen.note_packet(now);
+        self.seen.record_packet(now);
         self.core
             .handle_waiting_datagram(now, arrived, from, packet);
     }
 
-    /// Returns whether congestion control is holding operations back. See [`Client::is_held_back`].
+    /// See [`Client::is_held_back`].
     pub fn is_held_back(&self) -> bool {
         self.core.is_held_back()
     }
 
-    /// Processes everything that is due at `now`, such as retransmissions. See
-    /// [`Client::handle_timeout`].
+    /// See [`Client::handle_timeout`].
     pub fn handle_timeout(&mut self, now: Instant) {
         self.core.handle_timeout(now);
     }
 
-    /// Returns the next action for the driver: a packet to send, a completed operation, or the next
-    /// timeout. See [`Client::poll_output`].
+    /// Returns the driver's next action. See [`Client::poll_output`].
     #[inline]
     pub fn poll_output(&mut self, now: Instant) -> EndpointOutput {
-        match self
-            .is_completing
-            .then(|| self.core.poll_completion())
-            .flatten()
+        if self.is_completing
+            && let Some(completion) = self.core.poll_completion()
         {
-            Some(completion) => EndpointOutput::Done(completion),
-            None => self.advance(now),
+            return EndpointOutput::Done(completion);
         }
+        self.advance(now)
     }
 
-    /// Runs the membership discovery and the R2P2 client until there is an output.
     fn advance(&mut self, now: Instant) -> EndpointOutput {
         self.is_completing = false;
         loop {
-            // A new membership changes the receivers of operations, so the search runs before the
-            // client core sends.
-            let due = self.search.advance(now, &mut self.core, &self.directory);
+            // Search first, because a new membership changes where operations are sent.
+            let search_deadline = self.search.advance(now, &mut self.core, &self.directory);
             match self.core.poll_output(now) {
-                ClientOutput::Transmit {
-                    target: Target::Group,
-                    packet,
-                } => {
-                    return EndpointOutput::Transmit {
-                        to: Recipient::Group,
-                        packet,
+                ClientOutput::Transmit { target, packet } => {
+                    let to = match target {
+                        Target::Group => Recipient::Group,
+                        Target::Address(address) => Recipient::Address(address),
                     };
-                }
-                ClientOutput::Transmit {
-                    target: Target::Address(address),
-                    packet,
-                } => {
-                    return EndpointOutput::Transmit {
-                        to: Recipient::Address(address),
-                        packet,
-                    };
+                    return EndpointOutput::Transmit { to, packet };
                 }
                 ClientOutput::Done(completion) if self.search.owns(completion.ticket) => {
-                    let Self {
-                        core,
-                        directory,
-                        search,
-                        seen,
-                        ..
-                    } = self;
-                    search.handle_completion(now, &completion, core, directory, seen);
+                    self.search.handle_completion(
+                        now,
+                        &completion,
+                        &mut self.core,
+                        &mut self.directory,
+                        &mut self.seen,
+                    );
                 }
                 ClientOutput::Done(completion) => {
                     self.is_completing = self.search.outstanding() == 0;
                     return EndpointOutput::Done(completion);
                 }
                 ClientOutput::Timeout(at, why) => {
-                    let (at, why) = due
-                        .filter(|due| *due < at)
-                        .map_or((at, why), |due| (due, "search for the members"));
+                    if let Some(deadline) = search_deadline
+                        && deadline < at
+                    {
+                        return EndpointOutput::Timeout(deadline, "search for the members");
+                    }
                     return EndpointOutput::Timeout(at, why);
                 }
             }
         }
     }
 
-    /// The group for which this client is configured.
+    /// The configured group id.
     pub fn group_id(&self) -> GroupId {
         self.search.group()
     }
 
-    /// Destinations of requests for all nodes, as far as this client knows.
+    /// Where requests for all nodes are currently sent.
     pub fn group(&self) -> &Receivers {
         self.directory.group()
     }
 
-    /// The nodes with their addresses for requests to a single node, as far as this client knows.
+    /// The known nodes and their unicast request addresses.
     pub fn nodes(&self) -> &[(NodeId, Address)] {
         self.directory.nodes()
     }
 
-    /// Epoch of the membership that this client uses. It is that of the initial contacts, possibly
-    /// 0, until the client learns a newer one.
+    /// Epoch of the membership in use, initially [`Contacts::epoch`].
     pub fn epoch(&self) -> u64 {
         self.directory.epoch()
     }
 
-    /// Number of operations that have not ended.
+    /// Number of pending operations.
     pub fn outstanding(&self) -> usize {
         self.core.outstanding() - self.search.outstanding()
     }
 
-    /// Checks the invariants of the endpoint and of the R2P2 client inside it, for tests and
-    /// simulations. For example, the client must send to exactly the known members.
-    ///
-    /// # Errors
-    /// A description of the first invariant that does not hold, which is a bug in the client.
+    /// Returns the first violated invariant, if any. For tests and simulations.
     pub fn check(&self) -> Result<(), String> {
         let nodes = &self.core.config().nodes;
         invariant!(
@@ -418,23 +370,22 @@ impl Endpoint {
         );
         invariant!(
             self.search.outstanding() <= self.core.outstanding(),
-            "the search awaits an ended question"
+            "the search is waiting for a query that has completed"
         );
         self.core.check()
     }
 
-    /// Returns the underlying R2P2 client state machine, for inspection.
+    /// The underlying R2P2 client.
     pub fn core(&self) -> &Client {
         &self.core
     }
 
-    /// Returns the counters of the underlying R2P2 client. They include the endpoint's own requests
-    /// for the membership.
+    /// The R2P2 client's counters, which include membership queries.
     pub fn counters(&self) -> &ClientCounters {
         self.core.counters()
     }
 
-    /// Counters of the queries with which this client finds the current members of the group.
+    /// Counters for membership discovery.
     pub fn search_counters(&self) -> &SearchCounters {
         self.search.counters()
     }

@@ -1,4 +1,4 @@
-//! The client of a group, without I/O: an [`Endpoint`] that follows the group's members.
+//! A client without I/O. [`Endpoint`] submits calls and tracks the group's members.
 
 mod call_error;
 mod directory;
@@ -20,6 +20,6 @@ pub use r2p2::client::{
 };
 pub use search::SearchCounters;
 
-/// Number of timeouts without an answer from the gateway, after which a client bypasses it and
-/// sends directly to the nodes. These timeouts add up to about one second.
+/// Number of unanswered timeouts, about a second in total, after which a client bypasses the
+/// gateway.
 pub const AROUND_GATEWAY_AFTER: u32 = 4;

@@ -1,10 +1,9 @@
-//! A client's search for the members of its group: when it queries the membership, and at which
-//! node.
+//! Membership discovery: when to query, and which node.
 //!
-//! The replies also name the cluster (docs/internals/protocol/clusters.md#cluster-id). A client
-//! adopts the first cluster that has a leader, before it sends any operation to all nodes. It
-//! changes to another cluster only if its own no longer answers its requests. It waits longer for
-//! that if its own still answers membership queries.
+//! Reports also identify the cluster (docs/internals/protocol/clusters.md#cluster-id). Before
+//! sending any operation to the group, a client adopts the first cluster that has a leader. It
+//! switches only when that cluster stops serving requests, and waits longer if it still answers
+//! queries.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,85 +16,71 @@ use super::last_error::Observations;
 use crate::admin::{AdminReply, MembersReport, Query};
 use crate::id::GroupId;
 
-/// Time that a node has to answer a membership query before the client asks another node.
+/// How long to wait for a report before trying another node.
 const TIMEOUT: Duration = Duration::from_millis(100);
-/// Time without any reply after which the client asks all nodes that it has ever known. It is
-/// longer than most changes of leader. For a client with a long retransmission timeout it is
-/// [`SILENCE_TIMEOUTS`] times that timeout.
+/// Time without replies before querying all known nodes. Longer than most leader changes.
 const SILENCE: Duration = Duration::from_millis(250);
+/// Stretches [`SILENCE`] to at least this many retransmission timeouts.
 const SILENCE_TIMEOUTS: u32 = 4;
-/// Initial pause after an unsuccessful membership query. The pause doubles after each query.
+/// Initial backoff between queries, doubled after each round.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
-/// Maximum pause after an unsuccessful membership query.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Maximum pause between membership queries while the client's operations wait for the cluster id,
-/// provided that some node answers the queries.
+/// Backoff limit while operations are waiting for the cluster id and some node is responding.
 const PAUSE_WITHOUT_CLUSTER: Duration = Duration::from_millis(50);
-/// How long the client's requests must go unanswered before it switches to another cluster, if its
-/// old cluster still answers membership queries. The value is a multiple of the timeout `silence`.
-/// After that time, the client assumes that the old cluster has no leader and that an administrator
-/// has replaced it.
+/// How many `silence` periods a cluster may answer queries without serving requests before we
+/// assume that it's leaderless and an operator has replaced it.
 const SILENCES_WITHOUT_LEADER: u32 = 12;
-/// Maximum number of nodes asked at a time.
-const ASKED_MAX: usize = 8;
+/// Maximum queries in flight.
+const IN_FLIGHT_MAX: usize = 8;
 
 r2p2::counters! {
-    /// Counters of the search for members.
+    /// Counters for membership discovery.
     pub struct SearchCounters;
 
-    /// Membership queries that the client sent because a reply named a newer membership version
-    /// (epoch).
+    /// Queries sent because a reply carried a newer epoch.
     asked_for_newer,
-    /// Membership queries that the client has sent because no node answered any request.
+    /// Queries sent because no node was replying.
     asked_in_silence,
-    /// Membership queries sent to nodes because the client did not know the id of its cluster.
+    /// Queries sent to learn the cluster id.
     asked_for_cluster,
-    /// Replies that the client ignored because they came from a different cluster.
+    /// Reports ignored because they came from another cluster.
     other_cluster,
-    /// Replies that the client ignored because they came from a different group.
+    /// Reports ignored because they came from another group.
     other_group,
-    /// Times that the client found its cluster replaced by one with another cluster id.
+    /// Times the client switched to a replacement cluster.
     clusters_replaced,
-    /// Replies to the client's membership queries that had a newer membership than the client knew.
+    /// Reports with a newer membership.
     found,
-    /// Answers to the client's membership queries that had no newer membership than it already
-    /// knew.
+    /// Reports without a newer membership.
     nothing_new,
-    /// Membership queries of the client that were not answered in time.
+    /// Queries that timed out.
     unanswered,
-    /// Replies that could not be decoded.
+    /// Reports that could not be decoded.
     unreadable,
 }
 
-/// Queries nodes for the membership when a reply names a newer membership epoch, when no node
-/// answers requests, or when the cluster id is unknown.
 #[derive(Debug)]
 pub(super) struct Search {
     group: GroupId,
     enabled: bool,
-    /// How long the client may go without any reply before it asks all nodes for the membership.
+    /// See [`SILENCE`].
     silence: Duration,
-    /// The membership queries in flight, each with the time at which the client cancels it.
+    /// Queries in flight, with their deadlines.
     asked: BTreeMap<Ticket, Instant>,
-    /// When the last membership query was sent.
     asked_at: Option<Instant>,
-    /// When a membership query was last answered.
     answered_at: Instant,
-    /// Earliest time for the next membership query.
     not_before: Instant,
     pause: Duration,
     turn: usize,
-    /// When a node of the client's own cluster last answered a membership query.
+    /// When our own cluster last answered a query.
     own_heard: Instant,
-    /// When the first silence since the latest reply began. The silence of a single request ends
-    /// when it times out, which may be sooner than [`SILENCES_WITHOUT_LEADER`].
+    /// Start of the first silence since the last reply. Tracked here because a request can time
+    /// out, ending its silence, before [`SILENCES_WITHOUT_LEADER`] is reached.
     unserved_since: Option<Instant>,
     counters: SearchCounters,
 }
 
 impl Search {
-    /// Creates the state of a client's search for the members of its group. A client without
-    /// sessions never queries the membership.
     pub(super) fn new(group: GroupId, config: &ClientConfig) -> Self {
         Self {
             group,
@@ -113,8 +98,7 @@ impl Search {
         }
     }
 
-    /// Sends the membership queries that are due. Returns the time at which this method must be
-    /// called again at the latest, if there is one.
+    /// Sends any queries that are due, and returns the deadline for the next call.
     #[inline]
     pub(super) fn advance(
         &mut self,
@@ -140,28 +124,27 @@ impl Search {
             self.pause = PAUSE_MIN;
             return next_cancel.into_iter().chain(silent_at).min();
         }
+
         if next_cancel.is_some() {
             return next_cancel;
         }
         Some(self.ask_if_due(now, newer, is_silent, core, directory))
     }
 
-    /// Cancels the queries that have timed out. Returns the next time to do so, unless no query is
-    /// in flight.
+    /// Returns the next deadline among the queries in flight.
     #[cold]
     fn cancel_overdue(&mut self, now: Instant, core: &mut Client) -> Option<Instant> {
-        for (ticket, until) in &mut self.asked {
-            if *until <= now {
-                // The cancelled query ends in `handle_completion`.
-                *until = Instant::FAR_FUTURE;
+        for (ticket, deadline) in &mut self.asked {
+            if *deadline <= now {
+                // `handle_completion` removes the entry.
+                *deadline = Instant::FAR_FUTURE;
                 core.cancel(now, *ticket);
             }
         }
-        self.asked.values().copied().min()
+        self.next_deadline()
     }
 
-    /// Sends a round of queries, unless the pause after the previous round still lasts. Returns the
-    /// time at which these queries time out, or else the pause ends.
+    /// Sends a round of queries unless backing off. Returns when they time out or the backoff ends.
     #[cold]
     fn ask_if_due(
         &mut self,
@@ -171,52 +154,57 @@ impl Search {
         core: &mut Client,
         directory: &Directory,
     ) -> Instant {
-        // A node that has answered since the last question can answer this one too. The pause is
-        // for the nodes that did not.
+        // Back off only for unresponsive nodes, not for one that has replied since the last query.
         let alive = newer.filter(|newest| self.asked_at.is_none_or(|asked| newest.at > asked));
-        if let (Some(_), Some(asked)) = (alive, self.asked_at) {
+        if alive.is_some()
+            && let Some(asked) = self.asked_at
+        {
             self.pause = PAUSE_MIN;
             self.not_before = self.not_before.min(asked.max(self.answered_at) + PAUSE_MIN);
         }
-        if now >= self.not_before {
-            if is_silent {
-                // The directory does not have the node that has named a newer epoch. It may be the
-                // only one that is still there.
-                if let Some(newest) = newer {
-                    self.ask(now, core, newest.node);
-                }
-                for _ in 0..directory.known_len().min(ASKED_MAX - self.asked.len()) {
-                    self.ask_next(now, core, directory);
-                }
-            } else if let Some(newest) = alive {
+        if now < self.not_before {
+            return self.next_deadline().unwrap_or(self.not_before);
+        }
+
+        if is_silent {
+            // The node that reported a newer epoch isn't in the directory, but may be the only one
+            // left.
+            if let Some(newest) = newer {
                 self.ask(now, core, newest.node);
-            } else {
+            }
+            for _ in 0..directory.known_len().min(IN_FLIGHT_MAX - self.asked.len()) {
                 self.ask_next(now, core, directory);
             }
-            let asked = self.asked.len() as u64;
-            *match (core.waits_for_cluster(), is_silent) {
-                (true, _) => &mut self.counters.asked_for_cluster,
-                (false, true) => &mut self.counters.asked_in_silence,
-                (false, false) => &mut self.counters.asked_for_newer,
-            } += asked;
-            self.asked_at = Some(now);
-            self.not_before = now + self.pause;
-            self.pause = (self.pause * 2).min(PAUSE_MAX);
+        } else if let Some(newest) = alive {
+            self.ask(now, core, newest.node);
+        } else {
+            self.ask_next(now, core, directory);
         }
-        self.asked
-            .values()
-            .copied()
-            .min()
-            .unwrap_or(self.not_before)
+
+        let asked = self.asked.len() as u64;
+        if core.waits_for_cluster() {
+            self.counters.asked_for_cluster += asked;
+        } else if is_silent {
+            self.counters.asked_in_silence += asked;
+        } else {
+            self.counters.asked_for_newer += asked;
+        }
+
+        self.asked_at = Some(now);
+        self.not_before = now + self.pause;
+        self.pause = (self.pause * 2).min(PAUSE_MAX);
+        self.next_deadline().unwrap_or(self.not_before)
     }
 
-    /// Returns whether `ticket` belongs to a membership query of this search.
+    fn next_deadline(&self) -> Option<Instant> {
+        self.asked.values().copied().min()
+    }
+
     #[inline]
     pub(super) fn owns(&self, ticket: Ticket) -> bool {
         !self.asked.is_empty() && self.asked.contains_key(&ticket)
     }
 
-    /// Handles the end of a membership query that this search [owns](Self::owns).
     #[cold]
     pub(super) fn handle_completion(
         &mut self,
@@ -231,14 +219,18 @@ impl Search {
             self.counters.unanswered += 1;
             return;
         };
-        // Failure that this prevents: the round trip is longer than the pause, and each useless
-        // answer causes the next query at once.
-        (self.answered_at, self.not_before) = (now, self.not_before.max(now + PAUSE_MIN));
-        // Every key may ask for the members, unless it is revoked.
+
+        // Pause from the answer too. Otherwise, when the round trip exceeds the pause, every
+        // useless answer would immediately trigger another query.
+        self.answered_at = now;
+        self.not_before = self.not_before.max(now + PAUSE_MIN);
+
+        // Any key that isn't revoked may query the members.
         if AdminReply::forbidden(report).is_some() {
             core.refuse_key(KeyRefusal::Revoked);
             return;
         }
+
         let report = match MembersReport::decode(report) {
             Some(report) => Some(report),
             None if AdminReply::waiting(report).is_some() => None,
@@ -247,26 +239,30 @@ impl Search {
                 return;
             }
         };
+
         if core.waits_for_cluster() {
-            // An election takes less than the pause that a long silence has caused.
+            // After a long silence, the backoff is longer than an election takes.
             self.pause = self.pause.min(PAUSE_WITHOUT_CLUSTER);
             self.not_before = self.not_before.min(now + PAUSE_WITHOUT_CLUSTER);
-            self.end_long_waits(now);
+            self.cap_deadlines(now);
         }
+
         let Some(report) = report else {
-            seen.note_waiting(now);
+            seen.record_waiting(now);
             return;
         };
         if guard!("client-reaches-other-group", report.group != self.group) {
             self.counters.other_group += 1;
-            seen.note_other_group(now, report.group);
+            seen.record_other_group(now, report.group);
             return;
         }
-        seen.note_report(now, report.leader.is_some());
+
+        seen.record_report(now, report.leader.is_some());
         if !self.follow_cluster(now, &report, core, directory) {
             self.counters.other_cluster += 1;
             return;
         }
+
         let before = directory.epoch();
         if !directory.learn(&report.membership) {
             self.counters.nothing_new += 1;
@@ -280,16 +276,21 @@ impl Search {
             !core.config().needs_cluster || report.cluster.0 == core.cluster(),
             "a client adopts only the members of its own cluster"
         );
+
         self.counters.found += 1;
-        // Every new client learns the members once, and a front end has one for each session.
+        // Don't log the initial discovery: a front end creates a client per session.
         if before != 0 {
-            tracing::info!(epoch = directory.epoch(), nodes = ?directory.nodes(), "the membership has changed");
+            tracing::info!(
+                epoch = directory.epoch(),
+                nodes = ?directory.nodes(),
+                "membership changed"
+            );
         }
         core.set_nodes(now, &directory.addresses());
     }
 
-    /// Returns whether `report` comes from the client's cluster. First adopts the report's cluster
-    /// if the client knows none, or if its former cluster has ended.
+    /// Returns whether `report` is from our cluster, after adopting it if we have none or ours is
+    /// gone.
     fn follow_cluster(
         &mut self,
         now: Instant,
@@ -303,11 +304,13 @@ impl Search {
             self.own_heard = now;
             return true;
         }
-        // A cluster without a leader may be a node that was restored alone.
+
+        // A leaderless cluster may just be one node that was restored on its own.
         if !theirs.is_complete() || report.leader.is_none() {
             guard!("client-joins-leaderless-cluster");
             return false;
         }
+
         if ours != 0 {
             let Some(since) = core.silent_since() else {
                 return false;
@@ -322,31 +325,33 @@ impl Search {
                 guard!("client-leaves-live-cluster");
                 return false;
             }
-            tracing::warn!(cluster = %theirs, "another cluster has taken the place of the former one");
+
+            tracing::warn!(cluster = %theirs, "the cluster has been replaced by another one");
             self.counters.clusters_replaced += 1;
             directory.forget_epoch();
         }
+
         self.own_heard = now;
         core.set_cluster(now, theirs.0);
         true
     }
 
-    /// Ends the pause between membership queries, because there are new addresses to ask.
+    /// Resets the backoff, because there are new addresses to try.
     pub(super) fn resume(&mut self) {
-        (self.not_before, self.pause) = (Instant::ZERO, PAUSE_MIN);
-        self.end_long_waits(self.asked_at.unwrap_or(Instant::ZERO));
+        self.not_before = Instant::ZERO;
+        self.pause = PAUSE_MIN;
+        self.cap_deadlines(self.asked_at.unwrap_or(Instant::ZERO));
     }
 
-    /// Makes every membership query in flight time out at most [`TIMEOUT`] after `from`.
-    fn end_long_waits(&mut self, from: Instant) {
-        let waiting = self
-            .asked
-            .values_mut()
-            .filter(|until| **until != Instant::FAR_FUTURE);
-        waiting.for_each(|until| *until = (*until).min(from + TIMEOUT));
+    /// Caps the deadlines of queries in flight at `from + TIMEOUT`.
+    fn cap_deadlines(&mut self, from: Instant) {
+        for deadline in self.asked.values_mut() {
+            if *deadline != Instant::FAR_FUTURE {
+                *deadline = (*deadline).min(from + TIMEOUT);
+            }
+        }
     }
 
-    /// Number of membership queries in flight.
     pub(super) fn outstanding(&self) -> usize {
         self.asked.len()
     }
@@ -360,21 +365,21 @@ impl Search {
     }
 
     fn ask_next(&mut self, now: Instant, core: &mut Client, directory: &Directory) {
-        // A node that was not asked keeps its turn. Otherwise each round could skip the same nodes.
-        if directory
-            .known(self.turn)
-            .is_some_and(|node| self.ask(now, core, node))
+        // Only advance if the query was sent, or every round could skip the same nodes.
+        if let Some(node) = directory.known(self.turn)
+            && self.ask(now, core, node)
         {
             self.turn = self.turn.wrapping_add(1);
         }
     }
 
-    /// Asks a node for the members. Returns false if the client core has no room for the query.
+    /// Returns `false` if the client's queue is full.
     fn ask(&mut self, now: Instant, core: &mut Client, node: Address) -> bool {
         let Ok(ticket) = core.submit_admin(now, node, Query::Members.encode()) else {
             return false;
         };
-        // Without the cluster nothing else is in flight, so a late reply is the only way on.
+
+        // Nothing can proceed without the cluster id, so even a late reply is worth waiting for.
         let timeout = if core.waits_for_cluster() {
             TIMEOUT.max(self.pause)
         } else {

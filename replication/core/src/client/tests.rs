@@ -1,4 +1,4 @@
-//! Tests of the search for members, with hand-made replies.
+//! Tests of membership discovery against scripted replies.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -22,9 +22,10 @@ fn a_node_that_names_a_newer_epoch_is_asked_for_the_members() {
     let mut world = World::new(&[1, 2, 3], 1);
     world.submit();
     world.open(2, 1);
-    assert_eq!(world.questions(), [], "the client knows epoch 1");
+    assert_eq!(world.queries(), [], "the client knows epoch 1");
+
     world.answer_all(3, 2);
-    assert_eq!(world.questions(), [at(3)]);
+    assert_eq!(world.queries(), [at(3)]);
     world.report(3, 2, &[1, 2, 4]);
     assert_eq!(world.endpoint.epoch(), 2);
     assert_eq!(ids(&world), [1, 2, 4]);
@@ -32,13 +33,14 @@ fn a_node_that_names_a_newer_epoch_is_asked_for_the_members() {
         world.endpoint.group().addresses(),
         [group_at(1), group_at(2), group_at(4)]
     );
+
     world.submit();
     let to: Vec<_> = world.take_sent().iter().map(|sent| sent.to).collect();
     assert_eq!(to, [Recipient::Group]);
     assert_eq!(
         (world.done.len(), world.endpoint.outstanding()),
         (1, 1),
-        "questions do not count as operations"
+        "queries do not count as operations"
     );
     assert_eq!(world.endpoint.search_counters().found, 1);
 }
@@ -48,7 +50,7 @@ fn a_client_without_an_epoch_asks_the_first_node_that_answers() {
     let mut world = World::new(&[2], 0);
     world.submit();
     world.open(2, 1);
-    assert_eq!(world.questions(), [at(2)]);
+    assert_eq!(world.queries(), [at(2)]);
     world.report(2, 1, &[1, 2, 3]);
     assert_eq!(
         ids(&world),
@@ -64,6 +66,7 @@ fn operations_in_flight_are_sent_to_the_new_nodes() {
     world.open(1, 1);
     world.submit();
     let first = world.take_sent();
+
     world.answer(1, &first[0], Some(9));
     world.report(1, 9, &[4, 5, 6]);
     let again = world.take_sent();
@@ -76,6 +79,7 @@ fn operations_in_flight_are_sent_to_the_new_nodes() {
         (again[0].to, again[0].header.rid),
         (Recipient::Group, first[1].header.rid)
     );
+
     world.answer(5, &again[0], Some(9));
     assert!(
         world
@@ -83,7 +87,7 @@ fn operations_in_flight_are_sent_to_the_new_nodes() {
             .iter()
             .all(|done| matches!(done.outcome, Outcome::Ok(_)))
     );
-    assert_eq!(world.questions(), []);
+    assert_eq!(world.queries(), []);
 }
 
 #[test]
@@ -92,26 +96,30 @@ fn other_nodes_are_asked_if_the_first_does_not_answer() {
     world.submit();
     world.open(1, 1);
     world.answer_all(3, 5);
+
     let mut asked = Vec::new();
-    world.run_for(5000 * MS, |world| asked.extend(world.questions()));
+    world.run_for(5000 * MS, |world| asked.extend(world.queries()));
     asked.dedup();
     assert_eq!(
         asked[..4],
         [at(3), at(1), at(2), at(3)],
         "one after the other"
     );
-    let questions = world.endpoint.search_counters().asked_for_newer;
+
+    let queries = world.endpoint.search_counters().asked_for_newer;
     assert!(
-        (5..=12).contains(&questions),
-        "{questions} questions in 5 s, with growing pauses"
+        (5..=12).contains(&queries),
+        "{queries} queries in 5 s, despite the backoff"
     );
-    // A node that lags behind has no newer membership. The next node has.
-    while world.questions().is_empty() {
+
+    // The first node to answer is lagging; the next one has the newer membership.
+    while world.queries().is_empty() {
         world.step(Instant::FAR_FUTURE);
     }
     world.report(2, 1, &[1, 2, 3]);
     assert_eq!(world.endpoint.search_counters().nothing_new, 1);
-    while world.questions().is_empty() {
+
+    while world.queries().is_empty() {
         world.step(Instant::FAR_FUTURE);
     }
     world.report(1, 5, &[1, 2, 7]);
@@ -126,6 +134,7 @@ fn a_pause_follows_a_useless_answer_of_a_distant_node() {
     world.open(1, 1);
     world.answer_all(3, 5);
     let asked = |world: &World| world.endpoint.search_counters().asked_for_newer;
+
     world.run_for(30 * MS, |_| ());
     world.report(3, 1, &[1, 2, 3]);
     assert_eq!(asked(&world), 1);
@@ -139,40 +148,42 @@ fn a_useless_answer_does_not_hide_a_node_that_has_just_named_the_epoch() {
     world.submit();
     world.open(1, 1);
     world.answer_all(3, 5);
-    assert_eq!(world.questions(), [at(3)]);
+    assert_eq!(world.queries(), [at(3)]);
+
     world.run_for(MS, |_| ());
     world.submit();
     world.answer_all(7, 5);
     world.report(3, 1, &[1, 2, 3]);
     world.run_for(11 * MS, |_| ());
-    assert_eq!(world.questions(), [at(7)]);
+    assert_eq!(world.queries(), [at(7)]);
 }
 
-/// A client that knows only nodes which have left must not lose the group when it has just heard
-/// one that is there.
+/// A client whose known nodes have all left must not lose the live one it just heard from.
 #[test]
 fn a_node_that_answers_is_asked_without_a_pause() {
     let mut world = World::new(&[1, 2, 3], 1);
     world.submit();
     world.open(1, 1);
     world.answer_all(1, 5);
-    world.run_for(5000 * MS, |world| _ = world.questions());
+    world.run_for(5000 * MS, |world| _ = world.queries());
+
     world.submit();
     world.answer_all(7, 5);
     assert_eq!(
-        world.questions(),
+        world.queries(),
         [at(7)],
         "the pause after five seconds of silence does not count"
     );
+
     world.submit();
     let submitted = world.now;
     while world.now.since(submitted) < 250 * MS {
-        world.questions();
+        world.queries();
         world.step(Instant::FAR_FUTURE);
     }
-    let mut asked = world.questions();
+    let mut asked = world.queries();
     while asked.len() < 4 && world.step(Instant::FAR_FUTURE) {
-        asked = world.questions();
+        asked = world.queries();
     }
     assert!(
         asked.contains(&at(7)),
@@ -187,17 +198,19 @@ fn without_answers_all_known_nodes_are_asked() {
     world.open(1, 1);
     world.answer_all(1, 2);
     world.report(1, 2, &[4, 5, 6]);
-    // None of these nodes is running any longer, and one of the first nodes has returned.
+
+    // All of the new nodes are down, and one of the original nodes is back.
     world.submit();
     let start = world.now;
     let mut asked = Vec::new();
     while asked.is_empty() {
-        asked = world.questions();
+        asked = world.queries();
         world.step(Instant::FAR_FUTURE);
     }
     assert!(world.now.since(start) >= 250 * MS);
     asked.sort();
     assert_eq!(asked, [1, 2, 3, 4, 5, 6].map(at));
+
     world.report(3, 3, &[3, 7, 8]);
     assert_eq!(ids(&world), [3, 7, 8]);
     world.answer_all(8, 3);
@@ -207,17 +220,14 @@ fn without_answers_all_known_nodes_are_asked() {
 
 #[test]
 fn a_client_with_room_for_few_questions_asks_every_node_in_turn() {
-    let mut world = World::with(
-        ClientConfig {
-            admin_max: 2,
-            ..ClientConfig::default()
-        },
-        &[1, 2, 3, 4],
-        1,
-    );
+    let config = ClientConfig {
+        admin_max: 2,
+        ..ClientConfig::default()
+    };
+    let mut world = World::with(config, &[1, 2, 3, 4], 1);
     world.submit();
     let mut asked = std::collections::BTreeSet::new();
-    world.run_for(2000 * MS, |world| asked.extend(world.questions()));
+    world.run_for(2000 * MS, |world| asked.extend(world.queries()));
     assert!(asked.into_iter().eq([1, 2, 3, 4].map(at)));
 }
 
@@ -225,29 +235,32 @@ fn a_client_with_room_for_few_questions_asks_every_node_in_turn() {
 fn during_a_long_silence_the_client_asks_rarely() {
     let mut world = World::new(&[1, 2, 3, 4, 5, 6, 7, 8, 9], 1);
     world.submit();
-    let mut questions: Vec<Address> = Vec::new();
+
+    let mut queries: Vec<Address> = Vec::new();
     world.run_for(9000 * MS, |world| {
-        let sent = world.questions();
+        let sent = world.queries();
         assert!(sent.len() <= 8, "{sent:?}");
-        questions.extend(sent);
+        queries.extend(sent);
     });
+
     let asked = world.endpoint.search_counters().asked_in_silence;
     assert!((60..=130).contains(&asked), "{asked} nodes asked in 9 s");
     assert!(
-        (1..=9).all(|node| questions.contains(&at(node))),
+        (1..=9).all(|node| queries.contains(&at(node))),
         "each node is asked"
     );
+
     while world.step(Instant::FAR_FUTURE) {}
     assert_eq!(
         world.done.len(),
         1,
-        "only the operation has ended, not the questions"
+        "only the operation is reported, not the queries"
     );
     assert_eq!(world.endpoint.outstanding(), 0);
     assert_eq!(
         world.endpoint.core().outstanding(),
         0,
-        "a client without operations asks no questions"
+        "an idle client sends no queries"
     );
 }
 
@@ -257,8 +270,9 @@ fn an_invalid_report_is_ignored() {
     world.submit();
     world.open(1, 1);
     world.answer_all(1, 2);
-    let question = world.take_question();
-    world.respond(1, &question, question.header.extensions, b"hello");
+
+    let query = world.take_query();
+    world.respond(1, &query, query.header.extensions, b"hello");
     let counters = *world.endpoint.search_counters();
     assert_eq!((counters.unreadable, counters.found), (1, 0));
     assert_eq!((world.endpoint.epoch(), ids(&world)), (1, vec![1, 2, 3]));
@@ -279,32 +293,26 @@ fn a_report_of_another_group_is_ignored() {
 
 #[test]
 fn a_sessionless_client_asks_no_questions() {
-    let mut world = World::with(
-        ClientConfig {
-            sessions: false,
-            ..ClientConfig::default()
-        },
-        &[1, 2, 3],
-        0,
-    );
+    let config = ClientConfig {
+        sessions: false,
+        ..ClientConfig::default()
+    };
+    let mut world = World::with(config, &[1, 2, 3], 0);
     world.submit();
     let sent = world.take_sent().remove(0);
     while world.step(Instant::FAR_FUTURE) {}
-    assert_eq!(world.questions(), []);
+    assert_eq!(world.queries(), []);
     assert_eq!(world.done.len(), 1);
+
     world.submit();
     let next = world.take_sent().remove(0);
     assert_ne!(next.header.rid, sent.header.rid);
-    world.respond(
-        1,
-        &next,
-        Extensions {
-            epoch: Some(8),
-            ..Extensions::default()
-        },
-        b"",
-    );
-    assert_eq!((world.questions(), world.done.len()), (vec![], 2));
+    let extensions = Extensions {
+        epoch: Some(8),
+        ..Extensions::default()
+    };
+    world.respond(1, &next, extensions, b"");
+    assert_eq!((world.queries(), world.done.len()), (vec![], 2));
 }
 
 #[test]
@@ -316,27 +324,31 @@ fn a_client_accepts_another_cluster_only_when_its_own_is_silent() {
         ..ClientConfig::default()
     };
     let mut world = World::with(config, &[1, 2], 1);
+
     world.submit();
     assert!(
         world.take_sent().is_empty(),
         "the client does not know the cluster yet"
     );
+
     world.cluster = (own, Some(NodeId(1)));
     world.report(1, 1, &[1, 2]);
     assert_eq!(world.sent_cluster(), Some(own.0));
     world.open(1, 1);
     assert_eq!(world.sent_cluster(), Some(own.0));
+
     // From here on, only nodes of another cluster answer.
     world.cluster = (other, Some(NodeId(2)));
     let begun = world.now;
     while world.done.is_empty() {
         assert!(world.step(Instant::FAR_FUTURE));
-        if !world.questions().is_empty() {
+        if !world.queries().is_empty() {
             world.report(2, 1, &[1, 2]);
         }
     }
     assert_eq!(world.done[0].outcome, Outcome::ClusterReplaced);
     assert!(world.now.since(begun) >= 500 * MS);
+
     world.take_sent();
     world.submit();
     assert_eq!(world.sent_cluster(), Some(other.0));
@@ -370,7 +382,7 @@ fn a_client_with_a_short_timeout_leaves_a_cluster_that_stays_without_a_leader() 
             world.submit();
         }
         assert!(world.step(Instant::FAR_FUTURE));
-        if !world.questions().is_empty() {
+        if !world.queries().is_empty() {
             let (from, cluster) = answers.next().unwrap();
             world.cluster = cluster;
             world.report(from, 1, &[1, 2]);
@@ -388,18 +400,21 @@ fn a_new_client_asks_ever_more_rarely_and_takes_a_late_reply() {
     let mut world = World::with(config, &[1], 1);
     world.submit();
     let asked = |world: &World| world.endpoint.search_counters().asked_for_cluster;
+
     world.run_for(4000 * MS, |_| ());
     let before = asked(&world);
-    assert!(before <= 10, "{before} questions in 4 s");
+    assert!(before <= 10, "{before} queries in 4 s");
     while asked(&world) == before {
         assert!(world.step(Instant::FAR_FUTURE));
     }
     world.run_for(500 * MS, |_| ());
     assert_eq!(asked(&world), before + 1);
-    // The first reply names no leader, so the client soon asks again.
+
+    // The first report has no leader, so the client retries soon.
     world.report(1, 1, &[1]);
     world.run_for(50 * MS, |_| ());
     assert_eq!(asked(&world), before + 2);
+
     world.cluster = (ClusterId(1 << 32 | 1), Some(NodeId(1)));
     world.report(1, 1, &[1]);
     assert_eq!(world.sent_cluster(), Some(1 << 32 | 1));
@@ -434,11 +449,11 @@ struct World {
     sent: Vec<Sent>,
     done: Vec<Completion>,
     timeout: Instant,
-    /// The last question of the client.
-    question: Option<Sent>,
-    /// Group in the replies to questions.
+    /// The most recent membership query.
+    query: Option<Sent>,
+    /// The group to report.
     group: GroupId,
-    /// Cluster and leader in the replies to questions.
+    /// The cluster and leader to report.
     cluster: (ClusterId, Option<NodeId>),
 }
 
@@ -465,7 +480,7 @@ impl World {
             sent: Vec::new(),
             done: Vec::new(),
             timeout: Instant::FAR_FUTURE,
-            question: None,
+            query: None,
             group: GroupId(1),
             cluster: (ClusterId::UNKNOWN, None),
         }
@@ -482,14 +497,15 @@ impl World {
         loop {
             match self.endpoint.poll_output(self.now) {
                 EndpointOutput::Transmit { to, packet } => {
-                    let header = Header::parse(
-                        &Packet::new_checked(&packet[..]).expect("the packet is complete"),
-                    )
-                    .expect("the header is valid");
+                    let packet = Packet::new_checked(&packet[..]).expect("the packet is complete");
+                    let header = Header::parse(&packet).expect("the header is valid");
                     self.sent.push(Sent { to, header });
                 }
                 EndpointOutput::Done(completion) => self.done.push(completion),
-                EndpointOutput::Timeout(at, _) => break self.timeout = at,
+                EndpointOutput::Timeout(at, _) => {
+                    self.timeout = at;
+                    return;
+                }
             }
         }
     }
@@ -527,16 +543,16 @@ impl World {
         self.drain();
     }
 
-    /// Takes the packets that are not questions about members.
+    /// Drains all sent packets except membership queries.
     fn take_sent(&mut self) -> Vec<Sent> {
-        let (questions, sent) = std::mem::take(&mut self.sent)
+        let (queries, sent) = std::mem::take(&mut self.sent)
             .into_iter()
             .partition(|sent| sent.header.extensions.admin);
-        self.sent = questions;
+        self.sent = queries;
         sent
     }
 
-    /// The cluster that the first packet names which is no question.
+    /// The cluster id in the first packet that isn't a membership query.
     fn sent_cluster(&self) -> Option<u64> {
         self.sent
             .iter()
@@ -546,29 +562,21 @@ impl World {
             .cluster
     }
 
-    /// Answers an operation in the name of a node.
     fn answer(&mut self, node: u16, sent: &Sent, epoch: Option<u64>) {
-        let session = sent.header.extensions.session;
-        self.respond(
-            node,
-            sent,
-            Extensions {
-                session,
-                epoch,
-                ..Extensions::default()
-            },
-            b"",
-        );
+        let extensions = Extensions {
+            session: sent.header.extensions.session,
+            epoch,
+            ..Extensions::default()
+        };
+        self.respond(node, sent, extensions, b"");
     }
 
-    /// Answers all operations in flight in the name of a node.
     fn answer_all(&mut self, node: u16, epoch: u64) {
         for sent in self.take_sent() {
             self.answer(node, &sent, Some(epoch));
         }
     }
 
-    /// Opens the session that the client requests.
     fn open(&mut self, node: u16, epoch: u64) {
         let open = self.take_sent().remove(0);
         let nonce = open
@@ -580,42 +588,36 @@ impl World {
             client: 77,
             ..nonce
         });
-        self.respond(
-            node,
-            &open,
-            Extensions {
-                session,
-                epoch: Some(epoch),
-                ..Extensions::default()
-            },
-            b"",
-        );
+        let extensions = Extensions {
+            session,
+            epoch: Some(epoch),
+            ..Extensions::default()
+        };
+        self.respond(node, &open, extensions, b"");
     }
 
-    /// The nodes that the client has asked for the members since the last call, each once. The last
-    /// question can be answered.
-    fn questions(&mut self) -> Vec<Address> {
+    /// Returns the distinct nodes queried since the last call, and keeps the last query for
+    /// `report`.
+    fn queries(&mut self) -> Vec<Address> {
         let mut asked: Vec<Address> = Vec::new();
-        let is_question = |sent: &mut Sent| sent.header.extensions.admin;
-        for sent in self.sent.extract_if(.., is_question) {
+        let is_query = |sent: &mut Sent| sent.header.extensions.admin;
+        for sent in self.sent.extract_if(.., is_query) {
             if let Recipient::Address(to) = sent.to
                 && !asked.contains(&to)
             {
                 asked.push(to);
             }
-            self.question = Some(sent);
+            self.query = Some(sent);
         }
         asked
     }
 
-    fn take_question(&mut self) -> Sent {
-        self.questions();
-        self.question
-            .take()
-            .expect("the client has asked a question")
+    fn take_query(&mut self) -> Sent {
+        self.queries();
+        self.query.take().expect("the client has sent a query")
     }
 
-    /// Answers the last question in the name of node `from`.
+    /// Answers the last query as node `from`.
     fn report(&mut self, from: u16, epoch: u64, nodes: &[u16]) {
         let voter = |node: &u16| {
             let peers = Address::new(at(*node).ip(), 3);
@@ -640,11 +642,12 @@ impl World {
             ..Default::default()
         }
         .encode();
-        let question = self.take_question();
+
+        let query = self.take_query();
         let extensions = Extensions {
             epoch: Some(epoch),
-            ..question.header.extensions
+            ..query.header.extensions
         };
-        self.respond(from, &question, extensions, &report);
+        self.respond(from, &query, extensions, &report);
     }
 }

@@ -1,25 +1,21 @@
-//! Raft: [`Consensus`] drives the `raft` crate such that no message can make it panic
-//! (docs/internals/protocol/raft-crate.md).
+//! Wraps the `raft` crate so that no message can make it panic. See
+//! docs/internals/protocol/raft-crate.md.
 //!
-//! It uses `raft::Raft` directly instead of `RawNode`. The `Ready` of `RawNode` copies every entry
-//! twice, and its only other benefit is a check of the order of calls. This module fixes that order
-//! anyway:
+//! We use `raft::Raft` directly, because `RawNode` copies every entry twice and adds only a check
+//! of the call order. That order is:
 //!
-//! 1. a step, for example `Consensus::step_append`;
-//! 2. the entries of `Consensus::take_unstable` are stored in the log;
-//! 3. they are reported as persisted;
-//! 4. the messages are taken and sent.
+//! 1. Step, for example with `Consensus::step_append`.
+//! 2. Store the entries from `Consensus::take_unstable` in the log.
+//! 3. Report them as persisted.
+//! 4. Send the resulting messages.
 //!
-//! Without durability all four happen within one call of the node core. With durability the third
-//! happens later, and the node core holds back the messages that must not leave before it.
+//! On a durable node, step 3 happens later, and the node holds back messages that depend on it.
 //!
-//! The crate decides by the terms and indices of entries alone, so it receives entries without
-//! contents. The contents wait in this module until the crate has decided.
+//! `raft` only looks at terms and indexes, so we give it empty entries and stage the contents here.
 //!
-//! In the steady state the node core replicates with one shared Append for all followers. So the
-//! crate's window for every peer is kept at 0: in state Replicate the crate sends nothing, and
-//! still counts acknowledgements. In state Probe it sends one Append at a time, which is how it
-//! finds the point up to which two logs match.
+//! In the steady state, the node sends one shared Append to all followers. We therefore keep every
+//! peer's `raft` window at 0, so that in Replicate it counts acknowledgements but sends nothing. In
+//! Probe it still sends one Append at a time to find where the logs match.
 
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry as RaftEntry,
@@ -38,63 +34,73 @@ use crate::membership::{MemberRole, Membership};
 use crate::message::{Append, AppendAck, AppendEntry, Vote, VoteReply};
 use crate::storage::HardState;
 
-/// Maximum number of times that the election timeout is doubled: once for each successive term
-/// without a leader after the second.
+/// Limits the election timeout's backoff; see [`Timing::ELECTION_TICKS`].
 const DOUBLINGS_MAX: u32 = 4;
 
-/// Exclusive upper bound on election timeouts, in ticks.
+/// Exclusive upper bound on the election timeout.
 const ELECTION_TICKS_MAX: usize = (2 * Timing::ELECTION_TICKS) << DOUBLINGS_MAX;
 
-/// Context by which the `raft` crate recognises a vote request that results from a leader transfer.
+/// The context with which `raft` marks vote requests during a leader transfer.
 const CAMPAIGN_TRANSFER: &[u8] = b"CampaignTransfer";
 
-/// Role of a node in its term.
+/// A node's role in its term.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
-    /// Follows a leader, or waits for one.
+    /// Following a leader, or waiting for one.
     Follower,
-    /// Collects votes or pre-votes.
+    /// Collecting votes or pre-votes.
     Candidate,
-    /// Leads the group.
+    /// Leading the group.
     Leader,
 }
 
-/// The Raft state of a node. See the module documentation for the order of calls.
+/// A node's Raft state. See the module documentation for the required call order.
 pub struct Consensus {
     raft: Raft<Log>,
     config: raft::Config,
-    /// The membership that the `raft` crate uses.
+    /// The membership that `raft` is configured with.
     membership: Membership,
     me: MemberId,
     rng: SmallRng,
-    /// Term and role in which the election timeout was drawn, and the timeout in ticks.
-    drawn: (Term, StateRole, usize),
-    /// Number of successive terms in which no leader became known.
+    timeout: ElectionTimeout,
+    /// Consecutive terms without a known leader.
     leaderless: u32,
-    /// A term, and the highest index known to match the log of that term's leader
-    /// (docs/reference/glossary.md).
-    verified: (Term, LogIndex),
-    /// The entries that were last passed to the `raft` crate, with the index of the first one.
-    /// Their contents are kept here, because that crate gets only their terms and indices.
-    staged: (LogIndex, Vec<AppendEntry>),
+    verified: Verified,
+    staged: Staged,
 }
 
-/// Entries that the log does not contain yet, all of one term. They replace the log from
-/// [`Self::first`] on.
+/// A randomized timeout, and the term and role it was chosen for.
+struct ElectionTimeout {
+    term: Term,
+    role: StateRole,
+    ticks: usize,
+}
+
+/// The highest index known to match the log of the leader of `term`.
+#[derive(Default)]
+struct Verified {
+    term: Term,
+    index: LogIndex,
+}
+
+/// The contents of the entries last passed to `raft`.
+#[derive(Default)]
+struct Staged {
+    first: LogIndex,
+    entries: Vec<AppendEntry>,
+}
+
+/// Entries of one term that replace the log from [`Self::first`] on.
 #[derive(Debug)]
 pub(crate) struct Unstable {
-    /// Index of the first entry.
     pub(crate) first: LogIndex,
-    /// Term in which the entries were proposed.
     pub(crate) term: Term,
-    /// The entries, at least one.
+    /// Never empty.
     pub(crate) entries: Vec<AppendEntry>,
 }
 
-/// Methods that create the Raft state machine, read its state, advance its clock, and propose
-/// entries.
 impl Consensus {
-    /// Creates a follower with this log. Term and vote are those set by [`Log::resume_from`].
+    /// Creates a follower, with the term and vote set by [`Log::resume_from`].
     pub fn new(config: &NodeConfig, log: Log) -> Self {
         let raft_config = raft::Config {
             id: config.me.raft(),
@@ -102,7 +108,7 @@ impl Consensus {
             heartbeat_tick: Timing::HEARTBEAT_TICKS,
             min_election_tick: Timing::ELECTION_TICKS,
             max_election_tick: ELECTION_TICKS_MAX,
-            // One entry per probe. The node core fills the rest of the datagram from its log.
+            // One entry per probe; the node fills the rest of the datagram from its log.
             max_size_per_msg: 0,
             max_inflight_msgs: 1,
             check_quorum: true,
@@ -110,17 +116,22 @@ impl Consensus {
             skip_bcast_commit: true,
             ..raft::Config::default()
         };
+
         let membership = log.membership().clone();
         let mut consensus = Self {
-            raft: make(&raft_config, log),
+            raft: new_raft(&raft_config, log),
             config: raft_config,
             membership,
             me: config.me,
             rng: SmallRng::seed_from_u64(config.seed),
-            drawn: (Term::MAX, StateRole::Follower, 0),
+            timeout: ElectionTimeout {
+                term: Term::MAX,
+                role: StateRole::Follower,
+                ticks: 0,
+            },
             leaderless: 0,
-            verified: (0, 0),
-            staged: (0, Vec::new()),
+            verified: Verified::default(),
+            staged: Staged::default(),
         };
         consensus.after_step();
         consensus
@@ -131,16 +142,15 @@ impl Consensus {
         self.raft.term
     }
 
-    /// Term and vote. They must be persisted before any other node may rely on them.
+    /// The term and vote, which must be persisted before other nodes rely on them.
     pub fn hard_state(&self) -> HardState {
-        let vote = (self.raft.vote != INVALID_ID).then(|| MemberId::from_raft(self.raft.vote));
         HardState {
             term: self.raft.term,
-            vote,
+            vote: member_id(self.raft.vote),
         }
     }
 
-    /// Role in the current term.
+    /// The current role.
     pub fn role(&self) -> Role {
         match self.raft.state {
             StateRole::Follower => Role::Follower,
@@ -154,12 +164,12 @@ impl Consensus {
         self.raft.state == StateRole::Leader
     }
 
-    /// Leader of the current term, if known.
+    /// The current leader, if known.
     pub fn leader(&self) -> Option<MemberId> {
-        (self.raft.leader_id != INVALID_ID).then(|| MemberId::from_raft(self.raft.leader_id))
+        member_id(self.raft.leader_id)
     }
 
-    /// Leader of the current term, if it is known and is another node.
+    /// The current leader, unless it is this node.
     pub fn other_leader(&self) -> Option<MemberId> {
         self.leader().filter(|leader| *leader != self.me)
     }
@@ -169,24 +179,22 @@ impl Consensus {
         &self.raft.raft_log.store
     }
 
-    /// The log, for changes that the `raft` crate need not know about: bodies, compaction, and
-    /// storing the entries of `Consensus::take_unstable`.
+    /// The log, for changes invisible to `raft`: bodies, compaction and storing unstable entries.
     pub fn log_mut(&mut self) -> &mut Log {
         &mut self.raft.raft_log.store
     }
 
-    /// Highest index known to be committed.
+    /// The commit index.
     pub fn commit(&self) -> LogIndex {
         self.raft.raft_log.committed
     }
 
-    /// Highest index that this node has persisted.
+    /// The highest persisted index.
     pub fn persisted(&self) -> LogIndex {
         self.raft.raft_log.persisted
     }
 
-    /// Highest log index that this node may execute: the lower of its commit index and its
-    /// persisted index.
+    /// The highest index that is both committed and persisted, and so may be executed.
     pub fn applicable(&self) -> LogIndex {
         guard!("apply-before-persisted", self.commit() > self.persisted());
         self.commit().min(self.persisted())
@@ -202,13 +210,13 @@ impl Consensus {
         self.after_step();
     }
 
-    /// Proposes `entries` to Raft as one batch. Returns false if this node is not the leader,
-    /// `entries` is empty, or the `raft` crate drops the proposal.
+    /// Proposes a batch, and returns whether Raft accepted it.
     pub(crate) fn propose(&mut self, entries: Vec<AppendEntry>) -> bool {
-        // A follower would forward the proposal to the leader, and an empty proposal panics.
+        // `raft` would forward a follower's proposal, and panics on an empty one.
         if !self.is_leader() || entries.is_empty() {
             return false;
         }
+
         let message = Message {
             msg_type: MessageType::MsgPropose,
             from: self.me.raft(),
@@ -216,32 +224,36 @@ impl Consensus {
             ..Message::default()
         };
         let first = self.log().last() + 1;
-        let taken = self.raft.step(message).is_ok();
-        if taken {
-            self.staged = (first, entries);
+        let accepted = self.raft.step(message).is_ok();
+        if accepted {
+            self.staged = Staged { first, entries };
         }
         self.after_step();
-        taken
+        accepted
     }
 
-    /// Takes the entries that the last step has added, if any.
-    ///
-    /// Before the next step the caller must store all of them in the log and call
-    /// [`Consensus::stored`].
+    /// Returns the entries added by the last step. The caller must append them all to the log and
+    /// call [`Consensus::stored`] before stepping again.
     pub(crate) fn take_unstable(&mut self) -> Option<Unstable> {
-        let (staged_first, mut entries) = std::mem::take(&mut self.staged);
+        let Staged {
+            first: staged_first,
+            mut entries,
+        } = std::mem::take(&mut self.staged);
         let unstable = self.raft.raft_log.unstable_entries();
-        let (first, term) = unstable.first().map(|entry| (entry.index, entry.term))?;
+        let &RaftEntry {
+            index: first, term, ..
+        } = unstable.first()?;
         if entries.is_empty() {
-            // The crate itself has created the first entry of a new leader's term.
+            // `raft` appends a new leader's first entry itself.
             entries.push(AppendEntry {
                 entry: Entry::term_start(),
                 body: None,
             });
         } else {
-            // The log already contains the entries before `first`.
+            // Skip entries that are already in the log.
             entries.drain(..(first - staged_first) as usize);
         }
+
         assert_eq!(
             unstable.len(),
             entries.len(),
@@ -254,8 +266,6 @@ impl Consensus {
         })
     }
 
-    /// Tells the `raft` crate that the caller has appended to the log all entries that
-    /// `Consensus::take_unstable` returned.
     pub(crate) fn stored(&mut self) {
         if let Some(last) = self.raft.raft_log.unstable_entries().last() {
             let index = last.index;
@@ -264,16 +274,14 @@ impl Consensus {
         }
     }
 
-    /// Reports that the log is persisted up to `index`, as the durability policy demands. Only this
-    /// makes a leader count its own copy.
+    /// Reports the log as persisted up to `index`. A leader only counts its own copy after this.
     ///
-    /// `term` is the term of the entry that was *written* at `index`. If the entry has been
-    /// replaced meanwhile, the terms differ and the report has no effect.
+    /// `term` is that of the entry as *written*, so this is a no-op if it has since been replaced.
     pub fn persisted_up_to(&mut self, index: LogIndex, term: Term) {
         self.raft.on_persist_entries(index, term);
     }
 
-    /// Reports that this node has executed everything up to `index`.
+    /// Reports the log as executed up to `index`.
     pub fn applied(&mut self, index: LogIndex) {
         assert!(
             index <= self.applicable(),
@@ -284,24 +292,21 @@ impl Consensus {
         }
     }
 
-    /// Drops the entries up to `index` that are only in the on-disk journal, whether or not they
-    /// were executed.
+    /// Drops WAL-only entries up to `index`, executed or not.
     pub(crate) fn forget_journal_up_to(&mut self, index: LogIndex) {
         self.log_mut().forget_journal_up_to(index);
-        // Before an election the crate reads all entries behind its applied index, and panics if
-        // one is gone.
+        // Before campaigning, `raft` reads all entries after `applied`, and panics if one is gone.
         let forgotten = self.log().oldest() - 1;
         self.raft.raft_log.applied = self.raft.raft_log.applied.max(forgotten);
     }
 
-    /// Whether every entry after the applied index is still available in the log. The `raft` crate
-    /// may read any of those entries.
+    /// Whether the log still holds all unapplied entries, any of which `raft` may read.
     pub(crate) fn has_unapplied_entries(&self) -> bool {
         self.raft.raft_log.applied + 1 >= self.log().oldest()
     }
 
-    /// Takes the messages that Raft wants to send. A follower must persist the votes and entries
-    /// that its messages confirm before it sends them.
+    /// Drains the outgoing messages. A follower must persist the votes and entries they confirm
+    /// before sending them.
     pub fn take_messages(&mut self) -> Vec<Message> {
         let messages = std::mem::take(&mut self.raft.msgs);
         for message in &messages {
@@ -315,8 +320,7 @@ impl Consensus {
         messages
     }
 
-    /// Returns the drained vector from [`Self::take_messages`] to the `raft` crate, which reuses
-    /// its allocation. Must be called before the next step.
+    /// Hands the vector from [`Self::take_messages`] back for reuse, before the next step.
     pub(crate) fn reuse(&mut self, messages: Vec<Message>) {
         verify!(
             messages.is_empty() && self.raft.msgs.is_empty(),
@@ -325,55 +329,53 @@ impl Consensus {
         self.raft.msgs = messages;
     }
 
-    /// Whether the last step has left entries to store or messages to send.
     pub(crate) fn has_output(&self) -> bool {
         !self.raft.raft_log.unstable_entries().is_empty() || !self.raft.msgs.is_empty()
     }
 
     fn step(&mut self, message: Message) {
-        // An error means that the message does not fit the current state. In a datagram network
-        // that is normal.
+        // Errors indicate stale or unexpected messages, which are normal with datagrams.
         let _ = self.raft.step(message);
         self.after_step();
     }
 
-    /// Sets the `raft` crate's limit on in-flight Appends to 0 for every peer. This stops the crate
-    /// from sending entries on its own to followers that are in the `Replicate` state.
-    fn hold_windows(&mut self) {
+    /// Stops `raft` from sending entries itself to followers in the Replicate state.
+    fn close_windows(&mut self) {
         let peers: Vec<u64> = self.raft.prs().iter().map(|(id, _)| *id).collect();
         for peer in peers {
             self.raft.adjust_max_inflight_msgs(peer, 0);
         }
     }
 
-    /// Draws a random election timeout if the term or role has changed, and keeps the `raft` crate
-    /// from using a timeout of its own.
     fn after_step(&mut self) {
         let term = self.raft.term;
         let role = self.raft.state;
         if self.raft.leader_id != INVALID_ID {
             self.leaderless = 0;
-        } else if term > self.drawn.0 {
+        } else if term > self.timeout.term {
             self.leaderless += 1;
         }
-        if (self.drawn.0, self.drawn.1) != (term, role) {
-            // Votes wait for two disks, one after the other, so an election can take longer than
-            // the normal timeout.
+
+        if self.timeout.term != term || self.timeout.role != role {
+            // A vote waits for two disks in sequence, which can outlast the normal timeout.
             let doublings = self.leaderless.saturating_sub(2).min(DOUBLINGS_MAX);
-            let timeout = self
+            let base = self
                 .rng
-                .random_range(Timing::ELECTION_TICKS..2 * Timing::ELECTION_TICKS)
-                << doublings;
-            self.drawn = (term, role, timeout);
+                .random_range(Timing::ELECTION_TICKS..2 * Timing::ELECTION_TICKS);
+            self.timeout = ElectionTimeout {
+                term,
+                role,
+                ticks: base << doublings,
+            };
             if role == StateRole::Leader {
-                self.hold_windows();
+                self.close_windows();
             }
         }
-        // The crate draws a timeout from the thread's random generator on every reset. It is
-        // overwritten here, because a seed must reproduce a run. While a leader is known, the node
-        // core decides how long it may be silent.
+
+        // Override the timeout that `raft` picks from the thread RNG on every reset, to keep runs
+        // reproducible. While there is a leader, the node does its own failure detection.
         let timeout = if self.raft.leader_id == INVALID_ID {
-            self.drawn.2
+            self.timeout.ticks
         } else {
             ELECTION_TICKS_MAX - 1
         };
@@ -381,11 +383,16 @@ impl Consensus {
     }
 }
 
+fn member_id(raft_id: u64) -> Option<MemberId> {
+    match raft_id {
+        INVALID_ID => None,
+        id => Some(MemberId::from_raft(id)),
+    }
+}
+
 /// Appends, heartbeats and acknowledgements.
 impl Consensus {
-    /// Handles an Append message from the leader: appends its entries, or queues a rejection if
-    /// they do not match this node's log. This node must already have the request bodies to which
-    /// the entries refer.
+    /// Appends the entries or queues a rejection. Their bodies must already be available.
     pub(crate) fn step_append(&mut self, from: MemberId, term: Term, append: Append) {
         let count = append.entries.0.len() as u64;
         let entry = |index| RaftEntry {
@@ -394,7 +401,11 @@ impl Consensus {
             ..RaftEntry::default()
         };
         let entries: Vec<RaftEntry> = (append.prev + 1..=append.prev + count).map(entry).collect();
-        self.staged = (append.prev + 1, append.entries.0);
+
+        self.staged = Staged {
+            first: append.prev + 1,
+            entries: append.entries.0,
+        };
         self.step(Message {
             msg_type: MessageType::MsgAppend,
             from: from.raft(),
@@ -407,9 +418,7 @@ impl Consensus {
         });
     }
 
-    /// Handles a heartbeat from the leader of `term`. The heartbeat's commit index is not passed to
-    /// the `raft` crate, because the crate would adopt it without checking its range or comparing
-    /// terms.
+    /// Handles a heartbeat. Its commit index is withheld, because `raft` would adopt it unchecked.
     pub fn step_heartbeat(&mut self, from: MemberId, term: Term) {
         self.step(Message {
             msg_type: MessageType::MsgHeartbeat,
@@ -419,13 +428,13 @@ impl Consensus {
         });
     }
 
-    /// Passes a follower's acknowledgement to Raft. The caller must have checked that it belongs to
-    /// the current term, and that its match index is not past the end of this node's log.
+    /// Handles an acknowledgement, which must be from the current term and within our log.
     pub fn step_ack(&mut self, from: MemberId, term: Term, ack: &AppendAck) {
         assert!(
             ack.matched <= self.log().last(),
             "the crate would count an inflated acknowledgement"
         );
+
         let mut message = Message {
             msg_type: MessageType::MsgAppendResponse,
             from: from.raft(),
@@ -447,8 +456,7 @@ impl Consensus {
         self.step(message);
     }
 
-    /// Handles the heartbeat reply of a follower that is being probed. The `raft` crate may then
-    /// retransmit the probe.
+    /// Handles a heartbeat reply from a follower being probed, which may retransmit the probe.
     pub fn step_heartbeat_ack(&mut self, from: MemberId, term: Term) {
         self.step(Message {
             msg_type: MessageType::MsgHeartbeatResponse,
@@ -458,8 +466,7 @@ impl Consensus {
         });
     }
 
-    /// The leader's view of a peer: the highest acknowledged index, and whether the logs are known
-    /// to match up to there.
+    /// Returns a peer's match index, and whether it is in the Replicate state.
     pub fn peer(&self, peer: MemberId) -> Option<(LogIndex, bool)> {
         let progress = self.raft.prs().get(peer.raft())?;
         Some((
@@ -468,7 +475,7 @@ impl Consensus {
         ))
     }
 
-    /// The leader's view of a peer: index of the next entry to send, or to probe with.
+    /// The next index to send to a peer, or to probe it with.
     pub fn next(&self, peer: MemberId) -> Option<LogIndex> {
         self.raft
             .prs()
@@ -476,11 +483,8 @@ impl Consensus {
             .map(|progress| progress.next_idx)
     }
 
-    /// Moves `peer` from state Probe to state Replicate after it has acknowledged the index
-    /// `matched` again, which shows that its log matches the leader's.
-    ///
-    /// The `raft` crate makes that change only when a *higher* index is acknowledged. In an idle
-    /// group that would never happen.
+    /// Moves `peer` from Probe to Replicate when it acknowledges `matched` again. `raft` only does
+    /// so for a *higher* index, which never comes in an idle group.
     pub fn confirm(&mut self, peer: MemberId, matched: LogIndex) {
         let last = self.log().last();
         if self.is_leader()
@@ -495,42 +499,35 @@ impl Consensus {
     }
 }
 
-/// Methods that read and advance the commit index.
+/// The commit index.
 impl Consensus {
-    /// Highest index verified to match the log of the current term's leader: verified(term), see
-    /// docs/reference/glossary.md.
+    /// The highest index known to match the current leader's log.
     pub fn verified(&self) -> LogIndex {
         guard!(
             "verified-outlives-term",
-            self.verified.0 != self.term() && self.verified.1 > 0
+            self.verified.term != self.term() && self.verified.index > 0
         );
-        if self.verified.0 == self.term() || mutated!(VerifiedOutlivesTerm) {
-            self.verified.1
+        if self.verified.term == self.term() || mutated!(VerifiedOutlivesTerm) {
+            self.verified.index
         } else {
             0
         }
     }
 
-    /// Whether the leader of this term has committed an entry of the term.
+    /// Whether an entry from the current term has been committed.
     pub fn commit_is_current(&self) -> bool {
         self.raft.commit_to_current_term()
     }
 
-    /// Records that the log is committed up to `index`, as some node knew in the term `known_in`.
-    ///
-    /// A leader of an earlier term may not have these entries, so this node stops following such a
-    /// leader.
+    /// Commits up to `index`, which some node knew to be committed in term `known_in`. Stops
+    /// following any leader from an earlier term, which may be missing those entries.
     pub fn commit_known(&mut self, index: LogIndex, known_in: Term) {
         self.catch_up_with_term(known_in);
         self.commit_to(index, None);
     }
 
-    /// Raises the commit index to `commit`, which was announced in this term by a message without
-    /// entries. That is a commit notice, a heartbeat, or the aggregator's AggCommit.
-    ///
-    /// It commits at most the part of the log that is verified to match the leader's
-    /// (docs/internals/protocol/invariants.md#notices-commit-only-verified-entries). Returns
-    /// whether the commit index rose.
+    /// Applies a notice from the current term, and returns whether the commit index advanced. See
+    /// docs/internals/protocol/invariants.md#notices-commit-only-verified-entries.
     pub fn commit_by_notice(&mut self, commit: LogIndex) -> bool {
         guard!(
             "commit-beyond-verified",
@@ -539,17 +536,15 @@ impl Consensus {
         self.commit_to(commit.min(self.verified()), None)
     }
 
-    /// Commits the entries that this node and the leader have both persisted. Only valid with
-    /// exactly three voters.
-    ///
-    /// Two of three voters then hold the entries, so an entry of *this term* among them is
-    /// committed (docs/internals/protocol/normal-case.md#commit). Returns whether the commit index
-    /// rose.
+    /// Commits current-term entries persisted by both this node and the leader, which are a
+    /// majority if there are exactly three voters (docs/internals/protocol/normal-case.md#commit).
+    /// Returns whether the commit index advanced.
     pub fn commit_with_leader(&mut self, leader_persisted: LogIndex) -> bool {
         verify!(
             !self.is_leader() && self.is_voter() && self.membership.has_three_voters(),
             "two are a majority of three"
         );
+
         let verified = self.verified();
         let persisted = self.persisted();
         let commit = self.commit();
@@ -565,18 +560,18 @@ impl Consensus {
             "early-commit-beyond-own-disk",
             leader_persisted.min(verified) > persisted.max(commit)
         );
+
         let index = leader_persisted.min(verified).min(persisted);
         self.commit_to(index, Some(self.term()))
     }
 
-    /// Raises the commit index to `index` if the log has that entry. If `only_in_term` is given,
-    /// the entry must also have that term. Returns whether the commit index rose.
     fn commit_to(&mut self, index: LogIndex, only_in_term: Option<Term>) -> bool {
-        // Beyond the end of the log the crate accepts any term as a match, and panics. See
+        // Past the end of the log, `raft` accepts any term as a match and panics. See
         // `tests/raft_traps/commit.rs`.
         if index <= self.commit() || index > self.log().last() {
             return false;
         }
+
         let Some(term) = self.log().term_at(index) else {
             return false;
         };
@@ -589,32 +584,31 @@ impl Consensus {
 
     fn raise_verified(&mut self, index: LogIndex) {
         let term = self.term();
-        if self.verified.0 != term {
-            self.verified = (term, 0);
+        if self.verified.term != term {
+            self.verified = Verified { term, index: 0 };
         }
-        self.verified.1 = self.verified.1.max(index);
+        self.verified.index = self.verified.index.max(index);
     }
 }
 
 /// Elections and leader transfer.
 impl Consensus {
-    /// Whether this node is the only voter, and would win an election at once while part of its log
-    /// is not yet persisted. The `raft` crate panics in that case. With several voters this cannot
-    /// happen, because their votes arrive only after the log is persisted.
+    /// `raft` panics if a node wins an election before its log is persisted. Only a sole voter can,
+    /// because others' votes arrive after that.
     fn would_win_unpersisted(&self) -> bool {
         let alone = self.membership.voters().all(|voter| voter == self.me);
         alone && !self.is_leader() && self.persisted() < self.log().last()
     }
 
-    /// Starts an election now, with a pre-vote first. Does nothing on a learner, or on a sole voter
-    /// whose log is not yet persisted.
+    /// Starts a pre-vote now. A no-op on a learner, or a sole voter with an unpersisted log.
     pub fn campaign(&mut self) {
-        // The crate would let a learner start an election.
+        // `raft` would let a learner campaign.
         if guard!("campaign-by-learner", !self.is_voter())
             || guard!("campaign-alone-unpersisted", self.would_win_unpersisted())
         {
             return;
         }
+
         let _ = self.raft.step(Message {
             msg_type: MessageType::MsgHup,
             ..Message::default()
@@ -622,19 +616,18 @@ impl Consensus {
         self.after_step();
     }
 
-    /// Term and index of the last entry. A voter rejects candidates whose pair is smaller than its
-    /// own.
+    /// The last entry's term and index, in the order that voters compare them.
     pub fn last(&self) -> (Term, LogIndex) {
         let last = self.log().last();
         (self.log().term_at(last).unwrap_or(0), last)
     }
 
-    /// Whether this node collects pre-votes and has not started an election yet.
+    /// Whether this node is collecting pre-votes.
     pub fn is_asking(&self) -> bool {
         self.raft.state == StateRole::PreCandidate
     }
 
-    /// Forgets the leader, because it may have failed. This node then votes for other candidates.
+    /// Forgets a leader that may have failed, so that this node can vote again.
     pub fn doubt_leader(&mut self) {
         if !self.is_leader() {
             self.raft.leader_id = INVALID_ID;
@@ -643,7 +636,7 @@ impl Consensus {
         }
     }
 
-    /// Stops collecting pre-votes and becomes a follower, so that another candidate can win.
+    /// Abandons a pre-vote so that another candidate can win.
     pub fn give_way(&mut self) {
         if self.is_asking() {
             self.raft.become_follower(self.term(), INVALID_ID);
@@ -651,30 +644,29 @@ impl Consensus {
         }
     }
 
-    /// Returns the vote request to send to the other voters, and the term of the election. `None`
-    /// unless this node is collecting votes or pre-votes. `transfer` marks the request as part of a
-    /// leader transfer, so that voters may grant it although they still know a leader.
+    /// Returns the election term and vote request, if campaigning. With `transfer`, voters may
+    /// grant it even though they still have a leader.
     pub fn request_for_votes(&self, transfer: bool) -> Option<(Term, Vote)> {
         let pre = self.is_asking();
         if !pre && self.raft.state != StateRole::Candidate {
             return None;
         }
+
+        let term = if pre { self.term() + 1 } else { self.term() };
         let (last_term, last) = self.last();
         let (commit, commit_term) = self.raft.raft_log.commit_info();
-        Some((
-            self.term() + Term::from(pre),
-            Vote {
-                pre,
-                transfer,
-                last,
-                last_term,
-                commit,
-                commit_term,
-            },
-        ))
+        let vote = Vote {
+            pre,
+            transfer,
+            last,
+            last_term,
+            commit,
+            commit_term,
+        };
+        Some((term, vote))
     }
 
-    /// Handles a vote request. `term` is the term for which the vote is requested.
+    /// Handles a request to vote in `term`.
     pub fn step_vote(&mut self, from: MemberId, term: Term, vote: &Vote) {
         let msg_type = if vote.pre {
             MessageType::MsgRequestPreVote
@@ -686,6 +678,7 @@ impl Consensus {
         } else {
             b""
         };
+
         self.step(Message {
             msg_type,
             from: from.raft(),
@@ -701,11 +694,12 @@ impl Consensus {
 
     /// Handles the reply to a vote request.
     pub fn step_vote_reply(&mut self, from: MemberId, term: Term, reply: &VoteReply) {
-        // The crate would count a late pre-vote of an earlier round in this round.
+        // `raft` would count a late pre-vote from an earlier round.
         if reply.pre && !reply.reject && term != self.term() + 1 {
             guard!("pre-vote-of-other-round");
             return;
         }
+
         let msg_type = if reply.pre {
             MessageType::MsgRequestPreVoteResponse
         } else {
@@ -722,11 +716,8 @@ impl Consensus {
         });
     }
 
-    /// Whether this node should start an election on receiving a TimeoutNow message from `from` in
-    /// `term`.
-    ///
-    /// Such an election skips the pre-vote, and nodes vote in it even if they still have a leader.
-    /// So only the leader of the current term may request one.
+    /// Whether to obey a TimeoutNow. Only the current leader may send one, because the resulting
+    /// election skips the pre-vote and overrides a live leader.
     pub fn obeys_timeout_now(&self, from: MemberId, term: Term) -> bool {
         guard!(
             "timeout-now-of-other-term",
@@ -739,7 +730,7 @@ impl Consensus {
         term == self.term() && self.leader() == Some(from) || mutated!(AnyTimeoutNowObeyed)
     }
 
-    /// Starts an election at once, if this node [obeys](Self::obeys_timeout_now) the sender.
+    /// Campaigns immediately if this node [obeys](Self::obeys_timeout_now) the sender.
     pub fn step_timeout_now(&mut self, from: MemberId, term: Term) {
         if self.obeys_timeout_now(from, term) {
             self.step(Message {
@@ -751,23 +742,22 @@ impl Consensus {
         }
     }
 
-    /// Marks all followers as recently active, so that the leader passes its next quorum check.
+    /// Marks all followers as active, so that the leader passes its next quorum check.
     pub fn exempt_followers(&mut self) {
         for (_, progress) in self.raft.mut_prs().iter_mut() {
             progress.recent_active = true;
         }
     }
 
-    /// Resets a follower's election timer when the leader is known to be alive, without passing a
-    /// heartbeat or an Append to the `raft` crate. Otherwise the crate would let this follower
-    /// grant votes after an election timeout.
+    /// Resets a follower's election timer when its leader is known to be alive by other means.
+    /// Otherwise `raft` would grant votes once it expires.
     pub fn exempt_leader(&mut self) {
         if self.other_leader().is_some() {
             self.raft.election_elapsed = 0;
         }
     }
 
-    /// Transfers leadership to `to` as soon as that node has the whole log.
+    /// Transfers leadership once `to` has caught up.
     pub fn transfer(&mut self, to: MemberId) {
         if self.is_leader() && self.raft.prs().get(to.raft()).is_some() {
             self.step(Message {
@@ -778,83 +768,77 @@ impl Consensus {
         }
     }
 
-    /// Whether a leader transfer is in progress. The `raft` crate refuses proposals during a
-    /// transfer.
+    /// Whether a leader transfer is in progress, during which proposals are refused.
     pub fn is_transferring(&self) -> bool {
         self.raft.lead_transferee.is_some()
     }
 }
 
-/// Membership and settings, and replacement of the log by a snapshot.
+/// Membership, settings and snapshots.
 impl Consensus {
-    /// The membership by which this node counts votes and acknowledgements.
+    /// The membership used to count votes and acknowledgements.
     pub fn membership(&self) -> &Membership {
         &self.membership
     }
 
-    /// The membership in the latest committed entry of the log.
+    /// The latest committed membership.
     pub fn committed_membership(&self) -> &Membership {
         self.log().membership_at(self.commit())
     }
 
-    /// Whether the latest membership in the log is not committed yet.
+    /// Whether the latest membership is uncommitted.
     pub fn is_membership_uncommitted(&self) -> bool {
         self.log().membership_since() > self.commit()
     }
 
-    /// The settings in the latest settings entry of the log, committed or not.
+    /// The latest settings, committed or not.
     pub fn settings(&self) -> &Settings {
         self.log().settings()
     }
 
-    /// The settings in the latest committed settings entry of the log.
+    /// The latest committed settings.
     pub fn committed_settings(&self) -> &Settings {
         self.log().settings_at(self.commit())
     }
 
-    /// Whether this node votes.
+    /// Whether this node is a voter.
     pub fn is_voter(&self) -> bool {
         self.raft.promotable()
     }
 
-    /// Adopts the latest membership in the log, and returns whether the membership has changed.
-    /// Call it once all entries from `Consensus::take_unstable` are in the log.
+    /// Adopts the log's latest membership after unstable entries are stored, and returns whether it
+    /// changed.
     ///
-    /// A leader's log only grows. So a leader passes the change to the `raft` crate, which keeps
-    /// tracking the followers' progress.
-    ///
-    /// Any other node rebuilds the crate's state from the log, because a change may have been
-    /// truncated, or several may have arrived at once. This loses nothing, because a follower
-    /// tracks no other nodes.
+    /// A leader's log only grows, so it applies the change incrementally and keeps its followers'
+    /// progress. Other nodes rebuild `raft`, since changes may have been truncated or batched, and
+    /// they have no progress to lose.
     pub fn follow_membership(&mut self) -> bool {
         let next = self.log().membership();
         if *next == self.membership {
             return false;
         }
+
         let next = next.clone();
         let before = std::mem::replace(&mut self.membership, next);
         if self.is_leader() {
-            let change = change(&before, &self.membership);
-            // The crate does not know addresses, and takes an empty change as the end of a joint
-            // one.
-            let concerns_votes = before.is_joint() || !change.changes.is_empty();
-            // Without the second half the joint membership stays in force.
-            if concerns_votes {
+            let change = conf_change(&before, &self.membership);
+            // Skip address-only changes: `raft` treats an empty change as leaving a joint
+            // membership. When we are leaving one, that's exactly the call it needs.
+            let affects_raft = before.is_joint() || !change.changes.is_empty();
+            if affects_raft {
                 self.raft
                     .apply_conf_change(&change)
                     .expect("a leader proposes only valid changes of its current membership");
             }
-            self.hold_windows();
+            self.close_windows();
         } else {
-            self.remake(self.raft.raft_log.applied);
+            self.rebuild(self.raft.raft_log.applied);
         }
         true
     }
 
-    /// Replaces the log by `log`, which starts after a snapshot that this node has installed.
-    ///
-    /// The last entry of the snapshot was known to be committed in the term `known_in`; see
-    /// [`Consensus::commit_known`].
+    /// Replaces the log after installing a snapshot. See [`Consensus::commit_known`] for
+    /// `known_in`.
     pub fn restore(&mut self, log: Log, known_in: Term) {
         let index = log.last();
         assert!(log.is_empty(), "the log after a snapshot starts empty");
@@ -862,23 +846,25 @@ impl Consensus {
             !self.is_leader() && index > self.commit(),
             "only a follower installs a snapshot, and only one beyond its commit index"
         );
+
         self.catch_up_with_term(known_in);
         self.membership = log.membership().clone();
         *self.log_mut() = log;
         self.raft.raft_log.committed = index;
-        // Pending messages refer to the log that was replaced, and so does the verified index.
+
+        // Queued messages and the verified index refer to the old log.
         self.raft.msgs.clear();
         guard!(
             "verified-outlives-log",
-            self.verified.0 == self.term() && self.verified.1 > 0
+            self.verified.term == self.term() && self.verified.index > 0
         );
-        self.verified = (0, 0);
-        self.remake(index);
-        // The log ends with the snapshot, which is persisted.
+        self.verified = Verified::default();
+
+        self.rebuild(index);
+        // The log is just the snapshot, which is already persisted.
         self.raft.raft_log.persisted = index;
     }
 
-    /// Becomes a follower without a leader in `term`, if that is later than the current term.
     fn catch_up_with_term(&mut self, term: Term) {
         if term > self.term() {
             guard!("commit-known-in-later-term");
@@ -887,31 +873,28 @@ impl Consensus {
         }
     }
 
-    /// Appends an entry that no leader has proposed, in a new term.
-    ///
-    /// This is for recovery without a majority: an operator has decided that this node continues
-    /// alone, and that its log is the state of the group.
+    /// Appends an entry in a new term without a leader, when an operator recovers the group from
+    /// this node alone.
     pub fn append_alone(&mut self, record: LogRecord) {
         self.raft.become_follower(record.term, INVALID_ID);
         self.log_mut().append(record);
         self.membership = self.log().membership().clone();
-        self.remake(self.raft.raft_log.applied);
+        self.rebuild(self.raft.raft_log.applied);
     }
 
-    /// Creates the state of the `raft` crate again from the log, as a follower with the present
-    /// term, vote, leader and commit index.
-    fn remake(&mut self, applied: LogIndex) {
+    /// Rebuilds `raft` from the log as a follower, keeping the term, vote, leader and commit index.
+    fn rebuild(&mut self, applied: LogIndex) {
         let hard_state = self.hard_state();
         let mut log = std::mem::replace(self.log_mut(), Log::new(Membership::default()));
         log.resume_from(hard_state, self.raft.raft_log.committed);
         let last = log.last();
-        let mut raft = make(
-            &raft::Config {
-                applied,
-                ..self.config.clone()
-            },
-            log,
-        );
+
+        let config = raft::Config {
+            applied,
+            ..self.config.clone()
+        };
+        let mut raft = new_raft(&config, log);
+
         let before = &mut self.raft;
         raft.leader_id = before.leader_id;
         raft.election_elapsed = before.election_elapsed;
@@ -933,21 +916,21 @@ impl std::fmt::Debug for Consensus {
     }
 }
 
-fn make(config: &raft::Config, log: Log) -> Raft<Log> {
+fn new_raft(config: &raft::Config, log: Log) -> Raft<Log> {
     let logger = slog::Logger::root(slog::Discard, slog::o!());
     Raft::new(config, log, &logger)
         .expect("the configuration is valid, and reading the log in memory cannot fail")
 }
 
-/// The change from one membership to the next in the form of the `raft` crate.
-fn change(before: &Membership, after: &Membership) -> ConfChangeV2 {
+fn conf_change(before: &Membership, after: &Membership) -> ConfChangeV2 {
     let is_learner =
         |membership: &Membership, id| membership.learners().any(|learner| learner == id);
     let mut change = ConfChangeV2::default();
     if before.is_joint() {
-        // An empty change ends the joint configuration.
+        // An empty change leaves the joint configuration.
         return change;
     }
+
     let mut add = |change_type, id: MemberId| {
         change.changes.push(ConfChangeSingle {
             change_type,
@@ -955,6 +938,7 @@ fn change(before: &Membership, after: &Membership) -> ConfChangeV2 {
             ..ConfChangeSingle::default()
         });
     };
+
     for (id, member) in &after.members {
         match member.role {
             MemberRole::Joining => add(ConfChangeType::AddNode, *id),
@@ -968,6 +952,7 @@ fn change(before: &Membership, after: &Membership) -> ConfChangeV2 {
     for id in before.members.keys().filter(|id| after.get(**id).is_none()) {
         add(ConfChangeType::RemoveNode, *id);
     }
+
     if after.is_joint() {
         change.transition = ConfChangeTransition::Explicit;
     }

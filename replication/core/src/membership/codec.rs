@@ -1,5 +1,4 @@
-//! Encoding of a membership in the log, in messages and in snapshots. It is protobuf, because
-//! programs of other versions read it.
+//! Membership encoding. It uses protobuf so that other versions can read it.
 
 use std::net::Ipv4Addr;
 
@@ -9,7 +8,7 @@ use r2p2::Address;
 use super::{Addresses, HostName, MEMBERS_MAX, Member, MemberRole, Membership};
 use crate::id::{Incarnation, MemberId, NodeId};
 
-/// Maximum number of removed nodes that a membership remembers: one for each possible node id.
+/// One per possible node id.
 const REMOVED_MAX: usize = NodeId::MAX as usize;
 
 #[derive(Clone, PartialEq, Message)]
@@ -18,7 +17,7 @@ struct MembershipProto {
     epoch: u64,
     #[prost(message, repeated, tag = "2")]
     members: Vec<MemberProto>,
-    /// Removed members, as ids of the `raft` crate.
+    /// Raft ids.
     #[prost(uint64, repeated, tag = "3")]
     removed: Vec<u64>,
     #[prost(uint32, repeated, tag = "4")]
@@ -37,8 +36,7 @@ struct MemberProto {
     requests: u64,
     #[prost(fixed64, optional, tag = "5")]
     group_requests: Option<u64>,
-    /// The IPv6 addresses among `peers`, `requests` and `group_requests`, in that order, 16 bytes
-    /// each.
+    /// The IPv6 addresses among the three above, in order, 16 bytes each.
     #[prost(bytes = "vec", tag = "6")]
     ipv6: Vec<u8>,
     #[prost(string, optional, tag = "7")]
@@ -58,7 +56,7 @@ const ROLES: [MemberRole; 5] = [
 pub(super) fn emit(membership: &Membership) -> Vec<u8> {
     let members = membership.members.iter().map(|(id, member)| MemberProto {
         id: id.raft(),
-        // Roles count from 1, because protobuf does not distinguish 0 from an absent field.
+        // 1-based, because protobuf can't distinguish 0 from absent.
         role: ROLES
             .iter()
             .position(|role| *role == member.role)
@@ -78,6 +76,7 @@ pub(super) fn emit(membership: &Membership) -> Vec<u8> {
             .map(|name| name.as_str().to_owned()),
         boot_id: membership.boot_ids.get(id).copied(),
     });
+
     MembershipProto {
         epoch: membership.epoch,
         members: members.collect(),
@@ -100,6 +99,7 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Membership> {
     if proto.members.len() > MEMBERS_MAX || proto.removed.len() > REMOVED_MAX {
         return None;
     }
+
     let mut membership = Membership {
         epoch: proto.epoch,
         ..Membership::default()
@@ -108,15 +108,16 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Membership> {
         let id = id(member.id)?;
         let role = *ROLES.get((member.role as usize).checked_sub(1)?)?;
         let mut ipv6 = member.ipv6.as_chunks().0.iter();
-        let mut address_of = |word| address_of(word, &mut ipv6);
+        let mut decode = |word| decode_address(word, &mut ipv6);
         let addresses = Addresses {
-            peers: address_of(member.peers)?,
-            requests: address_of(member.requests)?,
+            peers: decode(member.peers)?,
+            requests: decode(member.requests)?,
             group_requests: match member.group_requests {
-                Some(word) => Some(address_of(word)?),
+                Some(word) => Some(decode(word)?),
                 None => None,
             },
         };
+
         if membership.of_node(id.node()).is_some() {
             return None;
         }
@@ -125,35 +126,39 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Membership> {
                 .names
                 .insert(id, HostName::parse(name.as_bytes())?);
         }
-        membership
-            .boot_ids
-            .extend(member.boot_id.map(|boot_id| (id, boot_id)));
+        if let Some(boot_id) = member.boot_id {
+            membership.boot_ids.insert(id, boot_id);
+        }
         membership.members.insert(id, Member { role, addresses });
     }
+
     for removed in &proto.removed {
         let id = id(*removed)?;
-        if membership.of_node(id.node()).is_some()
-            || membership
-                .removed
-                .insert(id.node(), id.incarnation())
-                .is_some()
-        {
+        let is_duplicate = membership
+            .removed
+            .insert(id.node(), id.incarnation())
+            .is_some();
+        if is_duplicate || membership.of_node(id.node()).is_some() {
             return None;
         }
     }
+
     for node in proto.awaited {
-        membership.awaited.insert(NodeId(
-            u16::try_from(node)
-                .ok()
-                .filter(|node| (1..=NodeId::MAX).contains(node))?,
-        ));
+        let node = u16::try_from(node).ok()?;
+        if !(1..=NodeId::MAX).contains(&node) {
+            return None;
+        }
+        membership.awaited.insert(NodeId(node));
     }
-    // Without a voter the membership could never change again.
-    let complete = membership.incoming().next().is_some() && membership.outgoing().next().is_some();
-    complete.then_some(membership)
+
+    // Without a voter, the membership could never change again.
+    if membership.incoming().next().is_none() || membership.outgoing().next().is_none() {
+        return None;
+    }
+    Some(membership)
 }
 
-/// Flag in an encoded address word: the address is IPv6, and the word holds only its port.
+/// Marks an address word that holds only the port of an IPv6 address.
 const IPV6: u64 = 1 << 48;
 
 fn address_word(address: Address) -> u64 {
@@ -164,9 +169,8 @@ fn address_word(address: Address) -> u64 {
     }
 }
 
-/// Decodes a word written by [`address_word`]. For an IPv6 address, takes the 16 bytes from the
-/// next item of `ipv6`.
-fn address_of<'a>(word: u64, ipv6: &mut impl Iterator<Item = &'a [u8; 16]>) -> Option<Address> {
+/// The inverse of [`address_word`].
+fn decode_address<'a>(word: u64, ipv6: &mut impl Iterator<Item = &'a [u8; 16]>) -> Option<Address> {
     match u32::try_from(word >> 16) {
         Ok(ip) => Some(Address::v4(Ipv4Addr::from(ip), word as u16)),
         Err(_) if word >> 16 == IPV6 >> 16 => Some(Address::new(*ipv6.next()?, word as u16)),
@@ -177,6 +181,8 @@ fn address_of<'a>(word: u64, ipv6: &mut impl Iterator<Item = &'a [u8; 16]>) -> O
 fn id(raft: u64) -> Option<MemberId> {
     let node = raft >> 32;
     let incarnation = raft as u32;
-    let valid = (1..=u64::from(NodeId::MAX)).contains(&node) && incarnation > 0;
-    valid.then(|| MemberId::new(NodeId(node as u16), Incarnation(incarnation)))
+    if !(1..=u64::from(NodeId::MAX)).contains(&node) || incarnation == 0 {
+        return None;
+    }
+    Some(MemberId::new(NodeId(node as u16), Incarnation(incarnation)))
 }

@@ -1,23 +1,18 @@
-//! The host name of a member.
-
 /// A host name without a port: 1 to 254 letters, digits, dots, hyphens and underscores.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HostName(Box<str>);
 
 impl HostName {
-    /// Maximum length of a host name in bytes: the limit of DNS, including a final dot.
+    /// The DNS limit, including a trailing dot.
     const LEN_MAX: usize = 254;
 
-    /// Parses a host name. Returns `None` if the bytes are not a valid one.
+    /// Parses a host name, or returns `None` if it is invalid.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
-        let is_valid = (1..=Self::LEN_MAX).contains(&bytes.len())
-            && bytes
-                .iter()
-                .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(byte));
-        str::from_utf8(bytes)
-            .ok()
-            .filter(|_| is_valid)
-            .map(|name| Self(name.into()))
+        let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b".-_".contains(byte);
+        if !(1..=Self::LEN_MAX).contains(&bytes.len()) || !bytes.iter().all(is_allowed) {
+            return None;
+        }
+        Some(Self(str::from_utf8(bytes).ok()?.into()))
     }
 
     /// Returns the name.

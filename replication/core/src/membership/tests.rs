@@ -34,9 +34,11 @@ fn a_node_is_replaced_step_by_step() {
     assert_eq!(joint.outgoing().count(), 3);
     assert_eq!(joint.incoming().count(), 2);
     assert_eq!(joint.without(NodeId(2)), Err(ChangeError::UnderWay));
+
     let two = joint.settled().unwrap();
     assert_eq!((two.epoch, two.is_joint(), two.settled()), (3, false, None));
     assert!(two.was_removed(id(3, 1)) && !two.was_removed(id(3, 2)) && !two.was_removed(id(1, 1)));
+
     let (new, learning) = two
         .with_learner(NodeId(3), addresses(3), true, Incarnation(0))
         .unwrap();
@@ -47,11 +49,13 @@ fn a_node_is_replaced_step_by_step() {
         !quorum(&learning, &[1, 3]),
         "a learner does not count towards the quorum"
     );
+
     let joint = learning.promoting(new).unwrap();
     assert!(
         quorum(&joint, &[1, 2]) && !quorum(&joint, &[1, 3]),
         "both majorities are needed"
     );
+
     let done = joint.settled().unwrap();
     assert!(quorum(&done, &[1, 3]) && done.has_three_voters());
     assert_eq!(done.epoch, 6);
@@ -74,7 +78,7 @@ fn two_majorities_decide_while_a_voter_leaves() {
     assert!(quorum(&joint, &[1, 2]));
     assert!(
         !quorum(&joint, &[1, 3]),
-        "n1 alone is no majority of the two remaining voters"
+        "n1 alone is not a majority of the two remaining voters"
     );
     assert!(!joint.has_three_voters());
 }
@@ -102,6 +106,7 @@ fn invalid_changes_are_refused() {
         three.promoting(id(1, 2)),
         Err(ChangeError::Unknown(NodeId(1)))
     );
+
     let one = Membership::of_voters([(id(1, 1), addresses(1))]);
     assert_eq!(
         one.without(NodeId(1)),
@@ -113,7 +118,7 @@ fn invalid_changes_are_refused() {
     assert_eq!(
         one_and_learner.without(NodeId(1)),
         Err(ChangeError::LastVoter(id(1, 1))),
-        "a learner is no voter"
+        "a learner is not a voter"
     );
 }
 
@@ -129,6 +134,7 @@ fn a_node_that_continues_alone_has_removed_the_others() {
     assert!(alone.epoch > 1 << 32);
     assert_eq!(Membership::parse(&alone.emit()), Some(alone));
     assert_eq!(three().alone(id(9, 1), []), None);
+
     let lagging = three()
         .alone(id(1, 1), [id(2, 3), id(2, 2), id(4, 1)])
         .unwrap();
@@ -168,22 +174,16 @@ fn boot_ids_are_encoded_and_end_with_their_members() {
         [&[1, 2][..], &[1, 2, 4]].map(|nodes| three().of_processes(&boot_ids(nodes))),
         [None, None]
     );
+
     let first = three().of_processes(&boot_ids(&[1, 2, 3])).unwrap();
     assert_eq!(
         (first.boot_ids[&id(1, 1)], first.boot_ids[&id(3, 1)]),
         (UNCLAIMED, 2)
     );
     assert_eq!(Membership::parse(&first.emit()), Some(first.clone()));
-    assert_eq!(
-        first
-            .without(NodeId(3))
-            .unwrap()
-            .settled()
-            .unwrap()
-            .boot_ids
-            .len(),
-        2
-    );
+
+    let two = first.without(NodeId(3)).unwrap().settled().unwrap();
+    assert_eq!(two.boot_ids.len(), 2);
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn members_at_the_limit_and_one_past_it() {
     );
 }
 
-/// A membership after any number of steps.
+/// Generates memberships reachable by random transitions.
 fn memberships() -> impl Strategy<Value = Membership> {
     proptest::collection::vec((0..4u8, 1..9u16), 0..40).prop_map(|steps| {
         let mut membership = three();
@@ -238,34 +238,46 @@ proptest! {
     }
 
     #[test]
-    fn damaged_bytes_never_panic(membership in memberships(), at in any::<prop::sample::Index>(), bit in 0..8u32) {
+    fn damaged_bytes_never_panic(
+        membership in memberships(),
+        at in any::<prop::sample::Index>(),
+        bit in 0..8u32,
+    ) {
         let mut bytes = membership.emit();
         let at = at.index(bytes.len());
         bytes[at] ^= 1 << bit;
         let _ = Membership::parse(&bytes);
     }
 
-    /// The reason why changes are safe: any quorum before a step and any quorum after it have a
-    /// member in common.
+    /// This overlap is what makes membership changes safe.
     #[test]
-    fn quorums_before_and_after_a_step_overlap(membership in memberships(), step in 0..4u8, node in 1..9u16) {
+    fn quorums_before_and_after_a_step_overlap(
+        membership in memberships(),
+        step in 0..4u8,
+        node in 1..9u16,
+    ) {
         let next = match step {
-            0 => {
-                let added = membership.with_learner(NodeId(node), addresses(node), false, Incarnation(0));
-                added.map(|(_, next)| next).ok()
-            }
+            0 => membership
+                .with_learner(NodeId(node), addresses(node), false, Incarnation(0))
+                .map(|(_, next)| next)
+                .ok(),
             1 => membership.without(NodeId(node)).ok(),
             2 => membership.of_node(NodeId(node)).and_then(|(id, _)| membership.promoting(id).ok()),
             _ => membership.settled(),
         };
         let Some(next) = next else { return Ok(()) };
         prop_assert_eq!(next.epoch, membership.epoch + 1);
-        let all: BTreeSet<MemberId> = membership.members.keys().chain(next.members.keys()).copied().collect();
+
+        let all: BTreeSet<MemberId> =
+            membership.members.keys().chain(next.members.keys()).copied().collect();
         for set in 0..1u32 << all.len() {
             let is_in_set = |(at, id)| (set >> at & 1 == 1).then_some(id);
-            let those: BTreeSet<MemberId> = all.iter().copied().enumerate().filter_map(is_in_set).collect();
-            let others: BTreeSet<MemberId> = all.iter().copied().filter(|id| !those.contains(id)).collect();
-            let both_decide = membership.is_quorum(|id| those.contains(&id)) && next.is_quorum(|id| others.contains(&id));
+            let those: BTreeSet<MemberId> =
+                all.iter().copied().enumerate().filter_map(is_in_set).collect();
+            let others: BTreeSet<MemberId> =
+                all.iter().copied().filter(|id| !those.contains(id)).collect();
+            let both_decide = membership.is_quorum(|id| those.contains(&id))
+                && next.is_quorum(|id| others.contains(&id));
             prop_assert!(!both_decide, "{:?} and {:?} could decide independently", those, others);
         }
     }

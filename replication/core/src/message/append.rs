@@ -1,5 +1,3 @@
-//! The Append message, which carries entries from the leader to its followers.
-
 use bytes::Bytes;
 use hovercraft_multicast::message::{AppendHead, Reader, Writer};
 
@@ -7,20 +5,19 @@ use super::MessageError;
 use crate::id::{LogIndex, Term};
 use crate::log::entry::{ENTRY_LEN, Entry};
 
-/// Entries to append after `prev` (docs/internals/protocol/normal-case.md#append). All entries are
-/// of one term. If the term changes within a range of the log, the leader sends several Appends.
+/// Entries to append after `prev`, all from one term. See
+/// docs/internals/protocol/normal-case.md#append.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Append {
-    /// Index of the entry that precedes the first entry of this Append.
+    /// Index preceding the first entry.
     pub prev: LogIndex,
     /// Term of the entry at `prev`.
     pub prev_term: Term,
     /// The leader's commit index.
     pub commit: LogIndex,
-    /// Index up to which the leader itself has persisted its log, as the durability policy demands.
+    /// The leader's persisted index.
     pub persisted: LogIndex,
-    /// Selects the receiver of the acknowledgement: the leader if 0, otherwise the aggregator that
-    /// the leader has set up (armed) under this id.
+    /// Arm id of the aggregator to acknowledge to, or 0 for the leader.
     pub arm: u64,
     /// Term of all entries.
     pub entries_term: Term,
@@ -32,15 +29,13 @@ pub struct Append {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AppendEntries(pub Vec<AppendEntry>);
 
-/// One entry of an Append, with its body if that travels with it.
+/// An entry and its optional body.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AppendEntry {
     /// The entry.
     pub entry: Entry,
-    /// The entry's body, if the Append includes it. Entries that are not client requests
-    /// (membership, settings and tick entries) always include it. Client requests include it in
-    /// mode `raft`. In the other modes, followers get request bodies from the clients, so a body is
-    /// included only for a follower that has missed it.
+    /// Always present for membership, settings and tick entries, and in `raft` mode. Otherwise
+    /// followers get bodies from clients, so it is only included for one that missed it.
     pub body: Option<Bytes>,
 }
 
@@ -50,22 +45,17 @@ impl Append {
         self.prev + self.entries.0.len() as u64
     }
 
-    /// Whether a follower must report the arrival of this Append to the leader. It does so for
-    /// Appends that are evidently sent to help it catch up, which it recognises in two ways. Either
-    /// all their entries are already committed. Or their first entry carries a request body,
-    /// although clients send their requests to all nodes (`is_spread`). The regular Append to all
-    /// followers meets neither condition.
+    /// Whether this is a catch-up Append, whose arrival the follower must report. Unlike the shared
+    /// Append, those are fully committed, or start with a body that clients would normally deliver.
     pub(crate) fn is_reported(&self, is_spread: bool) -> bool {
-        let brings_body =
-            |first: &AppendEntry| first.body.is_some() && first.entry.is_request() && is_spread;
-        self.entries
-            .0
-            .first()
-            .is_some_and(|first| self.commit >= self.last() || brings_body(first))
+        let Some(first) = self.entries.0.first() else {
+            return false;
+        };
+        self.commit >= self.last()
+            || (first.body.is_some() && first.entry.is_request() && is_spread)
     }
 
-    /// Encoded length of this Append in bytes, without the header (envelope) that all messages
-    /// between nodes share.
+    /// Encoded length in bytes, excluding the envelope.
     pub fn encoded_len(&self) -> usize {
         let item_len =
             |item: &AppendEntry| ENTRY_LEN + 1 + item.body.as_ref().map_or(0, Bytes::len);
@@ -83,6 +73,7 @@ impl Append {
             count: self.entries.0.len() as u32,
         };
         head.emit(to);
+
         for item in &self.entries.0 {
             to.bytes(&item.entry.to_bytes());
             match &item.body {
@@ -95,8 +86,6 @@ impl Append {
         }
     }
 
-    /// Parses the fields after the envelope. `from` reads `message`, whose memory the result
-    /// shares.
     pub(super) fn parse(
         message: &super::Source<'_>,
         from: &mut Reader<'_>,
@@ -114,6 +103,7 @@ impl Append {
         if count > from.remaining() / (ENTRY_LEN + 1) {
             return Err(MessageError::Truncated);
         }
+
         let mut entries = Vec::with_capacity(count);
         for _ in 0..count {
             let Some(entry) = Entry::parse(from.slice(ENTRY_LEN)?) else {
@@ -124,14 +114,16 @@ impl Append {
             } else {
                 None
             };
-            if !body
-                .as_ref()
-                .map_or(!entry.brings_body(), |body| entry.fits_body(body))
-            {
+            let is_body_valid = match &body {
+                Some(body) => entry.fits_body(body),
+                None => !entry.brings_body(),
+            };
+            if !is_body_valid {
                 return Err(MessageError::BadValue("entry's own body"));
             }
             entries.push(AppendEntry { entry, body });
         }
+
         let entries = AppendEntries(entries);
         Ok(Self {
             prev,

@@ -1,5 +1,4 @@
-//! Fetch, Bodies and ForwardIds: recovery of request bodies that multicast has lost
-//! (docs/internals/protocol/loss.md#missing-body).
+//! Recovering request bodies lost in multicast. See docs/internals/protocol/loss.md#missing-body.
 
 use std::ops::Range;
 
@@ -12,56 +11,53 @@ use crate::id::LogIndex;
 use crate::log::entry::{HEAD_LEN, RequestHead, head_bytes, parse_head};
 use crate::mixing::mix_bytes;
 
-/// Maximum number of items in one Fetch or ForwardIds: 48 items of 28 bytes fit a datagram.
+/// Maximum items per Fetch or ForwardIds, so that 28-byte items fit in a datagram.
 pub const ITEMS_MAX: usize = 48;
 
-/// Length in bytes of the pieces in which a body travels between nodes. The packets of a message
-/// leave together, and one lost packet loses them all. A whole body of 50 kB would never pass a
-/// link whose queue holds 30 kB.
+/// Bodies are fetched in pieces of this many bytes. A message is sent as one burst and lost if any
+/// packet is, so a 50 kB body would never get through a 30 kB queue.
 pub const PIECE_LEN: usize = 4096;
 
-/// Request for missing request bodies. The receiver always answers, even if it has none of them.
+/// A request for missing bodies. It is always answered, even if none are found.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fetch {
-    /// The pieces of request bodies that the sender lacks and asks for.
+    /// The missing pieces.
     pub items: Vec<FetchItem>,
 }
 
-/// Names one piece of a request body that a node lacks and asks another node for.
+/// Identifies a piece of a body.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FetchItem {
-    /// Index of the request's log entry; 0 if unknown. The receiver looks for the body there first.
+    /// The request's log index as a lookup hint, or 0.
     pub index: LogIndex,
-    /// Hash that identifies the client request whose body is missing.
+    /// The request's identity.
     pub identity: Digest,
-    /// Number of the requested piece of the missing request body, from 0.
+    /// Zero-based piece number.
     pub piece: u32,
 }
 
-/// Reply to a [`Fetch`].
+/// The reply to a [`Fetch`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Bodies {
-    /// The requested fragments of request bodies, as far as the replying node has them.
+    /// The pieces that were found.
     pub found: Vec<Piece>,
-    /// Identities of the requests whose bodies the sender does not have.
+    /// Requests whose bodies weren't found.
     pub missing: Vec<Digest>,
 }
 
-/// One fragment of a request's body, together with the request's header. A body of at most
-/// [`PIECE_LEN`] bytes fits in a single fragment.
+/// Up to [`PIECE_LEN`] bytes of a body, with the request's header.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Piece {
-    /// The request without its body.
+    /// The request's header.
     pub head: RequestHead,
-    /// Position of this piece among the pieces of the request's body, from 0.
+    /// Zero-based piece number.
     pub number: u32,
-    /// The bytes of the body from `number * PIECE_LEN` on.
+    /// The data at offset `number * PIECE_LEN`.
     pub bytes: Bytes,
 }
 
 impl Piece {
-    /// Returns piece `number` of a request's `body`, which nodes send each other in pieces of a
-    /// fixed length. The piece is empty if the body is too short to reach it.
+    /// Slices piece `number` out of `body`. It is empty if out of range.
     pub fn of(head: RequestHead, body: &Bytes, number: u32) -> Self {
         Self {
             head,
@@ -70,7 +66,7 @@ impl Piece {
         }
     }
 
-    /// Returns the byte range of the piece with this `number` in a body of `len` bytes.
+    /// The byte range of piece `number` in a body of `len` bytes.
     pub fn range(len: usize, number: u32) -> Range<usize> {
         let start = (number as usize).saturating_mul(PIECE_LEN).min(len);
         start..len.min(start + PIECE_LEN)
@@ -81,27 +77,22 @@ impl Piece {
         self.number == 0 && self.head.body_len as usize <= PIECE_LEN
     }
 
-    /// Length in bytes within [`Bodies`].
+    /// Encoded length in bytes.
     pub fn encoded_len(&self) -> usize {
         PIECE_HEAD_LEN + self.bytes.len()
     }
 }
 
-/// Length in bytes of the header that precedes each piece of a request body that one node sends to
-/// another.
 const PIECE_HEAD_LEN: usize = 1 + HEAD_LEN + CHECKSUM_LEN + 4;
 
-/// Length in bytes of the checksum that protects a request's metadata when nodes exchange its body.
-/// The hash that identifies the request covers body, client and sequence number, but not the
-/// client's first unacknowledged sequence number. Damage to that field would make replicas reject
-/// operations that the client still waits for.
+/// Heads need a checksum because the identity doesn't cover the first unacknowledged seq.
+/// Corrupting it would make replicas reject operations that the client is still waiting for.
 const CHECKSUM_LEN: usize = 8;
 
-/// A follower's report to the leader of requests that have had no log entry for too long. The
-/// leader may never have received them.
+/// Requests that a follower has held too long without an entry, which the leader may have missed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ForwardIds {
-    /// The keyed hashes that identify the requests for which the follower has seen no log entry.
+    /// The requests' identities.
     pub identities: Vec<Digest>,
 }
 
@@ -132,30 +123,24 @@ impl Fetch {
 impl Bodies {
     pub(super) fn emit(&self, to: &mut Writer) {
         emit_identities(&self.missing, to);
+
         to.u32(self.found.len() as u32);
-        for Piece {
-            head,
-            number,
-            bytes,
-        } in &self.found
-        {
-            to.u8(u8::from(head.session.is_some()));
-            let head = head_bytes(head);
+        for piece in &self.found {
+            to.u8(u8::from(piece.head.session.is_some()));
+            let head = head_bytes(&piece.head);
             to.bytes(&head);
             to.u64(mix_bytes(&head));
-            to.u32(*number);
-            to.bytes(bytes);
+            to.u32(piece.number);
+            to.bytes(&piece.bytes);
         }
     }
 
-    /// Parses the fields of a `Bodies` message that follow the header common to all messages.
-    /// `from` must be a reader over the bytes of `message`. The returned request bodies share the
-    /// memory of `message`.
     pub(super) fn parse(
         message: &super::Source<'_>,
         from: &mut Reader<'_>,
     ) -> Result<Self, MessageError> {
         let missing = parse_identities(from)?;
+
         let found_count = count(from, PIECE_HEAD_LEN)?;
         let mut found = Vec::with_capacity(found_count);
         for _ in 0..found_count {
@@ -165,6 +150,7 @@ impl Bodies {
             if from.u64()? != mix_bytes(&bytes) {
                 return Err(MessageError::BadValue("checksum of a request"));
             }
+
             let number = from.u32()?;
             let len = Piece::range(head.body_len as usize, number).len();
             found.push(Piece {
@@ -191,7 +177,9 @@ impl ForwardIds {
 
 fn emit_identities(identities: &[Digest], to: &mut Writer) {
     to.u32(identities.len() as u32);
-    identities.iter().for_each(|identity| to.u128(identity.0));
+    for identity in identities {
+        to.u128(identity.0);
+    }
 }
 
 fn parse_identities(from: &mut Reader<'_>) -> Result<Vec<Digest>, MessageError> {

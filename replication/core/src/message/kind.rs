@@ -1,4 +1,4 @@
-//! The byte of the envelope that names the kind of a message (docs/internals/protocol/messages.md).
+//! Values of the envelope's kind byte.
 
 pub(super) use hovercraft_multicast::message::kind::{AGG_COMMIT, APPEND, APPEND_ACK, ARM, ARMED};
 
@@ -30,3 +30,21 @@ pub(super) const REPAIR_REPLY: u8 = 35;
 pub(super) const READ_ROUND: u8 = 36;
 pub(super) const READ_ACK: u8 = 37;
 pub(super) const DEAF: u8 = 40;
+
+pub(super) fn allows_term_zero(kind: u8) -> bool {
+    matches!(
+        kind,
+        FETCH
+            | BODIES
+            | FORWARD_IDS
+            | REFUSED
+            | MEMBERS_QUERY
+            | MEMBERS
+            | PEER_HELLO_ACK
+            | LOCATE
+            | LOCATED
+            | PROBE
+            | PROBED
+            | REPAIR_REPLY
+    )
+}

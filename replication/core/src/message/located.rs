@@ -1,5 +1,4 @@
-//! The reply of a member that was found at a new address
-//! (docs/internals/protocol/networks.md#members-that-move).
+//! See docs/internals/protocol/networks.md#members-that-move.
 
 use hovercraft_multicast::message::{Reader, Writer};
 use r2p2::Address;
@@ -7,15 +6,14 @@ use r2p2::Address;
 use super::MessageError;
 use crate::membership::{Addresses, HostName};
 
-/// A member's proof that it receives messages at a new address.
+/// A member's proof that it is reachable at a new address.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Located {
-    /// Echo of the challenge number that was sent to the member's new address in a Locate message.
-    /// It proves that the member receives messages there.
+    /// The nonce from the Locate.
     pub proof: u64,
-    /// The addresses at which others reach the member.
+    /// The member's advertised addresses.
     pub addresses: Addresses,
-    /// The member's host name, if its configuration has one.
+    /// The member's configured host name.
     pub name: Option<HostName>,
 }
 
@@ -30,6 +28,7 @@ impl Located {
         for address in [peers, requests, group_requests.unwrap_or(Address::NONE)] {
             to.bytes(&address.to_bytes());
         }
+
         let name = self.name.as_ref().map_or("", HostName::as_str);
         to.u8(name.len() as u8);
         to.bytes(name.as_bytes());
@@ -42,8 +41,13 @@ impl Located {
         let addresses = Addresses {
             peers,
             requests,
-            group_requests: (group != Address::NONE).then_some(group),
+            group_requests: if group == Address::NONE {
+                None
+            } else {
+                Some(group)
+            },
         };
+
         let name = match from.u8()? {
             0 => None,
             len => Some(

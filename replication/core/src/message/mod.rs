@@ -1,12 +1,9 @@
-//! Messages between nodes (docs/internals/protocol/messages.md). They have fixed layouts in network
-//! byte order, with terms and indices of 64 bits.
+//! The wire format of messages between nodes. See docs/internals/protocol/messages.md.
 //!
-//! Every message is the body of one R2P2 message of type RAFT_MSG. It starts with an [`Envelope`],
-//! and the rest depends on its kind. The layouts that the aggregator and the gateway also read are
-//! in [`hovercraft_multicast::message`].
+//! Each is the body of an R2P2 RAFT_MSG: an [`Envelope`], then a fixed big-endian layout for its
+//! kind. Layouts shared with the aggregator and gateway are in [`hovercraft_multicast::message`].
 //!
-//! Parsing never panics, and never allocates more than the length of the message. The meaning of
-//! the messages is implemented in [`crate::node`].
+//! Parsing never panics or allocates more than the message's length.
 
 mod append;
 mod bodies;
@@ -42,125 +39,113 @@ use crate::membership::Membership;
 pub use crate::storage::hashes::StateHash;
 use crate::storage::starts::{STARTS_MAX, Start, Starts};
 
-/// Buffer size in bytes that is enough for most messages, not counting their envelope.
+/// Enough capacity for most messages, excluding the envelope.
 const USUAL_LEN: usize = 80;
 
 /// A message between nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Message {
-    /// Entries for the log.
+    /// Log entries.
     Append(Append),
     /// Reply to an Append or a Heartbeat.
     AppendAck(AppendAck),
-    /// Sign of life from the leader.
+    /// The leader is alive.
     Heartbeat(Heartbeat),
-    /// Tells a follower the leader's commit index. It is sent when there is no upcoming Append
-    /// message to carry that index.
+    /// The commit index, when there is no Append to carry it.
     CommitNotice(CommitNotice),
-    /// The leader asks for a confirmation of its term, or sends read indexes.
+    /// The leader asks to confirm its term, or returns read indexes.
     ReadRound(ReadRound),
-    /// A follower confirms the leader's term, or asks for a read index.
+    /// A follower confirms the term, or requests a read index.
     ReadAck(ReadAck),
-    /// Request for a vote or a pre-vote.
+    /// Request for a vote or pre-vote.
     Vote(Vote),
     /// Reply to a Vote.
     VoteReply(VoteReply),
-    /// The leader asks the receiver to start an election at once.
+    /// The leader asks the receiver to campaign immediately.
     TimeoutNow,
     /// Request for missing bodies.
     Fetch(Fetch),
     /// Reply to a Fetch.
     Bodies(Bodies),
-    /// A follower reports requests that have had no log entry for too long, because the leader may
-    /// have missed them.
+    /// Requests that the leader may have missed.
     ForwardIds(ForwardIds),
-    /// Request for the current membership. It also introduces the sending process.
+    /// Requests the membership, and introduces the sending process.
     MembersQuery(MembersQuery),
-    /// The latest committed membership that the sender knows.
+    /// The sender's latest committed membership.
     Members(Membership),
-    /// Tells a newly started node process that the sender accepts it as a member. As far as the
-    /// sender knows, the receiver has not forgotten any vote or acknowledgement that it gave
-    /// earlier (docs/internals/protocol/restart.md).
+    /// Accepts a new process as a member: as far as the sender knows, it hasn't forgotten any vote
+    /// or acknowledgement (docs/internals/protocol/restart.md).
     PeerHelloAck(PeerHelloAck),
-    /// The sender refuses the receiver's messages (docs/internals/protocol/restart.md). The
-    /// receiver's member id, its boot id (the random id of its copy of the data) or its stored data
-    /// is not what the sender expects.
+    /// The receiver's member id, boot id or stored data isn't what the sender expects.
     Refused(Refused),
-    /// Challenge to a member that sends from an unknown address. The member proves that it receives
-    /// there by echoing the number (docs/internals/protocol/networks.md#members-that-move).
+    /// A nonce that a member at an unknown address must echo
+    /// (docs/internals/protocol/networks.md#members-that-move).
     Locate(u64),
-    /// Reply to a Locate, the challenge that verifies a member's new address. It echoes the
-    /// challenge number.
+    /// Reply to a Locate.
     Located(Located),
-    /// Tests whether a datagram with the given number of padding bytes arrives
+    /// Tests the path MTU with this many padding bytes
     /// (docs/internals/protocol/networks.md#length-of-datagrams).
     Probe(u16),
-    /// Reply to a Probe, with the number of padding bytes that arrived.
+    /// Reply to a Probe, echoing its padding length.
     Probed(u16),
-    /// The leader is transferring leadership because it does not receive the clients' multicast.
-    /// The value is the number of recent transfers for that reason, this one included.
+    /// A deaf leader is stepping down. Counts the recent transfers for that reason, including this
+    /// one.
     Deaf(u8),
-    /// Tells the receiver that it is too far behind to catch up from the log, and needs a snapshot.
+    /// The receiver is too far behind for the log, and needs a snapshot.
     Behind(Behind),
     /// Hash of the sender's replicated state.
     StateHash(StateHash),
-    /// Request for chunks of a snapshot.
+    /// Request for snapshot chunks.
     SnapshotFetch(SnapshotFetch),
-    /// A chunk of a snapshot.
+    /// A snapshot chunk.
     SnapshotChunk(SnapshotChunk),
-    /// The sender does not have the requested snapshot, or not yet.
+    /// The requested snapshot is unavailable.
     SnapshotMissing(SnapshotMissing),
-    /// A request to keep log entries for the sender.
+    /// Request to retain log entries.
     Hold(Hold),
-    /// The sender has all state up to a committed entry, for example after installing a snapshot.
+    /// The sender has all state up to a committed entry.
     Installed(Installed),
-    /// Request for entries that the sender's disk has lost.
+    /// Request for entries lost from the sender's disk.
     RepairFetch(RepairFetch),
     /// Reply to a RepairFetch.
     RepairReply(RepairReply),
     /// The leader asks the aggregator to combine acknowledgements.
     Arm(Arm),
-    /// The aggregator confirms the leader's `Arm` message, which has asked it to combine the
-    /// followers' acknowledgements.
+    /// Reply to an Arm.
     Armed(Armed),
-    /// The aggregator announces the index that a majority has acknowledged.
+    /// The aggregator announces the index acknowledged by a majority.
     AggCommit(AggCommit),
 }
 
-/// Sign of life from the leader.
+/// The leader's periodic liveness message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Heartbeat {
-    /// Whether this is a unicast copy of the heartbeat, for a follower that multicast may not
-    /// reach.
+    /// Whether this is a unicast copy, for a follower that multicast may not reach.
     pub is_copy: bool,
-    /// Whether a follower may omit its reply. It does so only if it has acknowledged entries since
-    /// the previous heartbeat, has all entries up to `commit`, and buffers no Append. Always false
-    /// in a unicast copy of a multicast heartbeat.
+    /// Lets a follower skip its reply if it has acknowledged entries since the last heartbeat, is
+    /// up to date with `commit` and has no Append buffered. Never set on a copy.
     pub is_optional: bool,
-    /// The leader's last index. A follower that is behind answers with the index up to which its
-    /// log matches.
+    /// The leader's last index. A lagging follower replies with its match index.
     pub last: LogIndex,
     /// The leader's commit index.
     pub commit: LogIndex,
-    /// Log time (the clock that leaders write into entries) at which the leader sent this
-    /// heartbeat. The next leader continues from this time.
+    /// The log time when sent, from which the next leader continues.
     pub time: Instant,
 }
 
-/// A message that tells a follower the leader's commit index, without carrying any entries.
+/// A commit index without entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CommitNotice {
     /// The leader's commit index.
     pub commit: LogIndex,
 }
 
-/// Request for a vote or a pre-vote.
+/// A request for a vote or pre-vote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Vote {
-    /// Whether it is a pre-vote: the receiver only says whether it would vote for the sender.
+    /// Whether this is a non-binding pre-vote.
     pub pre: bool,
-    /// Whether the election results from a leader transfer. The receiver then votes although it
-    /// still knows a leader.
+    /// Set during a leader transfer, so that the receiver votes even if it has a leader.
     pub transfer: bool,
     /// Index of the candidate's last entry.
     pub last: LogIndex,
@@ -168,92 +153,76 @@ pub struct Vote {
     pub last_term: Term,
     /// The candidate's commit index.
     pub commit: LogIndex,
-    /// Term of the entry at the commit index.
+    /// Term of the entry at `commit`.
     pub commit_term: Term,
 }
 
-/// Reply to a request for a vote or a pre-vote.
+/// The reply to a [`Vote`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VoteReply {
-    /// Whether it answers a pre-vote.
+    /// Whether this answers a pre-vote.
     pub pre: bool,
-    /// Whether the vote is refused.
+    /// Whether the vote was denied.
     pub reject: bool,
     /// The voter's commit index.
     pub commit: LogIndex,
-    /// Term of the entry at the commit index.
+    /// Term of the entry at `commit`.
     pub commit_term: Term,
-    /// Boot id of the candidate that requested the vote. A node draws this random number when it
-    /// starts without data, and keeps it as long as its data.
+    /// The candidate's boot id.
     pub boot_id: u64,
-    /// Random id that the candidate's process has drawn at its start. Unlike `boot_id`, which a
-    /// durable node keeps on disk, it changes with every restart.
+    /// The candidate's process id.
     pub process: u32,
 }
 
-/// Request for the current membership.
+/// A request for the current membership, also known as PeerHello.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MembersQuery {
-    /// The sending node's record of its most recent process starts, as stored on its disk, oldest
-    /// first. The last item describes the running process.
+    /// The sender's recent starts as stored on disk, ending with the current one.
     pub starts: Starts,
 }
 
-/// Tells a process that has introduced itself with a `MembersQuery` (its PeerHello) that the sender
-/// accepts it.
+/// Accepts a process that introduced itself with a [`MembersQuery`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PeerHelloAck {
-    /// Boot id of the accepted process: the random id that a node draws when it starts without
-    /// data, and then keeps with its data.
+    /// The accepted boot id.
     pub boot_id: u64,
-    /// Random id that the process to which this acknowledgement is addressed drew when it started.
-    /// It distinguishes that process from earlier runs of the same node.
+    /// The accepted process id.
     pub process: u32,
 }
 
-/// A message with which one node tells another that it rejects the messages of that node's process,
-/// and why.
+/// Tells a process that its messages are being rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Refused {
-    /// Reason of the refusal.
+    /// Why they are rejected.
     pub reason: Refusal,
-    /// Boot id of the node whose messages the sender refuses. A node draws this random id when it
-    /// starts without data, and keeps it with its data. A receiver with a different boot id ignores
-    /// this message.
+    /// The rejected boot id. A receiver with a different one ignores the message.
     pub boot_id: u64,
-    /// Identifies the process whose messages the sender rejects. A node draws this random id each
-    /// time it starts, so the id distinguishes the current run from earlier runs of the same node.
+    /// The rejected process id.
     pub process: u32,
-    /// Sequence number of the last write batch that the receiver had persisted in its write-ahead
-    /// log, as the sender remembers it. It matters only if the sender rejects the receiver for
-    /// having outdated data ([`Refusal::StaleStore`]).
+    /// For [`Refusal::StaleStore`], the last WAL batch that the receiver is known to have
+    /// persisted.
     pub stored: u64,
 }
 
-/// Reason why a node rejects the messages of another node's process, instead of accepting that
-/// process as a member of the group.
+/// Why a node rejects a peer process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Refusal {
-    /// The rejected process claims to be a certain member of the group, but the group knows a
-    /// different process as that member.
+    /// The group knows another process as this member.
     OtherProcess = 1,
-    /// The group knows this node id with another incarnation number. That number increases when a
-    /// node loses its storage and rejoins.
+    /// The group knows another incarnation of this node.
     OtherIncarnation = 2,
     /// The node was removed from the group.
     Removed = 3,
-    /// The sender refuses the receiving node because that node's data directory has been rolled
-    /// back. It lacks writes that the sender knows it once had.
+    /// The node's data directory was rolled back.
     StaleStore = 4,
-    /// The sender rejects a durable node's messages because it remembers a different process of
-    /// that node, for example from before a restart. The new process must first introduce itself
-    /// with a `MembersQuery`.
+    /// The sender remembers another process of this durable node, so the new one must send a
+    /// [`MembersQuery`] first.
     NoPeerHello = 5,
 }
 
 impl Message {
-    /// Name of the message's kind in counters and traces.
+    /// The message's name in metrics and traces.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Append(_) => "append",
@@ -298,9 +267,9 @@ impl Message {
         self.emit_behind(0, envelope)
     }
 
-    /// Encodes the message, and leaves `room` bytes in front of it for the packet header.
-    pub(crate) fn emit_behind(&self, room: usize, envelope: &Envelope) -> Vec<u8> {
-        // A vector that is exactly full becomes a packet without a second allocation.
+    /// Encodes the message after `headroom` bytes reserved for the packet header.
+    pub(crate) fn emit_behind(&self, headroom: usize, envelope: &Envelope) -> Vec<u8> {
+        // An exactly full `Vec` converts to a packet without another allocation.
         let len = match self {
             Self::Append(append) => append.encoded_len(),
             Self::AppendAck(ack) => ack.encoded_len(),
@@ -308,50 +277,23 @@ impl Message {
             Self::ReadAck(_) => ReadAck::LEN,
             _ => USUAL_LEN,
         };
-        let mut to = Writer::behind(room, ENVELOPE_LEN + len);
+        let mut to = Writer::behind(headroom, ENVELOPE_LEN + len);
         envelope.write(self.kind(), &mut to);
+
         match self {
             Self::Append(append) => append.emit(&mut to),
             Self::AppendAck(ack) => ack.emit(&mut to),
-            Self::Heartbeat(heartbeat) => {
-                to.u8(if heartbeat.is_copy {
-                    1
-                } else {
-                    2 * u8::from(heartbeat.is_optional)
-                });
-                to.u64(heartbeat.last);
-                to.u64(heartbeat.commit);
-                to.u64(heartbeat.time.as_nanos());
-            }
+            Self::Heartbeat(heartbeat) => heartbeat.emit(&mut to),
             Self::CommitNotice(notice) => to.u64(notice.commit),
             Self::ReadRound(round) => round.emit(&mut to),
             Self::ReadAck(ack) => ack.emit(&mut to),
-            Self::Vote(vote) => {
-                to.u8(u8::from(vote.pre));
-                to.u8(u8::from(vote.transfer));
-                for number in [vote.last, vote.last_term, vote.commit, vote.commit_term] {
-                    to.u64(number);
-                }
-            }
-            Self::VoteReply(reply) => {
-                to.u8(u8::from(reply.pre));
-                to.u8(u8::from(reply.reject));
-                to.u64(reply.commit);
-                to.u64(reply.commit_term);
-                to.u64(reply.boot_id);
-                to.u32(reply.process);
-            }
+            Self::Vote(vote) => vote.emit(&mut to),
+            Self::VoteReply(reply) => reply.emit(&mut to),
             Self::TimeoutNow => {}
-            Self::MembersQuery(query) => {
-                to.u8(query.starts.iter().len() as u8);
-                for start in query.starts.iter() {
-                    to.u32(start.process);
-                    to.u64(start.loaded);
-                }
-            }
-            Self::PeerHelloAck(peer_hello_ack) => {
-                to.u64(peer_hello_ack.boot_id);
-                to.u32(peer_hello_ack.process);
+            Self::MembersQuery(query) => query.emit(&mut to),
+            Self::PeerHelloAck(ack) => {
+                to.u64(ack.boot_id);
+                to.u32(ack.process);
             }
             Self::Members(membership) => {
                 let bytes = membership.emit();
@@ -361,12 +303,7 @@ impl Message {
             Self::Fetch(fetch) => fetch.emit(&mut to),
             Self::Bodies(bodies) => bodies.emit(&mut to),
             Self::ForwardIds(forward_ids) => forward_ids.emit(&mut to),
-            Self::Refused(refused) => {
-                to.u8(refused.reason as u8);
-                to.u64(refused.boot_id);
-                to.u32(refused.process);
-                to.u64(refused.stored);
-            }
+            Self::Refused(refused) => refused.emit(&mut to),
             Self::Locate(proof) => to.u64(*proof),
             Self::Located(located) => located.emit(&mut to),
             Self::Probe(padding) => {
@@ -377,14 +314,7 @@ impl Message {
             Self::Probed(padding) => to.u16(*padding),
             Self::Behind(Behind { min: index }) => to.u64(*index),
             Self::Hold(hold) => hold.emit(&mut to),
-            Self::StateHash(state) => {
-                to.u64(state.index);
-                to.u64(state.replies);
-                to.u32(state.program.version);
-                to.u64(state.program.build);
-                to.u8(u8::from(state.state.is_some()) | u8::from(state.is_of_tables) << 1);
-                to.u64(state.state.unwrap_or(0));
-            }
+            Self::StateHash(hash) => emit_state_hash(hash, &mut to),
             Self::SnapshotFetch(fetch) => fetch.emit(&mut to),
             Self::SnapshotChunk(chunk) => chunk.emit(&mut to),
             Self::SnapshotMissing(missing) => missing.emit(&mut to),
@@ -401,10 +331,7 @@ impl Message {
         to.finish()
     }
 
-    /// Decodes a message.
-    ///
-    /// # Errors
-    /// See [`MessageError`], which says what is wrong with the bytes.
+    /// Decodes a message from untrusted bytes.
     pub fn parse(bytes: &Bytes) -> Result<(Envelope, Self), MessageError> {
         Self::parse_from(&Source {
             bytes,
@@ -412,7 +339,7 @@ impl Message {
         })
     }
 
-    /// Decodes a message in a borrowed datagram. It is copied only if the result contains bodies.
+    /// Copies `bytes` only if the message contains bodies.
     #[inline]
     pub(crate) fn parse_borrowed(bytes: &[u8]) -> Result<(Envelope, Self), MessageError> {
         Self::parse_from(&Source {
@@ -421,113 +348,39 @@ impl Message {
         })
     }
 
-    fn parse_from(bytes: &Source<'_>) -> Result<(Envelope, Self), MessageError> {
-        let mut from = Reader::new(bytes.bytes);
+    fn parse_from(source: &Source<'_>) -> Result<(Envelope, Self), MessageError> {
+        let mut from = Reader::new(source.bytes);
         let (envelope, kind) = Envelope::parse(&mut from)?;
-        // The raft crate treats term 0 as a local message and skips every check of terms.
-        if envelope.term == 0
-            && !matches!(
-                kind,
-                kind::FETCH
-                    | kind::BODIES
-                    | kind::FORWARD_IDS
-                    | kind::REFUSED
-                    | kind::MEMBERS_QUERY
-                    | kind::MEMBERS
-                    | kind::PEER_HELLO_ACK
-                    | kind::LOCATE
-                    | kind::LOCATED
-                    | kind::PROBE
-                    | kind::PROBED
-                    | kind::REPAIR_REPLY
-            )
-        {
+        // `raft` treats term 0 as a local message, and skips all term checks.
+        if envelope.term == 0 && !kind::allows_term_zero(kind) {
             return Err(MessageError::BadValue("term"));
         }
+
         let message = match kind {
-            kind::APPEND => Self::Append(Append::parse(bytes, &mut from)?),
+            kind::APPEND => Self::Append(Append::parse(source, &mut from)?),
             kind::APPEND_ACK => Self::AppendAck(AppendAck::parse(&mut from)?),
-            kind::HEARTBEAT => {
-                let (is_copy, is_optional) = match from.u8()? {
-                    0 => (false, false),
-                    1 => (true, false),
-                    2 => (false, true),
-                    _ => return Err(MessageError::BadValue("flag")),
-                };
-                Self::Heartbeat(Heartbeat {
-                    is_copy,
-                    is_optional,
-                    last: from.number()?,
-                    commit: from.number()?,
-                    time: Instant::from_nanos(from.number()?),
-                })
-            }
+            kind::HEARTBEAT => Self::Heartbeat(Heartbeat::parse(&mut from)?),
             kind::COMMIT_NOTICE => Self::CommitNotice(CommitNotice {
                 commit: from.number()?,
             }),
             kind::READ_ROUND => Self::ReadRound(ReadRound::parse(&mut from)?),
             kind::READ_ACK => Self::ReadAck(ReadAck::parse(&mut from)?),
-            kind::VOTE => Self::Vote(Vote {
-                pre: from.bool()?,
-                transfer: from.bool()?,
-                last: from.number()?,
-                last_term: from.number()?,
-                commit: from.number()?,
-                commit_term: from.number()?,
-            }),
-            kind::VOTE_REPLY => Self::VoteReply(VoteReply {
-                pre: from.bool()?,
-                reject: from.bool()?,
-                commit: from.number()?,
-                commit_term: from.number()?,
-                boot_id: from.u64()?,
-                process: from.u32()?,
-            }),
+            kind::VOTE => Self::Vote(Vote::parse(&mut from)?),
+            kind::VOTE_REPLY => Self::VoteReply(VoteReply::parse(&mut from)?),
             kind::TIMEOUT_NOW => Self::TimeoutNow,
             kind::FETCH => Self::Fetch(Fetch::parse(&mut from)?),
-            kind::BODIES => Self::Bodies(Bodies::parse(bytes, &mut from)?),
+            kind::BODIES => Self::Bodies(Bodies::parse(source, &mut from)?),
             kind::FORWARD_IDS => Self::ForwardIds(ForwardIds::parse(&mut from)?),
-            kind::REFUSED => {
-                let reason = match from.u8()? {
-                    1 => Refusal::OtherProcess,
-                    2 => Refusal::OtherIncarnation,
-                    3 => Refusal::Removed,
-                    4 => Refusal::StaleStore,
-                    5 => Refusal::NoPeerHello,
-                    _ => return Err(MessageError::BadValue("refusal")),
-                };
-                Self::Refused(Refused {
-                    reason,
-                    boot_id: from.u64()?,
-                    process: from.u32()?,
-                    stored: from.u64()?,
-                })
-            }
-            kind::MEMBERS_QUERY => {
-                let count = usize::from(from.u8()?);
-                if count > STARTS_MAX {
-                    return Err(MessageError::BadValue("number of starts"));
-                }
-                let starts = (0..count).map(|_| {
-                    Ok(Start {
-                        process: from.u32()?,
-                        loaded: from.number()?,
-                    })
-                });
-                Self::MembersQuery(MembersQuery {
-                    starts: starts.collect::<Result<_, MessageError>>()?,
-                })
-            }
+            kind::REFUSED => Self::Refused(Refused::parse(&mut from)?),
+            kind::MEMBERS_QUERY => Self::MembersQuery(MembersQuery::parse(&mut from)?),
             kind::PEER_HELLO_ACK => Self::PeerHelloAck(PeerHelloAck {
                 boot_id: from.u64()?,
                 process: from.u32()?,
             }),
             kind::MEMBERS => {
                 let len = from.u32()? as usize;
-                Self::Members(
-                    Membership::parse(from.slice(len)?)
-                        .ok_or(MessageError::BadValue("membership"))?,
-                )
+                let membership = Membership::parse(from.slice(len)?);
+                Self::Members(membership.ok_or(MessageError::BadValue("membership"))?)
             }
             kind::LOCATE => Self::Locate(from.u64()?),
             kind::LOCATED => Self::Located(Located::parse(&mut from)?),
@@ -537,27 +390,9 @@ impl Message {
             kind::BEHIND => Self::Behind(Behind {
                 min: from.number()?,
             }),
-            kind::STATE_HASH => {
-                let index = from.number()?;
-                let replies = from.u64()?;
-                let program = Program {
-                    version: from.u32()?,
-                    build: from.u64()?,
-                };
-                let flags = from.u8()?;
-                let state = from.u64()?;
-                let state = (flags & 1 != 0).then_some(state);
-                let is_of_tables = flags & 2 != 0;
-                Self::StateHash(StateHash {
-                    index,
-                    replies,
-                    state,
-                    is_of_tables,
-                    program,
-                })
-            }
+            kind::STATE_HASH => Self::StateHash(parse_state_hash(&mut from)?),
             kind::SNAPSHOT_FETCH => Self::SnapshotFetch(SnapshotFetch::parse(&mut from)?),
-            kind::SNAPSHOT_CHUNK => Self::SnapshotChunk(SnapshotChunk::parse(bytes, &mut from)?),
+            kind::SNAPSHOT_CHUNK => Self::SnapshotChunk(SnapshotChunk::parse(source, &mut from)?),
             kind::SNAPSHOT_MISSING => Self::SnapshotMissing(SnapshotMissing::parse(&mut from)?),
             kind::HOLD => Self::Hold(Hold::parse(&mut from)?),
             kind::INSTALLED => Self::Installed(Installed {
@@ -565,12 +400,13 @@ impl Message {
                 term: from.number()?,
             }),
             kind::REPAIR_FETCH => Self::RepairFetch(RepairFetch::parse(&mut from)?),
-            kind::REPAIR_REPLY => Self::RepairReply(RepairReply::parse(bytes, &mut from)?),
+            kind::REPAIR_REPLY => Self::RepairReply(RepairReply::parse(source, &mut from)?),
             kind::ARM => Self::Arm(Arm::parse(&mut from)?),
             kind::ARMED => Self::Armed(Armed::parse(&mut from)?),
             kind::AGG_COMMIT => Self::AggCommit(AggCommit::parse(&mut from)?),
             other => return Err(MessageError::UnknownKind(other)),
         };
+
         from.end()?;
         Ok((envelope, message))
     }
@@ -614,17 +450,172 @@ impl Message {
     }
 }
 
-/// The bytes of a message that is being parsed.
+impl Heartbeat {
+    fn emit(&self, to: &mut Writer) {
+        let flag = if self.is_copy {
+            1
+        } else if self.is_optional {
+            2
+        } else {
+            0
+        };
+        to.u8(flag);
+        to.u64(self.last);
+        to.u64(self.commit);
+        to.u64(self.time.as_nanos());
+    }
+
+    fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
+        let flag = from.u8()?;
+        if flag > 2 {
+            return Err(MessageError::BadValue("flag"));
+        }
+
+        Ok(Self {
+            is_copy: flag == 1,
+            is_optional: flag == 2,
+            last: from.number()?,
+            commit: from.number()?,
+            time: Instant::from_nanos(from.number()?),
+        })
+    }
+}
+
+impl Vote {
+    fn emit(&self, to: &mut Writer) {
+        to.u8(u8::from(self.pre));
+        to.u8(u8::from(self.transfer));
+        to.u64(self.last);
+        to.u64(self.last_term);
+        to.u64(self.commit);
+        to.u64(self.commit_term);
+    }
+
+    fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
+        Ok(Self {
+            pre: from.bool()?,
+            transfer: from.bool()?,
+            last: from.number()?,
+            last_term: from.number()?,
+            commit: from.number()?,
+            commit_term: from.number()?,
+        })
+    }
+}
+
+impl VoteReply {
+    fn emit(&self, to: &mut Writer) {
+        to.u8(u8::from(self.pre));
+        to.u8(u8::from(self.reject));
+        to.u64(self.commit);
+        to.u64(self.commit_term);
+        to.u64(self.boot_id);
+        to.u32(self.process);
+    }
+
+    fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
+        Ok(Self {
+            pre: from.bool()?,
+            reject: from.bool()?,
+            commit: from.number()?,
+            commit_term: from.number()?,
+            boot_id: from.u64()?,
+            process: from.u32()?,
+        })
+    }
+}
+
+impl MembersQuery {
+    fn emit(&self, to: &mut Writer) {
+        to.u8(self.starts.iter().len() as u8);
+        for start in self.starts.iter() {
+            to.u32(start.process);
+            to.u64(start.loaded);
+        }
+    }
+
+    fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
+        let count = usize::from(from.u8()?);
+        if count > STARTS_MAX {
+            return Err(MessageError::BadValue("number of starts"));
+        }
+
+        let starts = (0..count).map(|_| {
+            Ok(Start {
+                process: from.u32()?,
+                loaded: from.number()?,
+            })
+        });
+        Ok(Self {
+            starts: starts.collect::<Result<_, MessageError>>()?,
+        })
+    }
+}
+
+impl Refused {
+    fn emit(&self, to: &mut Writer) {
+        to.u8(self.reason as u8);
+        to.u64(self.boot_id);
+        to.u32(self.process);
+        to.u64(self.stored);
+    }
+
+    fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
+        let reason = match from.u8()? {
+            1 => Refusal::OtherProcess,
+            2 => Refusal::OtherIncarnation,
+            3 => Refusal::Removed,
+            4 => Refusal::StaleStore,
+            5 => Refusal::NoPeerHello,
+            _ => return Err(MessageError::BadValue("refusal")),
+        };
+
+        Ok(Self {
+            reason,
+            boot_id: from.u64()?,
+            process: from.u32()?,
+            stored: from.u64()?,
+        })
+    }
+}
+
+fn emit_state_hash(hash: &StateHash, to: &mut Writer) {
+    to.u64(hash.index);
+    to.u64(hash.replies);
+    to.u32(hash.program.version);
+    to.u64(hash.program.build);
+    to.u8(u8::from(hash.state.is_some()) | u8::from(hash.is_of_tables) << 1);
+    to.u64(hash.state.unwrap_or(0));
+}
+
+fn parse_state_hash(from: &mut Reader<'_>) -> Result<StateHash, MessageError> {
+    let index = from.number()?;
+    let replies = from.u64()?;
+    let program = Program {
+        version: from.u32()?,
+        build: from.u64()?,
+    };
+    let flags = from.u8()?;
+    let state = from.u64()?;
+
+    Ok(StateHash {
+        index,
+        replies,
+        state: if flags & 1 != 0 { Some(state) } else { None },
+        is_of_tables: flags & 2 != 0,
+        program,
+    })
+}
+
+/// The buffer being parsed.
 struct Source<'a> {
     bytes: &'a [u8],
-    /// A reference-counted copy of `bytes`, created when the parsed message first needs to keep a
-    /// part of them.
+    /// An owned copy of `bytes`, made only when the message needs to keep a slice.
     shared: OnceCell<Bytes>,
 }
 
 impl Source<'_> {
-    /// Returns `part`, a slice of the message, as reference-counted `Bytes` that outlive the
-    /// borrowed datagram.
+    /// Like [`Bytes::slice_ref`].
     fn slice_ref(&self, part: &[u8]) -> Bytes {
         let start = part.as_ptr().addr() - self.bytes.as_ptr().addr();
         self.shared
@@ -633,9 +624,8 @@ impl Source<'_> {
     }
 }
 
-/// Whether a datagram between nodes is a heartbeat, a Vote or a Vote reply.
 pub(crate) fn is_urgent(packet: &[u8]) -> bool {
-    // An envelope begins with the version and the kind.
+    // The envelope starts with the version and kind.
     let has_urgent_kind = |body: &[u8]| {
         matches!(
             body,

@@ -1,6 +1,4 @@
-//! Reorder buffer for Appends that cannot be accepted yet, because an earlier Append or a body is
-//! still missing (docs/internals/protocol/normal-case.md#acknowledgement,
-//! docs/internals/protocol/loss.md#lost-or-reordered-append).
+//! A follower's reorder buffer. See docs/internals/protocol/loss.md#lost-or-reordered-append.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -13,16 +11,13 @@ use crate::message::{Append, AppendEntry, PIECE_LEN, Reject};
 /// Limits of [`PendingAppends`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PendingAppendLimits {
-    /// Maximum number of buffered Appends. Beyond it, the Appends with the highest indices are
-    /// dropped, and the leader retransmits them.
+    /// Maximum buffered Appends. The highest are evicted first, and later retransmitted.
     pub count_max: usize,
-    /// Maximum number of entries in all buffered Appends.
+    /// Maximum buffered entries.
     pub entries_max: usize,
-    /// Maximum total size in bytes of the received Appends that a follower buffers until it can
-    /// accept them, including the request bodies in them.
+    /// Maximum buffered bytes, including bodies.
     pub bytes_max: usize,
-    /// Time before a missing Append counts as lost. Multicast packets that were only reordered
-    /// arrive within this time.
+    /// How long to allow for reordering before a missing Append counts as lost.
     pub timeout: Duration,
 }
 
@@ -37,19 +32,29 @@ impl Default for PendingAppendLimits {
     }
 }
 
-/// A follower's reorder buffer: the Appends that wait for an earlier Append or for a request body.
-/// All are of one term.
+/// Appends from one term that are waiting for an earlier Append or a body.
 #[derive(Debug)]
 pub struct PendingAppends {
     limits: PendingAppendLimits,
     term: Term,
-    held: BTreeMap<LogIndex, (Instant, Append)>,
+    held: BTreeMap<LogIndex, Held>,
     entries: usize,
     bytes: usize,
-    /// Gaps that the follower has yet to report to the leader, oldest first. Each item describes
-    /// the Append received after the gap: its arrival time, and the log index before its first
-    /// entry.
-    unreported: VecDeque<(Instant, LogIndex)>,
+    /// Oldest first.
+    unreported: VecDeque<Gap>,
+}
+
+#[derive(Debug)]
+struct Held {
+    arrived: Instant,
+    append: Append,
+}
+
+/// Missing entries, revealed by an Append that starts after `prev`.
+#[derive(Debug)]
+struct Gap {
+    since: Instant,
+    prev: LogIndex,
 }
 
 impl PendingAppends {
@@ -65,60 +70,63 @@ impl PendingAppends {
         }
     }
 
-    /// Adds an Append of `term`, and drops those of any other term. Returns false if an Append was
-    /// dropped for lack of room.
+    /// Buffers an Append, discarding any from other terms. Returns `false` if one was evicted.
     pub fn hold(&mut self, now: Instant, term: Term, append: Append) -> bool {
         if self.term != term {
             self.clear();
             self.term = term;
         }
+
         let prev = append.prev;
-        let at = match self.held.get(&prev) {
-            // Of two Appends with the same start the longer one contains the other.
-            Some((_, old)) if old.entries.0.len() >= append.entries.0.len() => return true,
-            Some((at, _)) => *at,
+        let arrived = match self.held.get(&prev) {
+            // With the same start, the longer Append contains the shorter.
+            Some(old) if old.append.entries.0.len() >= append.entries.0.len() => return true,
+            Some(old) => old.arrived,
             None => now,
         };
-        let is_new = self.take(prev).is_none();
+
+        let is_new = self.remove(prev).is_none();
         if is_new && self.before(prev).is_none_or(|before| before.last() < prev) {
             if self.unreported.len() >= self.limits.count_max {
                 self.unreported.pop_front();
             }
-            self.unreported.push_back((now, prev));
+            self.unreported.push_back(Gap { since: now, prev });
         }
+
         self.entries += append.entries.0.len();
         self.bytes += append.encoded_len();
-        self.held.insert(prev, (at, append));
-        // The log needs the first Appends first. A follower that catches up would otherwise fill
-        // the buffer with the shared Appends, which are far ahead.
-        let mut has_room = true;
-        while let Some(last) = self
-            .held
-            .last_key_value()
-            .map(|(prev, _)| *prev)
-            .filter(|_| self.is_overfull())
+        self.held.insert(prev, Held { arrived, append });
+
+        // Evict from the end, or a lagging follower would fill the buffer with shared Appends that
+        // are far ahead of the ones it needs.
+        let mut kept_all = true;
+        while self.is_overfull()
+            && let Some((&last, _)) = self.held.last_key_value()
         {
-            self.take(last);
-            has_room = false;
+            self.remove(last);
+            kept_all = false;
         }
-        has_room
+        kept_all
     }
 
-    /// Drops the buffered Appends that arrived before `oldest` and omit a short request body (at
-    /// most `PIECE_LEN` bytes) that one of their entries needs.
+    /// Drops Appends that arrived before `oldest` and omit a needed single-piece body.
     pub fn drop_without_bodies(&mut self, oldest: Instant) {
         let is_left_out = |item: &AppendEntry| {
             item.body.is_none()
                 && item.entry.needs_body()
                 && item.entry.request.body_len as usize <= PIECE_LEN
         };
-        let lacks_body = |append: &Append| append.entries.0.iter().any(is_left_out);
-        let stale = self
+        let is_stale =
+            |held: &Held| held.arrived < oldest && held.append.entries.0.iter().any(is_left_out);
+
+        let stale: Vec<LogIndex> = self
             .held
             .iter()
-            .filter(|(_, (at, append))| *at < oldest && lacks_body(append));
-        for prev in stale.map(|(prev, _)| *prev).collect::<Vec<_>>() {
-            self.take(prev);
+            .filter(|(_, held)| is_stale(held))
+            .map(|(prev, _)| *prev)
+            .collect();
+        for prev in stale {
+            self.remove(prev);
         }
     }
 
@@ -134,24 +142,17 @@ impl PendingAppends {
 
     /// The last Append that starts before `prev`.
     fn before(&self, prev: LogIndex) -> Option<&Append> {
-        self.held
-            .range(..prev)
-            .next_back()
-            .map(|(_, (_, append))| append)
+        let (_, held) = self.held.range(..prev).next_back()?;
+        Some(&held.append)
     }
 
-    /// Returns the buffered Append that contains the entry after `index`.
+    /// The Append containing the entry after `index`.
     pub fn following(&self, index: LogIndex) -> Option<&Append> {
         self.before(index + 1)
             .filter(|append| append.last() > index)
     }
 
-    /// Returns a `Reject` for each newly overdue gap between the follower's log and the Appends
-    /// that it has received out of order. A gap is overdue once the Append after it has been
-    /// buffered for the configured timeout. This method returns each gap only once.
-    ///
-    /// `end` is the index and term of the log's last entry. The result is empty unless the buffered
-    /// Appends are of `term`.
+    /// Like [`Self::gaps`], but reports each gap only once.
     pub fn take_new_gaps(
         &mut self,
         now: Instant,
@@ -160,8 +161,8 @@ impl PendingAppends {
     ) -> Vec<Reject> {
         let due = self
             .unreported
-            .partition_point(|(at, _)| now.since(*at) >= self.limits.timeout);
-        let starts: Vec<LogIndex> = self.unreported.drain(..due).map(|(_, prev)| prev).collect();
+            .partition_point(|gap| now.since(gap.since) >= self.limits.timeout);
+        let starts: Vec<LogIndex> = self.unreported.drain(..due).map(|gap| gap.prev).collect();
         let is_held = |prev: &LogIndex| self.term == term && self.held.contains_key(prev);
         starts
             .into_iter()
@@ -170,9 +171,8 @@ impl PendingAppends {
             .collect()
     }
 
-    /// Returns a rejection for each gap (missing entries before a buffered Append) that has lasted
-    /// too long, in log order. Returns none unless the buffered Appends belong to `term`. `end` is
-    /// the index and term of the log's last entry.
+    /// Returns a rejection for each overdue gap in `term`, in log order. `end` is the index and
+    /// term of the log's last entry.
     pub fn gaps(
         &self,
         now: Instant,
@@ -182,11 +182,13 @@ impl PendingAppends {
         self.held
             .values()
             .take_while(move |_| self.term == term)
-            .filter_map(move |(at, append)| {
+            .filter_map(move |Held { arrived, append }| {
                 let (hint, hint_term) = end;
                 end = end.max((append.last(), append.entries_term));
-                let is_overdue = append.prev > hint && now.since(*at) >= self.limits.timeout;
-                is_overdue.then_some(Reject {
+                if append.prev <= hint || now.since(*arrived) < self.limits.timeout {
+                    return None;
+                }
+                Some(Reject {
                     index: append.prev,
                     hint,
                     hint_term,
@@ -198,51 +200,50 @@ impl PendingAppends {
         let (hint, hint_term) = self
             .before(prev)
             .map_or(end, |append| end.max((append.last(), append.entries_term)));
-        (hint < prev).then_some(Reject {
+        if hint >= prev {
+            return None;
+        }
+        Some(Reject {
             index: prev,
             hint,
             hint_term,
         })
     }
 
-    /// Returns when [`Self::take_new_gaps`] may next report a gap, that is, missing entries before
-    /// an Append that this follower has buffered. Only gaps after `last`, the last index of the
-    /// follower's log, count.
+    /// When [`Self::take_new_gaps`] may next report a gap after log index `last`.
     pub fn next_new_gap(&self, last: LogIndex) -> Option<Instant> {
-        self.unreported
-            .iter()
-            .find(|(_, prev)| *prev > last)
-            .map(|(at, _)| *at + self.limits.timeout)
+        let gap = self.unreported.iter().find(|gap| gap.prev > last)?;
+        Some(gap.since + self.limits.timeout)
     }
 
-    /// Removes and returns the first buffered Append, if no gap separates it from `last`, the last
-    /// index of the follower's log. If the buffered Appends are of another term than `term`,
-    /// discards them all and returns `None`.
+    /// Pops the first Append if it connects to log index `last`. Clears the buffer if the term has
+    /// changed.
     pub fn take_ready(&mut self, term: Term, last: LogIndex) -> Option<Append> {
         if self.term != term {
             self.clear();
             return None;
         }
+
         let (&prev, _) = self.held.first_key_value()?;
         if prev > last {
             return None;
         }
-        self.take(prev)
+        self.remove(prev)
     }
 
-    /// Removes and returns the buffered Append with the lowest index, if it has waited too long for
-    /// missing earlier entries. Those entries would follow `last`, the last index of the follower's
-    /// log. Empties the buffer if its Appends are not from `term`.
+    /// Pops the first Append if the gap after log index `last` is overdue. Clears the buffer if the
+    /// term has changed.
     pub fn take_overdue(&mut self, now: Instant, term: Term, last: LogIndex) -> Option<Append> {
         if self.term != term {
             self.clear();
             return None;
         }
-        let (&prev, (at, _)) = self.held.first_key_value()?;
-        if prev <= last || now.since(*at) < self.limits.timeout {
+
+        let (&prev, first) = self.held.first_key_value()?;
+        if prev <= last || now.since(first.arrived) < self.limits.timeout {
             return None;
         }
-        self.take(prev)
+        self.remove(prev)
     }
 
     /// Whether the buffer is empty.
@@ -250,39 +251,40 @@ impl PendingAppends {
         self.held.is_empty()
     }
 
-    /// Number of Appends in the buffer.
+    /// Number of buffered Appends.
     pub fn len(&self) -> usize {
         self.held.len()
     }
 
-    /// Number of entries in the buffered Appends.
+    /// Number of buffered entries.
     pub fn entries(&self) -> usize {
         self.entries
     }
 
-    /// Size of the buffered Appends in bytes.
+    /// Number of buffered bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Time at which this follower's wait for the entries missing between its log and the first
-    /// buffered Append times out. `last` is the last index of the log. Returns `None` if the buffer
-    /// is empty or no entries are missing. In the latter case, the Append waits only for a request
-    /// body.
+    /// When the gap between log index `last` and the first Append becomes overdue, if there is one.
     pub fn next_overdue(&self, last: LogIndex) -> Option<Instant> {
-        let (&prev, (at, _)) = self.held.first_key_value()?;
-        (prev > last).then(|| *at + self.limits.timeout)
+        let (&prev, first) = self.held.first_key_value()?;
+        if prev <= last {
+            return None;
+        }
+        Some(first.arrived + self.limits.timeout)
     }
 
     /// Drops all Appends.
     pub fn clear(&mut self) {
         self.held.clear();
         self.unreported.clear();
-        (self.entries, self.bytes) = (0, 0);
+        self.entries = 0;
+        self.bytes = 0;
     }
 
-    fn take(&mut self, prev: LogIndex) -> Option<Append> {
-        let (_, append) = self.held.remove(&prev)?;
+    fn remove(&mut self, prev: LogIndex) -> Option<Append> {
+        let Held { append, .. } = self.held.remove(&prev)?;
         self.entries -= append.entries.0.len();
         self.bytes -= append.encoded_len();
         if self.held.is_empty() {
@@ -348,6 +350,7 @@ mod tests {
         assert!(held.hold(Instant::ZERO, 1, append(1, 2)));
         assert!(held.hold(Instant::ZERO, 1, append(3, 2)));
         assert!(!held.hold(Instant::ZERO, 1, append(5, 1)), "a third Append");
+
         assert!(
             held.hold(Instant::ZERO, 1, append(3, 3)),
             "the longer replaces the shorter"
@@ -358,18 +361,19 @@ mod tests {
             "contains nothing new"
         );
         assert_eq!((held.len(), held.entries), (2, 5));
+
         assert!(!held.hold(Instant::ZERO, 1, append(1, 3)), "a sixth entry");
         assert_eq!(
             held.take_ready(1, 9).map(|first| first.last()),
             Some(4),
-            "the later Append has made room"
+            "the later Append was evicted"
         );
         assert!(held.is_empty());
     }
 
     #[test]
     fn bytes_at_the_limit_and_one_past_it() {
-        for (bytes_max, has_room) in [
+        for (bytes_max, fits) in [
             (append(1, 2).encoded_len(), true),
             (append(1, 2).encoded_len() - 1, false),
         ] {
@@ -379,7 +383,7 @@ mod tests {
             });
             assert_eq!(
                 (held.hold(Instant::ZERO, 1, append(1, 2)), held.is_empty()),
-                (has_room, !has_room)
+                (fits, !fits)
             );
         }
     }
@@ -390,6 +394,7 @@ mod tests {
         for prev in [4, 6, 10, 14, 12] {
             held.hold(Instant::ZERO, 1, append(prev, 2));
         }
+
         let due = held.next_new_gap(2).unwrap();
         let gaps = [(2, 4), (8, 10)].map(|(hint, index)| Reject {
             index,
@@ -401,6 +406,7 @@ mod tests {
             [&[], &gaps[..], &[]]
         );
         assert!(held.gaps(due, 1, (2, 1)).eq(gaps) && held.gaps(due, 2, (2, 1)).eq([]));
+
         held.hold(due, 1, append(8, 2));
         assert!(held.gaps(due, 1, (2, 1)).eq([gaps[0]]));
     }

@@ -1,5 +1,4 @@
-//! The messages with which nodes get a read index
-//! (docs/internals/protocol/normal-case.md#direct-reads).
+//! Read index messages. See docs/internals/protocol/normal-case.md#direct-reads.
 
 use hovercraft_multicast::message::{Reader, Writer};
 use r2p2::Instant;
@@ -7,48 +6,46 @@ use r2p2::Instant;
 use super::MessageError;
 use crate::id::{LogIndex, NodeId};
 
-/// A leader's message about direct reads. It starts a round, answers queries, or does both.
+/// Starts a confirmation round, answers queries, or both.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReadRound {
-    /// The round that the followers must confirm. Rounds count from 1 in each term.
+    /// The round for followers to confirm, counted from 1 in each term.
     pub round: Option<u64>,
     /// The leader's commit index, which an idle follower may not know yet.
     pub commit: LogIndex,
-    /// Read indexes that a quorum has confirmed, at most one for each node.
+    /// Confirmed read indexes, at most one per node.
     pub replies: Vec<ReadIndex>,
 }
 
-/// A follower's message about direct reads. It confirms a round, asks for a read index, or does
-/// both.
-///
-/// It says nothing about the sender's log, so it never waits for the disk.
+/// Confirms a round, requests a read index, or both. It makes no claim about the log, so it never
+/// waits for the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadAck {
-    /// The latest round that the sender has received in the term of this message.
+    /// The latest round received in this term.
     pub round: Option<u64>,
-    /// The sender's query for the reads that have arrived since its previous one.
+    /// Covers the reads that arrived since the previous query.
     pub query: Option<ReadQuery>,
 }
 
-/// A node's query for a read index.
+/// A request for a read index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadQuery {
     /// Counts from 1 in each process.
     pub number: u64,
-    /// Whether a read depends on the time, so that the read index must be a new entry.
+    /// Set if a read depends on the time, which requires a new entry.
     pub needs_entry: bool,
 }
 
-/// The leader's reply to a [`ReadQuery`], and to all earlier queries of the same process.
+/// Answers a [`ReadQuery`] and all earlier ones from the same process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadIndex {
-    /// The node that has asked.
+    /// The querying node.
     pub node: NodeId,
-    /// The process that has asked. A restarted node numbers its queries from 1 again.
+    /// The querying process, since numbering restarts with it.
     pub process: u32,
-    /// The number of the query.
+    /// The query's number.
     pub query: u64,
-    /// The node may answer the reads once it has applied this entry.
+    /// The reads may be served once this entry is applied.
     pub index: LogIndex,
     /// The log time at which the query arrived.
     pub time: Instant,
@@ -110,6 +107,7 @@ impl ReadAck {
         if needs_entry && number.is_none() {
             return Err(MessageError::BadValue("flag"));
         }
+
         Ok(Self {
             round,
             query: number.map(|number| ReadQuery {
@@ -121,5 +119,5 @@ impl ReadAck {
 }
 
 fn nonzero(number: u64) -> Option<u64> {
-    (number != 0).then_some(number)
+    if number == 0 { None } else { Some(number) }
 }

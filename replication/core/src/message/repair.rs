@@ -1,5 +1,4 @@
-//! Messages with which a node replaces entries that its disk has lost
-//! (docs/internals/protocol/restart.md).
+//! Recovering entries lost from a node's disk. See docs/internals/protocol/restart.md.
 
 use bytes::Bytes;
 use hovercraft_multicast::message::{Reader, Writer};
@@ -7,73 +6,63 @@ use hovercraft_multicast::message::{Reader, Writer};
 use super::{MessageError, PIECE_LEN};
 use crate::id::{LogIndex, Term};
 
-/// Asks another member for the log entries from a given entry on, to replace entries that the
-/// sender's disk has lost. The first entry is named by its index and term, which identify the same
-/// entry in every node's log.
+/// Requests the log from a given entry on, to replace lost entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RepairFetch {
-    /// Number that the reply echoes. It differs between processes, and between the rounds in which
-    /// one process asks the members.
+    /// Echoed in the reply. Unique per process and polling round.
     pub poll: u64,
-    /// Index of the first requested entry.
+    /// Index of the first entry.
     pub index: LogIndex,
-    /// Term of the first requested entry.
+    /// Term of the first entry.
     pub term: Term,
-    /// Number of bytes of the entry's [record](crate::storage::StoredRecord::head) that the sender
-    /// already has.
+    /// Bytes of its [record](crate::storage::StoredRecord::head) already received.
     pub offset: u32,
-    /// Whether the requested log entry is the last one covered by a snapshot that the sender has
-    /// lost. If so, the entry is known to be committed.
+    /// Whether the entry ends a lost snapshot, and so is known to be committed.
     pub ends_snapshot: bool,
 }
 
-/// Reply to a [`RepairFetch`].
+/// The reply to a [`RepairFetch`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RepairReply {
-    /// The request that this reply answers.
+    /// The request being answered.
     pub fetch: RepairFetch,
-    /// How much the sender has of the requested entry.
+    /// The result.
     pub holding: Holding,
 }
 
-/// How much a node has of an entry that another node has requested for a repair.
+/// What a node can offer for a [`RepairFetch`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Holding {
-    /// The node has the requested log entry. These are the next bytes of its journal record and of
-    /// the following records; at most [`PIECE_LEN`].
+    /// Up to [`PIECE_LEN`] bytes of WAL records, from the requested offset.
     Records(Bytes),
-    /// The answering node offers a snapshot instead of log records. It has a snapshot that covers
-    /// the requested index, or can take one. It offers to take one if the requester has lost a
-    /// snapshot, or if the entry is no longer in memory.
+    /// A snapshot covering the entry. The node offers to take one if the requester lost a snapshot,
+    /// or the entry is no longer in memory.
     Compacted,
-    /// The node had the entry, and cannot read it.
+    /// The node had the entry, but can't read it.
     Unreadable,
-    /// The log does not have the entry.
+    /// The entry isn't in the node's log.
     Absent {
-        /// Term of the last entry in the replying node's log.
+        /// Term of the node's last entry.
         last_term: Term,
-        /// Whether the node knows a leader, which may still send it the entry.
+        /// Whether the node has a leader, which may yet send the entry.
         has_leader: bool,
     },
 }
 
 impl RepairFetch {
     pub(super) fn emit(&self, to: &mut Writer) {
-        for number in [self.poll, self.index, self.term] {
-            to.u64(number);
-        }
+        to.u64(self.poll);
+        to.u64(self.index);
+        to.u64(self.term);
         to.u32(self.offset);
         to.u8(self.ends_snapshot.into());
     }
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let poll = from.u64()?;
-        let index = from.number()?;
-        let term = from.number()?;
         Ok(Self {
-            poll,
-            index,
-            term,
+            poll: from.u64()?,
+            index: from.number()?,
+            term: from.number()?,
             offset: from.u32()?,
             ends_snapshot: from.bool()?,
         })
@@ -102,8 +91,6 @@ impl RepairReply {
         }
     }
 
-    /// Parses the fields after the envelope. `from` reads `message`, whose memory the result
-    /// shares.
     pub(super) fn parse(
         message: &super::Source<'_>,
         from: &mut Reader<'_>,

@@ -1,5 +1,4 @@
-//! Messages for the transfer of snapshots, to nodes that need entries which the leader has removed
-//! (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
+//! Snapshot transfer. See docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
 
 use hovercraft_multicast::message::{Reader, Writer};
 
@@ -7,20 +6,18 @@ use super::MessageError;
 use crate::id::{LogIndex, Term};
 use crate::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo};
 
-/// Maximum number of chunks that one message requests.
+/// Maximum chunks per request.
 pub const CHUNKS_MAX: u32 = 256;
 
-/// Request for consecutive chunks of a snapshot.
-///
-/// The receiver answers with chunks or with [`SnapshotMissing`]. If it is overloaded, it answers in
-/// part or not at all, and the sender retransmits the request.
+/// Requests consecutive snapshot chunks. An overloaded receiver may ignore some or all of them, so
+/// the sender retries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotFetch {
-    /// Id of the snapshot; 0 for any snapshot with an index of at least `min`.
+    /// The snapshot's id, or 0 for any that covers `min`.
     pub id: u64,
-    /// Lowest log index that the snapshot must cover to be of use to the requesting node.
+    /// The lowest useful snapshot index.
     pub min: LogIndex,
-    /// Number of the first chunk.
+    /// The first chunk's number.
     pub first: u64,
     /// Number of chunks, at most [`CHUNKS_MAX`].
     pub count: u32,
@@ -29,37 +26,34 @@ pub struct SnapshotFetch {
 /// A chunk of a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotChunk {
-    /// The snapshot to which the chunk belongs.
+    /// The snapshot that contains the chunk.
     pub info: SnapshotInfo,
     /// The chunk. Parsing does not verify its checksum.
     pub chunk: Chunk,
 }
 
-/// The sender does not have the requested snapshot.
+/// The requested snapshot is unavailable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotMissing {
-    /// Id of the requested snapshot.
+    /// The requested id.
     pub id: u64,
-    /// Number of bytes that the sender has written of the snapshot that it is taking, as far as it
-    /// knows. The receiver waits for as long as this number rises.
+    /// Bytes written of a snapshot in progress. The receiver waits while this grows.
     pub written: u64,
-    /// Whether the sender is currently taking a suitable snapshot. The receiver should then ask
-    /// again shortly.
+    /// Whether a suitable snapshot is in progress, so the receiver should retry shortly.
     pub soon: bool,
 }
 
-/// The leader has removed log entries that the receiver needs.
+/// The leader has compacted entries that the receiver needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Behind {
-    /// Minimum index of a snapshot from which the receiver can continue with the leader's log.
+    /// The lowest snapshot index from which the receiver can catch up.
     pub min: LogIndex,
 }
 
-/// Asks a member to keep its log while the sender receives a snapshot and catches up from it
-/// (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
+/// Asks a member to retain its log while the sender installs a snapshot and catches up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Hold {
-    /// The sender needs the entries after this index. `None` releases its hold.
+    /// Retain entries after this index. `None` releases the hold.
     pub after: Option<LogIndex>,
 }
 
@@ -75,23 +69,21 @@ impl Hold {
     }
 }
 
-/// Reports that the sender has all state up to a committed entry, from a snapshot or otherwise.
-///
-/// This does not mean that the sender's log matches the leader's. The leader itself checks whether
-/// it has this entry.
+/// Reports that the sender has all state up to a committed entry. This doesn't imply that the logs
+/// match; the leader checks for the entry itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Installed {
-    /// Index of the committed log entry up to which the sender has the state.
+    /// The entry's index.
     pub index: LogIndex,
-    /// Term of the committed entry up to which the sender has all state.
+    /// The entry's term.
     pub term: Term,
 }
 
 impl SnapshotFetch {
     pub(super) fn emit(&self, to: &mut Writer) {
-        for number in [self.id, self.min, self.first] {
-            to.u64(number);
-        }
+        to.u64(self.id);
+        to.u64(self.min);
+        to.u64(self.first);
         to.u32(self.count);
     }
 
@@ -103,10 +95,9 @@ impl SnapshotFetch {
             count: from.u32()?,
         };
         if fetch.count > CHUNKS_MAX {
-            Err(MessageError::BadValue("number of chunks"))
-        } else {
-            Ok(fetch)
+            return Err(MessageError::BadValue("number of chunks"));
         }
+        Ok(fetch)
     }
 }
 
@@ -119,8 +110,6 @@ impl SnapshotChunk {
         to.bytes(&self.chunk.bytes);
     }
 
-    /// Parses the fields after the envelope. `from` reads `message`, whose memory the result
-    /// shares.
     pub(super) fn parse(
         message: &super::Source<'_>,
         from: &mut Reader<'_>,
@@ -133,12 +122,14 @@ impl SnapshotChunk {
         {
             return Err(MessageError::BadValue("snapshot"));
         }
+
         let number = from.number()?;
         let checksum = from.u64()?;
         let len = from.u32()? as usize;
         if len > CHUNK_LEN {
             return Err(MessageError::BadValue("length of a chunk"));
         }
+
         Ok(Self {
             info,
             chunk: Chunk {

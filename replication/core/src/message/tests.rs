@@ -43,9 +43,11 @@ fn another_version_is_refused_before_anything_else_is_read() {
             ours: VERSION,
         });
         assert_eq!(Message::parse(&bytes.clone().into()), refused);
-        // In another version, the bytes after the version number may have another meaning.
+
+        // Other versions may lay out the remaining bytes differently.
         bytes[1..].fill(0xff);
         assert_eq!(Message::parse(&bytes.into()), refused);
+
         let text = MessageError::Version {
             theirs,
             ours: VERSION,
@@ -113,7 +115,10 @@ fn items_at_the_limit_and_one_past_it() {
 
 proptest! {
     #[test]
-    fn an_encoded_message_is_decoded_unchanged(envelope in any_envelope(), message in any_message()) {
+    fn an_encoded_message_is_decoded_unchanged(
+        envelope in any_envelope(),
+        message in any_message(),
+    ) {
         let bytes = Bytes::from(message.emit(&envelope));
         prop_assert_eq!(Message::parse(&bytes), Ok((envelope, message)));
     }
@@ -176,13 +181,14 @@ fn any_body() -> impl Strategy<Value = Bytes> {
 prop_compose! {
     fn any_head()(
         ip in any::<u32>(), port in any::<u16>(), rid in any::<u16>(), identity in any::<u128>(),
-        session in prop::option::of((any::<u64>(), any::<u64>(), any::<u64>())), key in any::<u32>(),
-        nonce in any::<u64>(), (only_reads, operates) in any::<(bool, bool)>(),
+        session in prop::option::of((any::<u64>(), any::<u64>(), any::<u64>())),
+        key in any::<u32>(), nonce in any::<u64>(), (only_reads, operates) in any::<(bool, bool)>(),
     ) -> RequestHead {
         RequestHead {
             client: Address::v4(Ipv4Addr::from(ip), port),
             rid,
-            session: session.map(|(client, seq, first_unacked)| Session { client, seq, first_unacked }),
+            session: session
+                .map(|(client, seq, first_unacked)| Session { client, seq, first_unacked }),
             identity: Digest(identity),
             nonce: if session.is_none() { nonce } else { 0 },
             body_len: 0,
@@ -523,6 +529,7 @@ fn chunks_at_the_limit_and_one_past_it() {
         let bytes = Bytes::from(Message::SnapshotFetch(fetch).emit(&envelope()));
         assert_eq!(Message::parse(&bytes).is_ok(), good, "{count}");
     }
+
     for (len, good) in [(CHUNK_LEN, true), (CHUNK_LEN + 1, false)] {
         let info = SnapshotInfo {
             id: 1,

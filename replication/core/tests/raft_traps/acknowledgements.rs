@@ -1,13 +1,12 @@
-//! Acknowledgements: which ones the crate counts.
+//! Which acknowledgements the crate counts.
 
 use raft::prelude::*;
 use raft::{ProgressState, StateRole};
 
 use crate::helpers::*;
 
-/// An acknowledgement beyond the leader's log counts towards the quorum, and the leader then sends
-/// the peer a message that makes it panic. So our code must check `index <= last_index`, also for
-/// the indices that the aggregator reports.
+/// The leader then sends the peer a message that makes it panic, so we must check
+/// `index <= last_index`, including for indexes reported by the aggregator.
 #[test]
 fn an_inflated_acknowledgement_counts_towards_the_quorum() {
     let mut leader = leader_of(&[1, 2, 3]);
@@ -25,8 +24,7 @@ fn an_inflated_acknowledgement_counts_towards_the_quorum() {
     assert!(panic_of(|| follower.step(poison).unwrap()).contains("out of range"));
 }
 
-/// Two inflated acknowledgements block all commits, because the majority's index is then one that
-/// the leader does not have.
+/// The quorum index is then one that the leader doesn't have.
 #[test]
 fn a_majority_of_inflated_acknowledgements_blocks_commits() {
     let mut leader = leader_of(&[1, 2, 3]);
@@ -36,9 +34,8 @@ fn a_majority_of_inflated_acknowledgements_blocks_commits() {
     assert_eq!(leader.raft.raft_log.committed, 0);
 }
 
-/// With `skip_bcast_commit` a commit sends nothing, so our commit notice is the only one. While a
-/// configuration change is pending, the crate broadcasts commits nevertheless, to every peer that
-/// is not paused.
+/// With `skip_bcast_commit`, our commit notice is the only one, except during a configuration
+/// change, when the crate broadcasts commits to every unpaused peer anyway.
 #[test]
 fn skip_bcast_commit_holds_except_while_a_change_is_pending() {
     let mut leader = leader_of(&[1, 2, 3]);
@@ -65,8 +62,7 @@ fn skip_bcast_commit_holds_except_while_a_change_is_pending() {
     assert!(emitted(&mut silent).is_empty());
 }
 
-/// An acknowledgement without news still counts as a sign of life for check-quorum. So repeated
-/// ones must be passed to the crate.
+/// Duplicate acknowledgements count for check-quorum, so we must pass them to the crate.
 #[test]
 fn a_repeated_acknowledgement_keeps_the_leader_in_office() {
     let mut leader = leader_in_step();
@@ -78,15 +74,15 @@ fn a_repeated_acknowledgement_keeps_the_leader_in_office() {
         leader.tick();
         assert_eq!(leader.raft.state, StateRole::Leader);
     }
+
     for _ in 0..2 * leader.raft.election_timeout() {
         leader.tick();
     }
     assert_ne!(leader.raft.state, StateRole::Leader);
 }
 
-/// With check-quorum or pre-vote, a node answers an Append or heartbeat of a lower term with an
-/// empty acknowledgement of the higher term. This makes the sender step down. So an acknowledgement
-/// of index 0 and another term acknowledges nothing, and must never be counted by the aggregator.
+/// With check-quorum or pre-vote, this reply makes a stale leader step down. It acknowledges
+/// nothing, so the aggregator must never count it.
 #[test]
 fn a_lower_term_append_is_answered_with_an_empty_acknowledgement_of_the_higher_term() {
     for (check_quorum, pre_vote) in [(true, true), (true, false), (false, true), (false, false)] {
@@ -102,6 +98,7 @@ fn a_lower_term_append_is_answered_with_an_empty_acknowledgement_of_the_higher_t
         emitted(&mut node);
         node.step(append(1, 1, (0, 0), &[1], 0)).unwrap();
         let replies = emitted(&mut node);
+
         assert_eq!(replies.len(), usize::from(check_quorum || pre_vote));
         for reply in replies {
             assert_eq!(reply.get_msg_type(), MessageType::MsgAppendResponse);
@@ -113,10 +110,9 @@ fn a_lower_term_append_is_answered_with_an_empty_acknowledgement_of_the_higher_t
     }
 }
 
-/// The crate ignores rejections at or below the index that a replicating peer has acknowledged. It
-/// also ignores a rejection of a probe unless it names the outstanding message. A late copy that
-/// happens to name the outstanding index is accepted: `next_idx` then falls below `matched`, which
-/// only causes entries to be sent again.
+/// The crate ignores rejections at or below a replicating peer's match index, and rejections of
+/// anything but the outstanding probe. A late duplicate that happens to match the probe is accepted
+/// and moves `next_idx` below `matched`, which only causes retransmissions.
 #[test]
 fn stale_and_reordered_rejections() {
     let mut leader = leader_with_log(&[1, 2, 3], &[1, 1, 1, 1, 1]);
@@ -126,6 +122,7 @@ fn stale_and_reordered_rejections() {
         leader.step(reject(2, 2, stale, stale, 1)).unwrap();
         assert_eq!(progress(&leader, 2).state, ProgressState::Replicate);
     }
+
     leader.step(proposal(&[b"7", b"8"])).unwrap();
     settle(&mut leader);
 

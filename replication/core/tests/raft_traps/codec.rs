@@ -1,4 +1,4 @@
-//! Effects of the codec on messages and entries.
+//! How the codec affects messages and entries.
 
 use bytes::Bytes;
 use protobuf::Message as _;
@@ -7,8 +7,7 @@ use raft::{Error, StateRole};
 
 use crate::helpers::*;
 
-/// The crate decides by terms and indices alone, and reads both from its storage. So entries may
-/// come without data, and our code can keep their contents elsewhere.
+/// The crate only looks at terms and indexes, so we can keep entry contents elsewhere.
 #[test]
 fn entries_need_no_data() {
     let mut leader = leader_of(&[1, 2, 3]);
@@ -16,17 +15,12 @@ fn entries_need_no_data() {
     leader.step(proposal(&[b"", b""])).unwrap();
     let messages = settle(&mut leader);
     assert_eq!(spans(&messages), [(2, 1, 2), (3, 1, 2)]);
+
     let mut follower = follower_in(2, 1);
     follower.step(append(1, 1, (0, 0), &[1], 1)).unwrap();
     settle(&mut follower);
-    follower
-        .step(
-            messages
-                .into_iter()
-                .find(|message| message.to == 2)
-                .unwrap(),
-        )
-        .unwrap();
+    let message = messages.into_iter().find(|m| m.to == 2).unwrap();
+    follower.step(message).unwrap();
     let log = &follower.raft.raft_log;
     assert_eq!(
         (
@@ -38,8 +32,7 @@ fn entries_need_no_data() {
     );
 }
 
-/// Entry data is never copied between proposal, log, Ready and messages. Cloning an entry costs a
-/// reference count, so an entry may be cloned for each peer.
+/// Cloning an entry only bumps a reference count, so it's cheap to do for each peer.
 #[test]
 fn entry_data_is_shared_not_copied() {
     let mut leader = leader_of(&[1, 2, 3]);
@@ -70,9 +63,8 @@ fn entry_data_is_shared_not_copied() {
     assert_eq!(follower.ready().entries()[1].data.as_ptr(), data.as_ptr());
 }
 
-/// With this codec an unknown message type cannot be decoded. (With `prost-codec` it can, and the
-/// getter panics.) Our nodes still exchange no protobuf messages of the crate, because a whole
-/// `Message` contains far more than a peer should be able to set.
+/// With `prost-codec` it would decode, and the getter would panic. We still don't put the crate's
+/// protobuf on the wire, because a `Message` has far more fields than a peer should control.
 #[test]
 fn an_unknown_message_type_does_not_decode() {
     let known = [0x08, MessageType::MsgAppend as u8];
@@ -82,8 +74,7 @@ fn an_unknown_message_type_does_not_decode() {
     assert!(Message::default().merge_from_bytes(&[0x08, 99]).is_err());
 }
 
-/// The default message is `MsgHup`, an instruction to start an election, which `Raft::step`
-/// follows. `RawNode::step` refuses the message types that are meant to be local.
+/// The default message is `MsgHup`, which makes `Raft::step` start an election.
 #[test]
 fn local_message_types_are_refused_by_raw_node_only() {
     let mut node = node_of(1, &[1, 2, 3]);
@@ -93,9 +84,8 @@ fn local_message_types_are_refused_by_raw_node_only() {
     assert_eq!(node.raft.state, StateRole::PreCandidate);
 }
 
-/// Our vote messages must contain `context`, `commit` and `commit_term`. The first lets a leader
-/// transfer succeed although voters still know a leader. The others let a lagging node learn the
-/// commit index during an election.
+/// Our vote messages must carry `context`, which lets a transfer override a live leader, and
+/// `commit` and `commit_term`, which let a lagging node learn the commit index during an election.
 #[test]
 fn vote_messages_carry_context_and_commit() {
     let mut candidate = node_with_log(1, &[1, 2, 3], &[1, 1, 1]);
@@ -117,7 +107,7 @@ fn vote_messages_carry_context_and_commit() {
         assert_eq!(&request.context[..], b"CampaignTransfer");
     }
 
-    // A refusal contains the voter's commit index in the same two fields.
+    // A rejection carries the voter's commit index in the same fields.
     let mut voter = node_with_log(1, &[1, 2, 3], &[1, 1, 1]);
     voter.raft.raft_log.commit_to(3);
     voter.step(vote_request(2, 2, (1, 1))).unwrap();
@@ -126,14 +116,14 @@ fn vote_messages_carry_context_and_commit() {
     assert_eq!((refusal.commit, refusal.commit_term), (3, 1));
 }
 
-/// The crate accepts the commit index in a vote message if the term at that index matches. So a
-/// vote from a non-member, or with unchecked fields, can commit entries. Only members' votes may
-/// reach the crate.
+/// The crate adopts the commit index if the term there matches, so an unchecked vote can commit
+/// entries. We must only pass it votes from members.
 #[test]
 fn a_vote_message_raises_the_receivers_commit_index() {
     let mut voter = node_with_log(1, &[1, 2, 3], &[1, 1, 1]);
     let mut request = vote_request(2, 2, (1, 1));
-    (request.commit, request.commit_term) = (2, 1);
+    request.commit = 2;
+    request.commit_term = 1;
     voter.step(request).unwrap();
     assert_eq!(voter.raft.raft_log.committed, 2);
 }

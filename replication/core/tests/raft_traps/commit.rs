@@ -4,10 +4,8 @@ use raft::prelude::*;
 
 use crate::helpers::*;
 
-/// A commit notice is applied with `maybe_commit(k, term(k))`, which is correct up to the end of
-/// the log. Beyond it the crate panics instead of refusing, because the unknown index has term 0 on
-/// both sides of the comparison. So `k <= last_index` must be checked first, whatever `verified`
-/// says.
+/// We apply notices with `maybe_commit(k, term(k))`. Past the end of the log both terms are 0, so
+/// the crate sees a match and panics. We must check `k <= last_index`, regardless of `verified`.
 #[test]
 fn commit_by_notice_needs_a_guard_against_the_end_of_the_log() {
     let mut follower = follower_in(2, 1);
@@ -26,7 +24,8 @@ fn commit_by_notice_needs_a_guard_against_the_end_of_the_log() {
             (moved, committed)
         );
     }
-    // A term other than the entry's own is refused, within the log and beyond.
+
+    // A mismatched term is refused, even past the end of the log.
     assert!(!log.maybe_commit(4, 1));
     let beyond = log.term(4).unwrap();
     assert_eq!(beyond, 0);
@@ -34,13 +33,12 @@ fn commit_by_notice_needs_a_guard_against_the_end_of_the_log() {
     assert!(follower.has_ready());
 }
 
-/// The crate neither limits a heartbeat's commit index nor compares terms at it. A commit index
-/// sent to all followers would thus commit a divergent tail. The commit index of an Append is
-/// limited to the entries that it verifies.
+/// Unlike an Append's, a heartbeat's commit index is neither clamped nor checked against terms, so
+/// we can't send all followers the same one.
 #[test]
 fn a_shared_commit_in_a_heartbeat_commits_a_divergent_tail() {
     let mut follower = follower_in(2, 1);
-    // Entries of term 1, of which the leader of term 2 has replaced the last two.
+    // The leader of term 2 has replaced the last two of these entries.
     follower.step(append(1, 1, (0, 0), &[1, 1, 1], 0)).unwrap();
 
     // This Append verifies entry 1 only.

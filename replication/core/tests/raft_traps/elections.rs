@@ -6,9 +6,8 @@ use raft::{INVALID_ID, ReadOnlyOption, StateRole};
 
 use crate::helpers::*;
 
-/// A pre-vote that arrives after its round was won also counts in the next round, because its term
-/// equals the node's own by then. So a node can leave its term although few nodes would vote for
-/// it. Our code drops such pre-votes.
+/// By then the pre-vote's term equals the node's own, so the node can bump its term without real
+/// support. We drop such pre-votes.
 #[test]
 fn a_late_pre_vote_counts_in_the_next_round() {
     let mut node = node_of(1, &[1, 2, 3, 4, 5]);
@@ -19,21 +18,22 @@ fn a_late_pre_vote_counts_in_the_next_round() {
     node.step(pre_vote(3)).unwrap();
     settle(&mut node);
     assert_eq!((node.raft.state, node.raft.term), (StateRole::Candidate, 1));
+
     node.campaign().unwrap();
     settle(&mut node);
     assert_eq!(
         (node.raft.state, node.raft.term),
         (StateRole::PreCandidate, 1)
     );
+
     node.step(pre_vote(4)).unwrap();
     node.step(pre_vote(5)).unwrap();
     assert_eq!((node.raft.state, node.raft.term), (StateRole::Candidate, 2));
 }
 
-/// With check-quorum a follower that knows a leader ignores votes and pre-votes of higher terms
-/// until its election timeout. So the followers of a failed leader do not elect a new one before
-/// that. If a follower forgets the leader, it votes at once, so *every* node that suspects its
-/// leader must forget it. The leader itself never reacts.
+/// With check-quorum, a follower ignores votes and pre-votes until its election timeout, which
+/// delays replacing a failed leader. Forgetting the leader lifts that, so *every* node that
+/// suspects its leader must forget it. The leader itself always ignores them.
 #[test]
 fn a_follower_with_a_leader_ignores_vote_requests() {
     for kind in [MessageType::MsgRequestVote, MessageType::MsgRequestPreVote] {
@@ -79,9 +79,8 @@ fn a_follower_with_a_leader_ignores_vote_requests() {
     }
 }
 
-/// Any node that considers itself leader and has committed an entry in its term answers lease reads
-/// at once. A leader that is cut off does so for nearly two election timeouts, long after other
-/// nodes may have elected a new leader and accepted writes. So lease reads must never be used.
+/// A partitioned leader keeps serving lease reads for nearly two election timeouts, long after a
+/// new leader may have accepted writes, so we must never use them.
 #[test]
 fn lease_based_reads_check_only_the_role() {
     let lease = Config {
@@ -113,9 +112,8 @@ fn lease_based_reads_check_only_the_role() {
     assert_eq!(safe.raft.read_states.len(), 1);
 }
 
-/// The election timeout that our code sets must lie in [min, max). Every change of role or term
-/// draws a new one from the thread's random generator. So it must be set again after each step and
-/// tick, otherwise a seed does not reproduce a run. A pre-vote alone does not draw a new one.
+/// Every role or term change, though not a pre-vote, picks a new timeout from the thread RNG. To
+/// keep runs reproducible, we must set ours again after each step and tick, within [min, max).
 #[test]
 fn a_reset_replaces_the_election_timeout_that_was_set() {
     let wide = Config {
@@ -145,8 +143,7 @@ fn a_reset_replaces_the_election_timeout_that_was_set() {
     }
 }
 
-/// If a new timeout is drawn before each tick, nearly all nodes time out near the minimum, and thus
-/// at the same time. So there must be one draw per role or term.
+/// Nodes would then time out together, so we must randomize only once per role or term.
 #[test]
 fn a_fresh_draw_per_tick_bunches_nodes_at_the_minimum() {
     const MIN: usize = 100;
@@ -186,8 +183,7 @@ fn a_fresh_draw_per_tick_bunches_nodes_at_the_minimum() {
     );
 }
 
-/// Apart from the election timeout the crate is deterministic, including the order of messages to
-/// several peers. Equal histories give equal output, so a seed can reproduce a run.
+/// Apart from the election timeout, the crate is deterministic, so a seed can reproduce a run.
 #[test]
 fn equal_histories_give_equal_messages_in_equal_order() {
     let run = || {

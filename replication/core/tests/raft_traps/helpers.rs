@@ -11,7 +11,7 @@ use raft::{INVALID_ID, NO_LIMIT, StateRole};
 
 pub(crate) type Node = RawNode<MemStorage>;
 
-/// The settings of our nodes as far as they matter here, without size limits.
+/// Our production settings where relevant, but without size limits.
 pub(crate) fn config(id: u64) -> Config {
     Config {
         id,
@@ -25,7 +25,7 @@ pub(crate) fn config(id: u64) -> Config {
     }
 }
 
-/// A log with one entry for each given term. Nothing is committed.
+/// An uncommitted log with one entry per item of `log_terms`.
 pub(crate) fn store(voters: &[u64], learners: &[u64], log_terms: &[u64]) -> MemStorage {
     let store = MemStorage::new_with_conf_state((voters.to_vec(), learners.to_vec()));
     store.wl().append(&entries(1, log_terms)).unwrap();
@@ -50,8 +50,7 @@ pub(crate) fn node_with_log(id: u64, voters: &[u64], log_terms: &[u64]) -> Node 
     node_from(config(id), store(voters, &[], log_terms))
 }
 
-/// One of the nodes 1, 2 and 3 with an empty log, after a heartbeat of leader 1 (or 3 for node 1)
-/// in this term.
+/// An empty member of {1, 2, 3} that has had a heartbeat from node 1 (or 3, if it is node 1).
 pub(crate) fn follower_in(id: u64, term: u64) -> Node {
     let mut node = node_of(id, &[1, 2, 3]);
     let leader = if id == 1 { 3 } else { 1 };
@@ -61,8 +60,7 @@ pub(crate) fn follower_in(id: u64, term: u64) -> Node {
     node
 }
 
-/// Node 1 immediately after its election in term 1. Its empty entry at index 1 is neither persisted
-/// nor sent.
+/// Node 1, just elected in term 1, with its empty entry neither persisted nor sent.
 pub(crate) fn leader_of(voters: &[u64]) -> Node {
     leader_with(config(1), voters)
 }
@@ -73,8 +71,7 @@ pub(crate) fn leader_with(config: Config, voters: &[u64]) -> Node {
     node
 }
 
-/// Node 1 as the leader of the term after the log's last one. Its empty entry is persisted and
-/// sent.
+/// Node 1, elected in the term after `log_terms`, with its empty entry persisted and sent.
 pub(crate) fn leader_with_log(voters: &[u64], log_terms: &[u64]) -> Node {
     let mut node = node_with_log(1, voters, log_terms);
     win_election(&mut node);
@@ -82,8 +79,7 @@ pub(crate) fn leader_with_log(voters: &[u64], log_terms: &[u64]) -> Node {
     node
 }
 
-/// Node 1 as the leader of nodes 2 and 3 in term 1. Both are in step, with a cap of 0. The empty
-/// entry at index 1 is committed and applied.
+/// Node 1 in term 1, with followers 2 and 3 in step at cap 0 and its empty entry applied.
 pub(crate) fn leader_in_step() -> Node {
     let mut leader = leader_of(&[1, 2, 3]);
     silence(&mut leader);
@@ -91,7 +87,7 @@ pub(crate) fn leader_in_step() -> Node {
     leader
 }
 
-/// Lets every other voter grant the votes that this node requests, until it is the leader.
+/// Grants the node's vote requests until it is the leader.
 pub(crate) fn win_election(node: &mut Node) {
     let own = node.raft.id;
     node.campaign().unwrap();
@@ -108,15 +104,14 @@ pub(crate) fn win_election(node: &mut Node) {
     }
 }
 
-/// Sets the cap on messages in flight to 0 for every peer.
+/// Sets every peer's in-flight cap to 0.
 pub(crate) fn silence(node: &mut Node) {
     for id in peers(node) {
         node.raft.adjust_max_inflight_msgs(id, 0);
     }
 }
 
-/// Persists everything, lets every peer acknowledge the whole log, applies everything, and drops
-/// the messages sent meanwhile.
+/// Persists, acknowledges and applies the whole log, discarding any messages.
 pub(crate) fn acknowledge_all(leader: &mut Node) {
     settle(leader);
     let term = leader.raft.term;
@@ -140,7 +135,7 @@ pub(crate) fn peers(node: &Node) -> Vec<u64> {
     ids
 }
 
-/// Handles Readys synchronously until there is none. Returns all messages.
+/// Processes all Readys synchronously, and returns their messages.
 pub(crate) fn settle(node: &mut Node) -> Vec<Message> {
     let mut sent = Vec::new();
     while node.has_ready() {
@@ -167,8 +162,7 @@ pub(crate) fn settle(node: &mut Node) -> Vec<Message> {
     sent
 }
 
-/// Stores the entries of one Ready without reporting them as persisted. Returns its number and the
-/// messages that may be sent at once.
+/// Stores one Ready without reporting it as persisted. Returns its number and immediate messages.
 pub(crate) fn store_ready(node: &mut Node) -> (u64, Vec<Message>) {
     let mut ready = node.ready();
     let number = ready.number();
@@ -178,7 +172,7 @@ pub(crate) fn store_ready(node: &mut Node) -> (u64, Vec<Message>) {
     (number, messages)
 }
 
-/// A node whose disk reports later. `applied` contains the data of the applied entries in order.
+/// A node with an asynchronous disk.
 pub(crate) struct Member {
     pub(crate) node: Node,
     pub(crate) promised: (u64, u64),
@@ -252,7 +246,7 @@ pub(crate) fn deliver(members: &mut [Member], wire: &mut VecDeque<Message>) {
     }
 }
 
-/// A generator of numbers below its argument. Equal seeds give equal numbers.
+/// A seeded generator of numbers below its argument.
 pub(crate) fn random(seed: u64) -> impl FnMut(usize) -> usize {
     let mut state = seed;
     move |below| {
@@ -263,7 +257,7 @@ pub(crate) fn random(seed: u64) -> impl FnMut(usize) -> usize {
     }
 }
 
-/// Takes the messages that the last calls have produced, without changing what is persisted.
+/// Drains the outgoing messages without persisting anything.
 pub(crate) fn emitted(node: &mut Node) -> Vec<Message> {
     mem::take(&mut node.raft.msgs)
 }
@@ -286,7 +280,7 @@ pub(crate) fn progress(node: &Node, id: u64) -> &Progress {
     node.raft.prs().get(id).unwrap()
 }
 
-/// Runs `f`, which must panic, and returns the text of the panic.
+/// Returns the message that `f` panics with.
 pub(crate) fn panic_of(f: impl FnOnce()) -> String {
     let payload = catch_unwind(AssertUnwindSafe(f)).expect_err("this call is expected to panic");
     match payload.downcast::<String>() {
@@ -313,7 +307,9 @@ pub(crate) fn append(
     commit: u64,
 ) -> Message {
     let mut append = message(MessageType::MsgAppend, from, term);
-    (append.index, append.log_term, append.commit) = (index, log_term, commit);
+    append.index = index;
+    append.log_term = log_term;
+    append.commit = commit;
     append.set_entries(entries(index + 1, entry_terms).into());
     append
 }
@@ -383,7 +379,8 @@ pub(crate) fn snapshot(
 ) -> Message {
     let mut snapshot = message(MessageType::MsgSnapshot, from, term);
     let metadata = snapshot.mut_snapshot().mut_metadata();
-    (metadata.index, metadata.term) = (index, log_term);
+    metadata.index = index;
+    metadata.term = log_term;
     metadata.mut_conf_state().set_voters(voters.to_vec());
     snapshot
 }

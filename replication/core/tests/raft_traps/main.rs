@@ -1,26 +1,25 @@
-//! Undocumented behaviour of the `raft` crate 0.7 on which our code relies
-//! (docs/internals/protocol/raft-crate.md`).
+//! Undocumented behaviour of `raft` 0.7 that we rely on. See docs/internals/protocol/raft-crate.md.
 //!
-//! Every test uses the crate itself, not our wrappers. When an upgrade of the crate changes its
-//! behaviour, the failing test shows which rule of our code depends on it. The doc comments say
-//! what the behaviour means for our code. Two properties cannot be tested here: that `prost-codec`
-//! needs `protoc` to build, and the cost per entry.
+//! The tests use the crate directly, without our wrappers, and each comment explains the
+//! consequence for our code, so a failure after an upgrade points to what needs revisiting. Two
+//! properties can't be tested here: that `prost-codec` needs `protoc` to build, and the cost per
+//! entry.
 //!
-//! Some results contradict what one would expect:
+//! Some results are surprising:
 //!
-//! - `raft_log.maybe_commit(k, raft_log.term(k))` *does* panic for `k` beyond the log. An unknown
-//!   index has term 0, and 0 equals 0
+//! - `raft_log.maybe_commit(k, raft_log.term(k))` *does* panic for `k` past the end of the log,
+//!   because an unknown index has term 0, which matches
 //!   ([`commit_by_notice_needs_a_guard_against_the_end_of_the_log`]).
-//! - Only entries that are not contiguous can cause a conflict at or below the commit index
-//!   ([`conflict_at_or_below_committed_panics`]). Not every gap panics: some corrupt the log
-//!   silently ([`non_contiguous_entries_panic_or_corrupt_the_log`]).
-//! - A cap of 0 messages in flight does not silence the crate completely. A rejection still makes
-//!   it probe ([`a_rejection_at_cap_zero_still_probes`]). A cap stays in force in later terms
+//! - Only non-contiguous entries can conflict at or below the commit index
+//!   ([`conflict_at_or_below_committed_panics`]). Some gaps silently corrupt the log instead of
+//!   panicking ([`non_contiguous_entries_panic_or_corrupt_the_log`]).
+//! - An in-flight cap of 0 doesn't silence the crate completely, since a rejection still triggers a
+//!   probe ([`a_rejection_at_cap_zero_still_probes`]). Caps persist across terms
 //!   ([`peers_start_a_term_in_probe_and_caps_survive_it`]).
-//! - A leader may send messages before its Ready is persisted, *except* for a sole voter that was
-//!   elected within one call ([`a_sole_voter_sends_before_its_term_is_persisted`]).
-//! - `ReadOnlyOption::LeaseBased` checks the role, and that the leader has committed an entry in
-//!   its term, but no quorum ([`lease_based_reads_check_only_the_role`]).
+//! - A leader may send messages before its Ready is persisted, *except* for a sole voter elected
+//!   within one call ([`a_sole_voter_sends_before_its_term_is_persisted`]).
+//! - `ReadOnlyOption::LeaseBased` checks the role and that the leader has committed an entry in its
+//!   term, but not the quorum ([`lease_based_reads_check_only_the_role`]).
 
 mod acknowledgements;
 mod codec;

@@ -5,9 +5,8 @@ use raft::{INVALID_ID, StateRole};
 
 use crate::helpers::*;
 
-/// A leader that applies a change without itself remains leader. It panics at the next
-/// acknowledgement or disk report that would commit something. So `become_follower` must be called
-/// before anything else.
+/// Otherwise it stays leader, and panics on the next acknowledgement or disk report that would
+/// commit something.
 #[test]
 fn a_leader_that_has_removed_itself_must_step_down_at_once() {
     let excluded = || {
@@ -41,9 +40,8 @@ fn a_leader_that_has_removed_itself_must_step_down_at_once() {
     assert_eq!(stepped_down.raft.state, StateRole::Follower);
 }
 
-/// Reporting a joint change as applied appends the entry that ends it, and sends nothing. So after
-/// `advance_apply` (and `Raft::commit_apply`) the log and the outgoing messages must be checked, as
-/// after any other call.
+/// Nothing is sent, so we must check the log and outgoing messages after `advance_apply` and
+/// `Raft::commit_apply`, as after any other call.
 #[test]
 fn applying_a_joint_change_appends_the_entry_that_leaves_it() {
     let mut leader = leader_in_step();
@@ -59,6 +57,7 @@ fn applying_a_joint_change_appends_the_entry_that_leaves_it() {
         single.set_change_type(kind);
         change.mut_changes().push(single);
     }
+
     leader
         .propose_conf_change(Vec::new(), change.clone())
         .unwrap();

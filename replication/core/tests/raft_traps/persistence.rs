@@ -1,4 +1,4 @@
-//! Persistence: what must be persisted before which step.
+//! What must be persisted before each step.
 
 use std::collections::VecDeque;
 
@@ -7,9 +7,8 @@ use raft::{INVALID_ID, StateRole};
 
 use crate::helpers::*;
 
-/// The leader counts its own copy only after `on_persist_entries` (called by `on_persist_ready`).
-/// Two of three followers can commit an entry before that. The leader then still applies it only
-/// when its own disk has it.
+/// Followers can commit an entry before `on_persist_entries`, but the leader still only applies it
+/// once it is on its own disk.
 #[test]
 fn the_leader_counts_itself_only_once_persisted() {
     let mut leader = leader_of(&[1, 2, 3]);
@@ -36,9 +35,9 @@ fn the_leader_counts_itself_only_once_persisted() {
     assert!(leader.raft.raft_log.has_next_entries());
 }
 
-/// `advance_append` declares this Ready and all earlier ones persisted, and returns the resulting
-/// commits. `advance_append_async` leaves that to `on_persist_ready`. It returns no LightReady, so
-/// `has_ready` must be called again.
+/// `advance_append` marks this and all earlier Readys as persisted, and returns the resulting
+/// commits. `advance_append_async` leaves that to `on_persist_ready`, after which `has_ready` must
+/// be polled again.
 #[test]
 fn advance_append_declares_everything_persisted() {
     let mut at_once = leader_of(&[1]);
@@ -67,9 +66,8 @@ fn advance_append_declares_everything_persisted() {
     assert_eq!(later.ready().committed_entries().len(), 1);
 }
 
-/// A Ready without entries and without `must_sync` can acknowledge entries of an earlier Ready. So
-/// messages must be held back in order until *every* earlier Ready is persisted, not only their
-/// own.
+/// Messages must therefore be held, in order, until *every* earlier Ready is persisted, even if
+/// their own has no `must_sync`.
 #[test]
 fn a_ready_without_entries_can_acknowledge_unpersisted_ones() {
     let mut follower = follower_in(2, 1);
@@ -95,8 +93,7 @@ fn a_ready_without_entries_can_acknowledge_unpersisted_ones() {
     assert_eq!(follower.raft.raft_log.persisted, 1);
 }
 
-/// Winning an election panics if entries are not yet reported as persisted. So vote requests may
-/// leave only after `on_persist_ready` for everything before them.
+/// Vote requests must therefore wait for `on_persist_ready` of everything before them.
 #[test]
 fn becoming_leader_with_an_unpersisted_log_panics() {
     let mut careful = node_of(1, &[1, 2, 3]);
@@ -118,10 +115,9 @@ fn becoming_leader_with_an_unpersisted_log_panics() {
     assert!(panic_of(|| hasty.step(vote).unwrap()).contains("assertion `left == right` failed"));
 }
 
-/// A sole voter (with learners, for example when other nodes join the first one) becomes leader
-/// within one call. The crate allows its Appends to be sent at once, although the Ready with the
-/// new term is not persisted. After a crash the node could lead the same term again with another
-/// log. So messages of a Ready that changes term or vote must be held back, whatever the role.
+/// A sole voter wins within one call, and the crate releases its Appends to learners before the new
+/// term is persisted. After a crash it could lead the same term with a different log, so we must
+/// hold the messages of any Ready that changes the term or vote, whatever the role.
 #[test]
 fn a_sole_voter_sends_before_its_term_is_persisted() {
     let mut node = node_from(config(1), store(&[1], &[2], &[]));
@@ -133,8 +129,8 @@ fn a_sole_voter_sends_before_its_term_is_persisted() {
     assert!(ready.persisted_messages().is_empty());
 }
 
-/// The role at the call of `ready` determines in which of the two lists messages appear, not the
-/// role when they were created. So the Appends of a deposed leader are held back with the others.
+/// The role when the messages were created is irrelevant, so a deposed leader's Appends are held
+/// too.
 #[test]
 fn the_role_at_ready_decides_which_messages_are_held() {
     let mut leader = leader_of(&[1, 2, 3]);
@@ -152,9 +148,8 @@ fn the_role_at_ready_decides_which_messages_are_held() {
     );
 }
 
-/// If another leader has replaced entries before the disk reports them, the crate recognises the
-/// report by its term and ignores it. The term must be that of the *written* entry. A term looked
-/// up in the log when the report arrives always matches, and unpersisted entries would count.
+/// The crate detects this by the term, so we must report the term as *written*. Looking it up when
+/// the report arrives would always match, and count unpersisted entries.
 #[test]
 fn a_late_disk_report_for_replaced_entries_is_ignored() {
     let replaced = || {
@@ -177,9 +172,8 @@ fn a_late_disk_report_for_replaced_entries_is_ignored() {
     assert_eq!(careless.raft.raft_log.persisted, 2);
 }
 
-/// Entries must be readable through `Storage` before `advance_append_async`, which drops the
-/// crate's own copy. Otherwise the log becomes shorter without an error, and the next proposal uses
-/// the same index again.
+/// `advance_append_async` drops the crate's own copy. If `Storage` doesn't have the entries by
+/// then, the log silently shrinks and the next proposal reuses an index.
 #[test]
 fn entries_must_be_readable_before_advancing() {
     let mut leader = leader_of(&[1, 2, 3]);
@@ -191,8 +185,7 @@ fn entries_must_be_readable_before_advancing() {
     assert_eq!(leader.raft.raft_log.last_index(), 1);
 }
 
-/// No message may be stepped and no entry proposed between `ready` and `advance`: a change at the
-/// end of the log panics.
+/// We must not step or propose between `ready` and `advance`.
 #[test]
 fn a_call_between_ready_and_advance_panics() {
     let mut leader = leader_of(&[1, 2, 3]);
@@ -203,8 +196,7 @@ fn a_call_between_ready_and_advance_panics() {
     assert!(panic_of(|| leader.advance_append_async(ready)).contains("has different index"));
 }
 
-/// Reporting an entry as applied that is not both committed and persisted panics. So only entries
-/// that the crate handed out may be reported.
+/// We may only report entries as applied that the crate has handed out.
 #[test]
 fn applying_beyond_committed_and_persisted_panics() {
     let mut leader = leader_of(&[1, 2, 3]);
@@ -212,12 +204,11 @@ fn applying_beyond_committed_and_persisted_panics() {
     assert!(panic_of(|| leader.advance_apply_to(1)).contains("applied(1) is out of range"));
 }
 
-/// The complete loop for a disk on another thread, as the tests above require it: make the entries
-/// readable, advance, queue. On a disk report, first call `on_persist_ready`, then send the
-/// messages that were held back.
+/// The full loop for a disk on another thread, following the rules above: store the entries,
+/// advance, and queue. When the disk reports, call `on_persist_ready`, then release held messages.
 ///
-/// The test runs three nodes with disks of random speed and elections in between. It expects no
-/// panic, equal prefixes at all times, and everything applied at the end.
+/// Runs three nodes with random disk delays and elections, and checks that they always agree on a
+/// prefix and finally apply everything.
 #[test]
 fn the_asynchronous_ready_loop() {
     for seed in 1..=20 {
@@ -234,7 +225,9 @@ fn the_asynchronous_ready_loop() {
                 20..50 => member.disk_report(&mut wire),
                 _ => deliver(&mut members, &mut wire),
             }
-            members.iter_mut().for_each(|m| m.handle_readys(&mut wire));
+            for member in &mut members {
+                member.handle_readys(&mut wire);
+            }
             let longest = members
                 .iter()
                 .map(|m| &m.applied)
@@ -252,30 +245,24 @@ fn the_asynchronous_ready_loop() {
         let mut campaigned = false;
         while !(campaigned && quiet(&members, &wire)) {
             if quiet(&members, &wire) {
-                members
-                    .iter_mut()
-                    .for_each(|m| m.node.raft.become_follower(m.node.raft.term, INVALID_ID));
-                let log = |m: &&mut Member| {
-                    (
-                        m.node.raft.raft_log.last_term(),
-                        m.node.raft.raft_log.last_index(),
-                    )
-                };
-                members
-                    .iter_mut()
-                    .max_by_key(log)
-                    .unwrap()
-                    .node
-                    .campaign()
-                    .unwrap();
+                for Member { node, .. } in &mut members {
+                    node.raft.become_follower(node.raft.term, INVALID_ID);
+                }
+                let most_recent = members.iter_mut().max_by_key(|m| {
+                    let log = &m.node.raft.raft_log;
+                    (log.last_term(), log.last_index())
+                });
+                most_recent.unwrap().node.campaign().unwrap();
                 campaigned = true;
             }
+
             deliver(&mut members, &mut wire);
-            members.iter_mut().for_each(|m| {
-                m.disk_report(&mut wire);
-                m.handle_readys(&mut wire);
-            });
+            for member in &mut members {
+                member.disk_report(&mut wire);
+                member.handle_readys(&mut wire);
+            }
         }
+
         assert!(
             members[0].applied.len() > 50,
             "seed {seed}: {}",

@@ -5,18 +5,15 @@ use raft::prelude::*;
 
 use crate::helpers::*;
 
-/// A size limit of 0 means one entry per message. One call sends one message to each peer, whatever
-/// the backlog. The rest follows with the acknowledgements. Our code fills each message up to the
-/// size of a datagram.
+/// Each call sends one message per peer regardless of the backlog, and the rest follow
+/// acknowledgements. We fill each message up to a datagram ourselves.
 #[test]
 fn max_size_zero_means_one_entry_per_message() {
-    let mut leader = leader_with(
-        Config {
-            max_size_per_msg: 0,
-            ..config(1)
-        },
-        &[1, 2, 3],
-    );
+    let config = Config {
+        max_size_per_msg: 0,
+        ..config(1)
+    };
+    let mut leader = leader_with(config, &[1, 2, 3]);
     acknowledge_all(&mut leader);
     leader.step(proposal(&[b"2", b"3", b"4"])).unwrap();
     let sent = settle(&mut leader);
@@ -28,10 +25,9 @@ fn max_size_zero_means_one_entry_per_message() {
     assert_eq!(spans(&emitted(&mut leader)), [(2, 2, 1), (2, 3, 1)]);
 }
 
-/// If a batch exceeds `max_uncommitted_size`, it is dropped as a whole and the log is unchanged.
-/// The caller must then free the places in the repliers' queues and keep the bodies. Only entry
-/// data counts for the limit, and a batch of any size is accepted if nothing is uncommitted. During
-/// a leader transfer and without a leader every proposal is dropped.
+/// A batch that exceeds `max_uncommitted_size` leaves the log unchanged, so the caller must release
+/// its replier queue slots and keep the bodies. Only entry data counts, and any batch is accepted
+/// if nothing is uncommitted. Proposals are also dropped during a transfer, or without a leader.
 #[test]
 fn proposals_are_dropped_whole() {
     let limited = Config {
@@ -47,6 +43,7 @@ fn proposals_are_dropped_whole() {
         Err(Error::ProposalDropped)
     );
     assert_eq!(leader.raft.raft_log.last_index(), 2);
+
     leader.step(proposal(&[b""])).unwrap();
     acknowledge_all(&mut leader);
     assert_eq!(leader.raft.uncommitted_size(), 0);
@@ -73,8 +70,7 @@ fn proposals_are_dropped_whole() {
     );
 }
 
-/// A follower does not refuse a proposal. It forwards it, with the whole body, to the node that it
-/// considers the leader. So the role must be checked before proposing.
+/// It forwards the whole body rather than refusing, so we must check the role before proposing.
 #[test]
 fn a_follower_forwards_proposals() {
     let mut follower = follower_in(2, 1);
@@ -87,8 +83,7 @@ fn a_follower_forwards_proposals() {
     assert_eq!(follower.raft.raft_log.last_index(), 0);
 }
 
-/// One `MsgPropose` with k entries causes one append and one message to each peer. k proposals
-/// cause k of each. So all pending entries must go into one proposal.
+/// Separate proposals each cost an append and a message per peer, so we batch all pending entries.
 #[test]
 fn one_proposal_with_k_entries_is_one_append() {
     let mut batched = leader_of(&[1, 2, 3]);

@@ -1,4 +1,4 @@
-//! Foundations of the shared Append: windows of size 0, probes, and retransmission by our code.
+//! What the shared Append relies on: zero windows, probes, and our own retransmission.
 
 use std::mem;
 
@@ -7,9 +7,8 @@ use raft::{ProgressState, SnapshotStatus, StateRole};
 
 use crate::helpers::*;
 
-/// A newly elected leader appends an empty entry and sends it to every other member, including
-/// learners. The messages differ only in `to`. Until a peer answers, it is a paused probe:
-/// proposals made meanwhile are not sent to it.
+/// The probes carry the leader's empty entry, go to learners too, and differ only in `to`. A peer
+/// is sent nothing more until it responds.
 #[test]
 fn a_new_leader_emits_one_probe_per_peer() {
     let mut leader = node_from(config(1), store(&[1, 2, 3], &[4], &[1, 1]));
@@ -47,9 +46,8 @@ fn a_new_leader_emits_one_probe_per_peer() {
     assert!(emitted(&mut leader).is_empty());
 }
 
-/// A cap of 0 messages in flight keeps a replicating peer paused for ever. Proposals, commits and
-/// heartbeat responses send nothing to it and never panic. Acknowledgements still advance
-/// `next_idx` and count. So one shared Append can replace the messages to single followers.
+/// The peer is never sent anything, yet its acknowledgements still count and advance `next_idx`, so
+/// a shared Append can replace the per-follower messages.
 #[test]
 fn cap_zero_pauses_a_replicating_peer() {
     let mut leader = leader_in_step();
@@ -67,8 +65,8 @@ fn cap_zero_pauses_a_replicating_peer() {
         );
         assert!(peer.is_paused());
     }
-    // Peer 3 has acknowledged nothing and received nothing. Retransmitted acknowledgements do not
-    // change that.
+
+    // Peer 3 has received nothing, and a duplicate acknowledgement doesn't change that.
     assert_eq!(progress(&leader, 3).next_idx, 2);
     leader.step(ack(3, 1, 1)).unwrap();
     leader.raft.bcast_append();
@@ -76,8 +74,7 @@ fn cap_zero_pauses_a_replicating_peer() {
     assert!(emitted(&mut leader).is_empty());
 }
 
-/// Lowering the cap to 0 while messages are in flight takes effect at once. Acknowledgements and
-/// heartbeat responses empty the window, and nothing new is sent.
+/// The new cap applies immediately: the window drains, and nothing new is sent.
 #[test]
 fn lowering_the_cap_with_messages_in_flight() {
     let mut leader = leader_of(&[1, 2, 3]);
@@ -102,9 +99,8 @@ fn lowering_the_cap_with_messages_in_flight() {
     assert_eq!((to_2, progress(&leader, 2).next_idx), (0, 5));
 }
 
-/// A rejection changes a peer with cap 0 into a probe and sends it one Append. Each of its
-/// heartbeat responses sends one more, until the peer acknowledges something new. So a rejection
-/// that our retransmission will handle must not be passed to the crate.
+/// The peer gets one Append, and another per heartbeat response until it acknowledges something
+/// new. We must withhold rejections that our own retransmission will handle.
 #[test]
 fn a_rejection_at_cap_zero_still_probes() {
     let mut leader = leader_in_step();
@@ -132,18 +128,15 @@ fn a_rejection_at_cap_zero_still_probes() {
     assert!(emitted(&mut leader).is_empty());
 }
 
-/// Raising the cap sends nothing by itself. `send_append` continues right after the last
-/// acknowledgement, and further acknowledgements fill the window. `send_append` panics for a node
-/// that is not a member.
+/// Nothing is sent until `send_append`, which resumes after the last acknowledgement, and panics
+/// for a non-member.
 #[test]
 fn raising_the_cap_resumes_unicast() {
-    let mut leader = leader_with(
-        Config {
-            max_size_per_msg: 0,
-            ..config(1)
-        },
-        &[1, 2, 3],
-    );
+    let config = Config {
+        max_size_per_msg: 0,
+        ..config(1)
+    };
+    let mut leader = leader_with(config, &[1, 2, 3]);
     acknowledge_all(&mut leader);
     silence(&mut leader);
     leader.step(proposal(&[b"2", b"3", b"4", b"5"])).unwrap();
@@ -164,8 +157,7 @@ fn raising_the_cap_resumes_unicast() {
     leader.step(proposal(&[b"6"])).unwrap();
     assert!(settle(&mut leader).is_empty());
 
-    // There is nothing new for the peer. `send_append` sends an empty Append, which contains the
-    // commit index.
+    // With nothing new to send, `send_append` sends an empty Append with the commit index.
     leader.step(ack(2, 1, 6)).unwrap();
     leader.raft.adjust_max_inflight_msgs(2, 8);
     leader.raft.send_append(2);
@@ -175,8 +167,8 @@ fn raising_the_cap_resumes_unicast() {
     assert!(panic_of(|| leader.raft.send_append(99)).contains("None"));
 }
 
-/// If sent entries were lost, `next_idx` is too high. So a peer that falls out of step must first
-/// become a probe. Unicast messages then start from the entries that it has acknowledged.
+/// Lost entries leave `next_idx` too high, so a peer that falls out of step must become a probe for
+/// unicast to resume from its match index.
 #[test]
 fn a_peer_that_may_have_lost_messages_is_probed() {
     let mut leader = leader_of(&[1, 2, 3]);
@@ -191,9 +183,8 @@ fn a_peer_that_may_have_lost_messages_is_probed() {
     assert_eq!(spans(&emitted(&mut leader)), [(2, 1, 2)]);
 }
 
-/// Each term starts with every peer in state Probe, which ignores the cap. So a new leader sends
-/// one Append to each peer, whatever the caps are. Caps stay in force in later terms, so a new
-/// leader must set all of them, whatever its previous role.
+/// Probe ignores the cap, so a new leader always sends each peer one Append. Caps carry over, so it
+/// must set all of them, whatever its previous role.
 #[test]
 fn peers_start_a_term_in_probe_and_caps_survive_it() {
     let mut leader = leader_in_step();
@@ -214,9 +205,8 @@ fn peers_start_a_term_in_probe_and_caps_survive_it() {
     assert!(emitted(&mut leader).is_empty());
 }
 
-/// A member added by a configuration change starts in state Probe with the configured cap, and
-/// `apply_conf_change` itself sends it an Append. So the caps must be set after each change. A
-/// promotion keeps progress and cap.
+/// `apply_conf_change` probes a new member with the configured cap, so we must set the caps after
+/// every change. Promotion keeps the progress and cap.
 #[test]
 fn caps_are_the_configured_value_for_new_peers() {
     let mut leader = leader_in_step();
@@ -225,7 +215,8 @@ fn caps_are_the_configured_value_for_new_peers() {
         .unwrap();
     assert_eq!(spans(&emitted(&mut leader)), [(4, 0, 1)]);
     leader.step(ack(4, 1, 1)).unwrap();
-    assert_eq!(spans(&emitted(&mut leader)), [(4, 1, 0)]); // The end of a pause sends an empty Append.
+    // Unpausing sends an empty Append.
+    assert_eq!(spans(&emitted(&mut leader)), [(4, 1, 0)]);
     leader.step(proposal(&[b"2"])).unwrap();
     assert_eq!(spans(&settle(&mut leader)), [(4, 1, 1)]);
 
@@ -239,8 +230,7 @@ fn caps_are_the_configured_value_for_new_peers() {
     assert!(settle(&mut leader).is_empty());
 }
 
-/// Installing a snapshot resets every peer's progress to the configured cap. This is another reason
-/// to set the caps on becoming leader.
+/// This is another reason to set the caps on becoming leader.
 #[test]
 fn caps_are_the_configured_value_after_a_snapshot() {
     let mut node = follower_in(1, 1);
@@ -256,8 +246,7 @@ fn caps_are_the_configured_value_after_a_snapshot() {
     assert_eq!(settle(&mut node).len(), 2);
 }
 
-/// A leader transfer to a peer with cap 0 that lacks entries sends it nothing. Once our
-/// retransmission has brought it up to date, its acknowledgement triggers `MsgTimeoutNow`.
+/// The crate sends nothing until the peer has caught up, and then sends `MsgTimeoutNow`.
 #[test]
 fn transfer_to_a_lagging_peer_at_cap_zero_waits_for_our_retransmission() {
     let mut leader = leader_in_step();
@@ -273,8 +262,7 @@ fn transfer_to_a_lagging_peer_at_cap_zero_waits_for_our_retransmission() {
     );
 }
 
-/// `report_unreachable` changes a replicating peer into a probe, which ignores the cap. So it must
-/// never be called for a peer in step.
+/// It turns the peer into a probe, so we must never call it for a follower that is in step.
 #[test]
 fn report_unreachable_undoes_the_cap() {
     let mut leader = leader_in_step();
@@ -283,8 +271,8 @@ fn report_unreachable_undoes_the_cap() {
     assert_eq!(spans(&settle(&mut leader)), [(2, 1, 1)]);
 }
 
-/// A peer that was sent a snapshot is paused until it acknowledges the snapshot's index or
-/// `report_snapshot` is called. So that must always be called, also after a failure.
+/// Only an acknowledgement of the snapshot or `report_snapshot` unpauses the peer, so failures must
+/// be reported too.
 #[test]
 fn a_peer_being_sent_a_snapshot_is_paused_until_reported() {
     let mut leader = leader_with_log(&[1, 2, 3], &[1, 1, 1, 1, 1]);

@@ -1,12 +1,11 @@
-//! Messages that may be passed to `step()`, and messages that must not.
+//! Which messages are safe to pass to `step()`.
 
 use raft::prelude::*;
 use raft::{Error, StateRole};
 
 use crate::helpers::*;
 
-/// Term 0 means "local message" and skips every check of terms. No message from the network may
-/// have it.
+/// Term 0 marks a local message, so we must never accept it from the network.
 #[test]
 fn term_zero_skips_every_term_check() {
     let mut follower = follower_in(2, 5);
@@ -26,9 +25,8 @@ fn term_zero_skips_every_term_check() {
     );
 }
 
-/// Only responses are checked against the list of members, and only by `RawNode`. A follower
-/// accepts an Append from an unknown node and then considers it the leader, and it votes for
-/// unknown candidates. So our code must check that the sender is a member.
+/// Only `RawNode` checks membership, and only for responses. A follower will follow or vote for an
+/// unknown node, so we must check senders ourselves.
 #[test]
 fn the_sender_need_not_be_a_member() {
     let mut follower = follower_in(2, 1);
@@ -46,11 +44,12 @@ fn the_sender_need_not_be_a_member() {
     assert_eq!(leader.step(ack(99, 1, 1)), Err(Error::StepPeerNotFound));
 }
 
-/// Terms and indices are incremented without checks. So all received values must be below 2^62.
+/// The crate increments them unchecked, so we require received values to be below 2^62.
 #[test]
 fn huge_terms_and_indices_overflow() {
     if !cfg!(debug_assertions) {
-        return; // Without overflow checks the values wrap around to 0, which is worse but cannot be asserted easily.
+        // Without overflow checks they wrap to 0, which is worse but hard to assert.
+        return;
     }
     let mut leader = leader_of(&[1, 2, 3]);
     assert!(panic_of(|| leader.step(ack(2, 1, u64::MAX)).unwrap()).contains("overflow"));
@@ -62,8 +61,7 @@ fn huge_terms_and_indices_overflow() {
     assert!(panic_of(|| follower.campaign().unwrap()).contains("overflow"));
 }
 
-/// The rejected index limits a rejection's hint that lies beyond the leader's log, but the hint is
-/// incremented before. So our code must limit it to the leader's last index.
+/// The hint is incremented before it is bounded, so we must clamp it to the leader's last index.
 #[test]
 fn an_inflated_reject_hint_is_only_bounded_by_the_rejected_index() {
     let mut leader = leader_with_log(&[1, 2, 3], &[1, 1, 1]);
@@ -77,8 +75,7 @@ fn an_inflated_reject_hint_is_only_bounded_by_the_rejected_index() {
     }
 }
 
-/// A heartbeat with a commit index beyond the follower's log panics. Our heartbeats contain commit
-/// index 0.
+/// We always pass heartbeats with commit index 0.
 #[test]
 fn heartbeat_commit_beyond_the_log_panics() {
     let mut follower = follower_in(2, 1);
@@ -96,9 +93,8 @@ fn heartbeat_commit_beyond_the_log_panics() {
     );
 }
 
-/// An Append that contradicts a committed entry panics. Contiguous entries cannot do that: if the
-/// Append starts below the commit index, the follower answers with its commit index and does not
-/// read the entries. So checking that entries are contiguous is sufficient.
+/// Contiguous entries can't trigger this, because a follower answers an Append that starts below
+/// its commit index without reading the entries. Checking contiguity is therefore enough.
 #[test]
 fn conflict_at_or_below_committed_panics() {
     let mut follower = follower_in(2, 1);
@@ -118,9 +114,7 @@ fn conflict_at_or_below_committed_panics() {
     );
 }
 
-/// Entries must be contiguous and start right after the previous index. A gap either panics or is
-/// accepted, and then the log has entries at wrong indices. So our code must ensure
-/// `entries[j].index == index + 1 + j`.
+/// We must ensure `entries[j].index == index + 1 + j`.
 #[test]
 fn non_contiguous_entries_panic_or_corrupt_the_log() {
     let mut gap_at_start = append(1, 1, (0, 0), &[1], 0);
@@ -143,9 +137,8 @@ fn non_contiguous_entries_panic_or_corrupt_the_log() {
     assert_eq!(follower.raft.raft_log.unstable_entries()[1].index, 5);
 }
 
-/// An index beyond the log has term 0 for the crate. So an Append whose previous index is beyond
-/// the log matches if its previous term is 0. The follower then panics, or acknowledges entries
-/// that were never sent. So the previous term may be 0 only for index 0.
+/// Indexes past the end of the log have term 0, so the follower then panics or acknowledges entries
+/// it never received. We only allow a previous term of 0 at index 0.
 #[test]
 fn append_with_log_term_zero_beyond_the_log_matches() {
     let mut follower = follower_in(2, 1);
@@ -172,7 +165,6 @@ fn append_with_log_term_zero_beyond_the_log_matches() {
     );
 }
 
-/// A proposal without entries panics on the leader. So an empty batch must never be proposed.
 #[test]
 fn an_empty_proposal_panics() {
     let mut leader = leader_of(&[1, 2, 3]);
@@ -182,9 +174,8 @@ fn an_empty_proposal_panics() {
     );
 }
 
-/// A read index request without an entry panics. One with an empty context is never answered,
-/// because heartbeat responses with an empty context are not counted. So a request would need a
-/// unique context that is not empty.
+/// A request without an entry panics, and one with an empty context is never answered, so each
+/// would need a unique, non-empty context.
 #[test]
 fn read_index_needs_an_entry_with_a_context() {
     let mut leader = leader_of(&[1, 2, 3]);
@@ -215,8 +206,7 @@ fn read_index_needs_an_entry_with_a_context() {
     assert!(panic_of(|| leader.step(bare).unwrap()).contains("index out of bounds"));
 }
 
-/// The crate accepts proposals and transfer requests from any sender, member or not. So neither may
-/// come from the network.
+/// We must never accept either from the network.
 #[test]
 fn proposals_and_transfers_are_accepted_from_any_sender() {
     let mut leader = leader_of(&[1, 2, 3]);
@@ -238,9 +228,8 @@ fn proposals_and_transfers_are_accepted_from_any_sender() {
     );
 }
 
-/// A follower forwards proposals, transfers and read requests to the leader. It panics if they
-/// contain its current term, because it must set the term itself. This is another reason not to
-/// accept them from the network.
+/// A follower forwards these to the leader and expects to set the term itself, which is another
+/// reason not to accept them from the network.
 #[test]
 fn a_forwarded_message_with_a_term_panics() {
     for kind in [
@@ -254,9 +243,7 @@ fn a_forwarded_message_with_a_term_panics() {
     }
 }
 
-/// `MsgTimeoutNow` from any sender starts a real election at once, without a pre-vote. Voters
-/// accept its requests although they still know a leader. So our code accepts it only from the
-/// current leader in the current term.
+/// The crate obeys any sender, so we only accept it from the current leader in the current term.
 #[test]
 fn timeout_now_skips_pre_vote_and_lease() {
     let mut follower = follower_in(2, 1);
