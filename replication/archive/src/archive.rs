@@ -1,4 +1,4 @@
-//! The contents of an archive's directory: [`Archive`].
+//! Listing and pruning an archive directory.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -24,10 +24,7 @@ pub struct Archive {
 }
 
 impl Archive {
-    /// Lists the archive in `directory`, and changes no file. A missing directory is empty.
-    ///
-    /// # Errors
-    /// A directory cannot be read.
+    /// Lists the archive in `directory`, treating a missing directory as empty.
     pub fn list(files: &Files, directory: &Path) -> Result<Self, StorageError> {
         let mut bases = Vec::new();
         let mut unreadable = Vec::new();
@@ -54,6 +51,7 @@ impl Archive {
             .collect::<Result<Vec<_>, _>>()?;
         histories.retain(|history| history.last() > 0);
         histories.sort_by_cached_key(History::newest_time);
+
         Ok(Self {
             files: Arc::clone(files),
             histories,
@@ -61,32 +59,28 @@ impl Archive {
         })
     }
 
-    /// The history of each cluster that has a file here. The most recently written one is last.
+    /// One history per cluster, with the most recently written last.
     pub fn histories(&self) -> &[History] {
         &self.histories
     }
 
-    /// Returns the history of `cluster`, if it has a file here.
+    /// Returns the history of `cluster`.
     pub fn history(&self, cluster: ClusterId) -> Option<&History> {
         self.histories
             .iter()
             .find(|history| history.cluster() == cluster)
     }
 
-    /// The errors of the bases that were left out. The other files remain usable.
+    /// Errors for the bases that were skipped as unreadable.
     pub fn unreadable(&self) -> &[StorageError] {
         &self.unreadable
     }
 
-    /// Deletes the files that no recovery to `cutoff` or later needs. The caller holds the
-    /// directory's lock.
+    /// Deletes the files not needed to recover to `cutoff` or later. The caller must hold the
+    /// directory lock.
     ///
-    /// The newest base of a cluster stays until `current`, the cluster that is being backed up, has
-    /// a base from before `cutoff`. An idle cluster writes no files, so their age does not tell
-    /// when it ended.
-    ///
-    /// # Errors
-    /// A file cannot be deleted.
+    /// Another cluster's newest base is kept until the `current` cluster has a base older than
+    /// `cutoff`. An idle cluster writes no files, so their age doesn't say when it was retired.
     pub fn prune(&self, cutoff: UnixTime, current: Option<ClusterId>) -> Result<(), StorageError> {
         let is_old = |base: &Backup| written_at(base).is_some_and(|written| written <= cutoff);
         let successor = current.and_then(|current| self.history(current));

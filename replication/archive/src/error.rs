@@ -1,4 +1,4 @@
-//! [`ArchiveError`].
+//! Archive errors.
 
 use std::path::PathBuf;
 
@@ -7,42 +7,42 @@ use hovercraft_core::service::Incompatibility;
 use hovercraft_core::storage::StorageError;
 use hovercraft_core::{ClusterId, LogIndex, UnixTime};
 
-/// The reason why an archive cannot be written, read or replayed.
+/// An error writing, reading or replaying an archive.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
     /// A file cannot be read or written.
     #[error("{}", .0.detail())]
     Storage(#[from] StorageError),
-    /// A key cannot be used, or the signature of a base is invalid.
+    /// A key is unusable, or a base has an invalid signature.
     #[error(transparent)]
     Key(Box<dyn std::error::Error + Send + Sync>),
-    /// A segment differs from what was written.
+    /// A segment is corrupt.
     #[error("{} is damaged: {detail}", path.display())]
     Damaged {
         /// The segment.
         path: PathBuf,
-        /// A description of the problem.
+        /// What is wrong with it.
         detail: String,
     },
-    /// A file has the format of another release.
+    /// A file was written by another release.
     #[error("another release of HovercRaft wrote {}; use that release", .0.display())]
     Format(PathBuf),
-    /// A backup is of a restored cluster that has not chosen its id yet.
+    /// The backup comes from a restored cluster that has no id yet.
     #[error("the restored cluster has no id yet; take the backup again once it has a leader")]
     ClusterWithoutId,
     /// A segment has no valid signature.
     #[error(
-        "{} is not signed with this key; name the key file that the cluster had at the time with \
-         --key. If nobody else could write to the archive, --trust checks only for damage",
+        "{} is not signed with this key; use --key to pass the key file that the cluster had at \
+         the time. If nobody else could write to the archive, --trust checks only for damage",
         .0.display()
     )]
     Unsigned(PathBuf),
-    /// A segment is in the directory of another cluster.
+    /// A segment is in the wrong cluster's directory.
     #[error("{} belongs to another cluster ({found})", path.display())]
     Foreign {
         /// The segment.
         path: PathBuf,
-        /// The cluster that the segment names.
+        /// The cluster in its header.
         found: ClusterId,
     },
     /// Two files disagree about an entry.
@@ -55,10 +55,10 @@ pub enum ArchiveError {
         /// The entry.
         index: LogIndex,
     },
-    /// No segment has these entries.
+    /// A range of entries is missing.
     #[error("entries {first} to {last} are missing from {}", directory.display())]
     Gap {
-        /// The directory of the cluster's segments.
+        /// The cluster's segment directory.
         directory: PathBuf,
         /// The first missing entry.
         first: LogIndex,
@@ -69,26 +69,29 @@ pub enum ArchiveError {
     #[error("the archive has no base backup from that point or earlier")]
     NoBase,
     /// The target is after the last archived entry.
-    #[error("the archive ends with entry {last}{}", time.map(|time| format!(" at {time}")).unwrap_or_default())]
+    #[error(
+            "the archive ends with entry {last}{}",
+            time.map(|time| format!(" at {time}")).unwrap_or_default()
+        )]
     AfterEnd {
         /// The last archived entry.
         last: LogIndex,
-        /// Its time, if that is known.
+        /// Its time, if known.
         time: Option<UnixTime>,
     },
-    /// An operator has set the cluster's clock back across the target.
+    /// The cluster's clock was set back across the target time.
     #[error(
-        "the cluster's clock was set back at entry {0}, so that time occurs twice; name an entry \
-         instead"
+        "the cluster's clock was set back at entry {0}, so that time occurs twice; specify an \
+                 entry instead"
     )]
     AmbiguousTime(LogIndex),
-    /// This build cannot execute a version of the service in the archive.
+    /// This build can't run an archived version of the service.
     #[error("{0}")]
     Incompatible(Incompatibility),
     /// The service cannot load the base.
     #[error(transparent)]
     Restore(#[from] RestoreError),
-    /// The service has panicked on an entry that the cluster executed.
+    /// The service panicked on an entry that the cluster had executed.
     #[error(
         "the service panicked on entry {index}: {message}. Use the binary that the nodes ran at \
          the time"
@@ -96,10 +99,10 @@ pub enum ArchiveError {
     Panic {
         /// The entry.
         index: LogIndex,
-        /// The message of the panic.
+        /// The panic message.
         message: String,
     },
-    /// The replayed state is not the one that the cluster had.
+    /// The replayed state differs from the cluster's.
     #[error(
         "the state after entry {index} differs from the hash in {}. Use the binary that the nodes \
          ran at the time",
@@ -111,7 +114,7 @@ pub enum ArchiveError {
         /// The entry.
         index: LogIndex,
     },
-    /// The [`Observer`](crate::Observer) has stopped the replay.
+    /// The [`Observer`](crate::Observer) stopped the replay.
     #[error("interrupted")]
     Interrupted,
 }

@@ -1,4 +1,4 @@
-//! The part of an archive that one cluster has written: [`History`].
+//! One cluster's files in an archive.
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -20,20 +20,20 @@ use crate::{ArchiveError, Verifier};
 pub enum Target {
     /// The state after this entry.
     Entry(LogIndex),
-    /// The state before the first entry whose time of day is later.
+    /// The state just before the first entry later than this time.
     Time(UnixTime),
 }
 
-/// Consecutive entries to each of which a cluster can be recovered.
+/// A contiguous range of recoverable entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Range {
     /// Index of the oldest base.
     pub first: LogIndex,
     /// Index of the last entry.
     pub last: LogIndex,
-    /// A time that is not before the oldest base, if one is known.
+    /// A time no earlier than the oldest base, if known.
     pub from: Option<UnixTime>,
-    /// The time of the last entry. `None` if no segment has it.
+    /// Time of the last entry, if it is in a segment.
     pub until: Option<UnixTime>,
 }
 
@@ -43,17 +43,15 @@ pub struct Range {
 pub struct History {
     files: Files,
     cluster: ClusterId,
-    /// The directory of the segments.
     directory: PathBuf,
     /// Sorted by index.
     bases: Vec<Backup>,
-    /// Sorted by first index. They may overlap, for example if the copies of two archivers were
-    /// merged.
+    /// Sorted by first index. May overlap, e.g. after merging the output of two archivers.
     segments: Vec<SegmentFile>,
 }
 
 impl History {
-    /// Lists the segments of `cluster` in `archive`. `bases` may include those of other clusters.
+    /// Lists the segments of `cluster`, and picks its own out of `bases`.
     pub(crate) fn list(
         files: &Files,
         archive: &Path,
@@ -64,7 +62,7 @@ impl History {
         let names = names_in(files, &directory)?;
         let mut segments: Vec<_> = names
             .iter()
-            .filter_map(|name| SegmentFile::named(&directory, name))
+            .filter_map(|name| SegmentFile::from_name(&directory, name))
             .collect();
         segments.sort();
 
@@ -74,6 +72,7 @@ impl History {
             .cloned()
             .collect();
         bases.sort_by_key(|base| base.info.index);
+
         Ok(Self {
             files: Arc::clone(files),
             cluster,
@@ -93,7 +92,7 @@ impl History {
         &self.bases
     }
 
-    /// Index of the last entry in any file, even if a gap precedes it. It is 0 without files.
+    /// The highest index in any file, even after a gap, or 0 if there are no files.
     pub fn last(&self) -> LogIndex {
         let newest_base = self.bases.last().map_or(0, |base| base.info.index);
         self.last_segment()
@@ -101,8 +100,8 @@ impl History {
             .max(newest_base)
     }
 
-    /// Returns the recoverable ranges, oldest first. It goes by the names of the files, so only a
-    /// replay finds damage.
+    /// Returns the recoverable ranges, oldest first. Relies on file names, so it won't detect
+    /// corruption.
     pub fn ranges(&self) -> Vec<Range> {
         let mut ranges: Vec<Range> = Vec::new();
         for base in &self.bases {
@@ -110,6 +109,7 @@ impl History {
             if ranges.last().is_some_and(|range| first <= range.last) {
                 continue;
             }
+
             let last = self.reach(first);
             let until = self.time_of_segment_end(last);
             let from =
@@ -124,7 +124,7 @@ impl History {
         ranges
     }
 
-    /// Returns the newest base from which a replay gets to `target`.
+    /// Returns the newest base from which a replay reaches `target`.
     ///
     /// # Errors
     /// The archive does not cover the target, or the target is ambiguous.
@@ -140,12 +140,14 @@ impl History {
             .iter()
             .rfind(|base| base.info.index <= *candidates.start());
         let reached = newest.map(|base| self.reach(base.info.index));
-        if let Some(base) = newest.filter(|_| reached >= Some(*candidates.end())) {
+        if let Some(base) = newest
+            && reached >= Some(*candidates.end())
+        {
             return Ok(base);
         }
 
-        // After a gap, the archiver fetches entries while it takes the base. Only the replay can
-        // tell whether a base among them precedes a time.
+        // After a gap, entries are fetched while the base is being taken, so the base may fall
+        // among the candidates. Only a replay can tell whether it precedes the target time.
         let within = self
             .bases
             .iter()
@@ -154,27 +156,25 @@ impl History {
             .ok_or_else(|| reached.map_or(ArchiveError::NoBase, |reached| self.gap_after(reached)))
     }
 
-    /// Reads and checks every file that a replay to the last entry needs.
-    ///
-    /// # Errors
-    /// A file is missing, damaged or not authentic.
+    /// Verifies the checksums and signatures of every file needed to replay to the last entry.
     pub fn verify_newest(&self, verifier: &dyn Verifier) -> Result<(), ArchiveError> {
         let base = self.base_for(Target::Entry(self.last()))?;
         verifier.verify_backup(&base.path)?;
-        FileSnapshotStore::inspect(&self.files, &base.path)?.scrub(
-            base.info.id,
-            0,
-            base.info.chunks(),
-        )?;
-        self.segments_after(base.info.index)
-            .try_for_each(|segment| self.read(segment, verifier).map(drop))
+
+        let mut store = FileSnapshotStore::inspect(&self.files, &base.path)?;
+        store.scrub(base.info.id, 0, base.info.chunks())?;
+        drop(store);
+
+        for segment in self.segments_after(base.info.index) {
+            self.read(segment, verifier)?;
+        }
+        Ok(())
     }
 
-    /// Returns a range of entries that includes all whose times are within `times`. It is empty if
-    /// there are none.
+    /// Returns a possibly empty range that includes every entry within `times`.
     ///
     /// # Errors
-    /// A segment that limits the range is damaged or not authentic.
+    /// A segment bounding the range is corrupt or not authentic.
     pub fn entries_during(
         &self,
         times: &RangeInclusive<UnixTime>,
@@ -196,18 +196,17 @@ impl History {
             .last()
             .map(|(segment, _)| *segment);
 
-        // A changed header must not hide entries from an audit.
+        // Verify the bounds, so that a tampered header can't hide entries from an audit.
         for limit in last_earlier.into_iter().chain(first_later) {
             self.read(limit, verifier)?;
         }
+
         let first = last_earlier.map_or(1, |segment| segment.last + 1);
-        Ok(first..=first_later.map_or(self.last(), |segment| segment.first - 1))
+        let last = first_later.map_or(self.last(), |segment| segment.first - 1);
+        Ok(first..=last)
     }
 
-    /// Returns the client keys that were revoked when the newest segment was written.
-    ///
-    /// # Errors
-    /// That segment is damaged or not authentic.
+    /// Returns the revoked client keys as of the newest segment, after verifying it.
     pub fn revoked_keys(&self, verifier: &dyn Verifier) -> Result<Vec<u32>, ArchiveError> {
         let Some(newest) = self.last_segment() else {
             return Ok(Vec::new());
@@ -215,7 +214,7 @@ impl History {
         Ok(self.read(newest, verifier)?.header().revoked.clone())
     }
 
-    /// Returns the error for the entries that are missing after `index`, up to the next file.
+    /// Builds the error for the gap between `index` and the next file.
     pub fn gap_after(&self, index: LogIndex) -> ArchiveError {
         let before_segments = self.segments.iter().map(|segment| segment.first - 1);
         let bases = self.bases.iter().map(|base| base.info.index);
@@ -223,6 +222,7 @@ impl History {
             .chain(bases)
             .filter(|last| *last > index)
             .min();
+
         ArchiveError::Gap {
             directory: self.directory.clone(),
             first: index + 1,
@@ -230,7 +230,7 @@ impl History {
         }
     }
 
-    /// Returns the error for a target that turns out to precede the base at `index`.
+    /// Builds the error for a target that precedes the base at `index`.
     pub(crate) fn missing_before(&self, index: LogIndex) -> ArchiveError {
         let earlier = self.bases.iter().rfind(|base| base.info.index < index);
         let reached = earlier
@@ -262,7 +262,6 @@ impl History {
         self.segments.iter().max_by_key(|segment| segment.last)
     }
 
-    /// Returns the segments that have an entry after `index`.
     pub(crate) fn segments_after(
         &self,
         index: LogIndex,
@@ -272,52 +271,45 @@ impl History {
             .filter(move |segment| segment.last > index)
     }
 
-    /// Returns the total size of the segments after `index`, in bytes.
     pub(crate) fn bytes_after(&self, index: LogIndex) -> u64 {
         self.segments_after(index)
             .map(|segment| segment.len(&self.files))
             .sum()
     }
 
-    /// Returns the last entry to which the segments continue from `index` without a gap.
+    /// Returns the last entry reachable from `index` without a gap.
     pub(crate) fn reach(&self, index: LogIndex) -> LogIndex {
-        let extend = |reached: LogIndex, segment: &SegmentFile| {
+        let mut reached = index;
+        for segment in &self.segments {
             if segment.first <= reached + 1 {
-                reached.max(segment.last)
-            } else {
-                reached
+                reached = reached.max(segment.last);
             }
-        };
-        self.segments.iter().fold(index, extend)
+        }
+        reached
     }
 
-    /// Returns the time of the newest file.
     pub(crate) fn newest_time(&self) -> Option<UnixTime> {
-        self.bases
-            .iter()
-            .filter_map(written_at)
-            .max()
-            .max(self.newest_time_of_entries())
+        let newest_base = self.bases.iter().filter_map(written_at).max();
+        newest_base.max(self.newest_time_of_entries())
     }
 
-    /// Returns the time of the last entry in a segment.
     pub(crate) fn newest_time_of_entries(&self) -> Option<UnixTime> {
         self.time_of_segment_end(self.last_segment()?.last)
     }
 
-    /// Makes the names of the listed files durable. A killed archiver may have renamed one without
-    /// a sync.
+    /// Syncs the directories, in case a previous archiver was killed right after a rename.
     pub(crate) fn sync_names(&self) -> Result<(), StorageError> {
-        let directories = [parent(&self.directory), &self.directory];
-        let mut existing = directories
-            .into_iter()
-            .filter(|directory| self.files.kind(directory).is_some());
-        existing.try_for_each(|directory| self.files.sync_directory(directory))
+        for directory in [parent(&self.directory), &self.directory] {
+            if self.files.kind(directory).is_some() {
+                self.files.sync_directory(directory)?;
+            }
+        }
+        Ok(())
     }
 
-    /// Deletes the files that only a recovery to a point before `index` needs.
+    /// Deletes the files needed only to recover to a point before `index`.
     pub(crate) fn remove_before(&self, index: LogIndex) -> Result<(), StorageError> {
-        // The bases go first, so that a crash leaves none whose entries are missing.
+        // Bases go first, so that a crash can't leave one without its entries.
         for base in self.bases.iter().filter(|base| base.info.index < index) {
             base.remove(&self.files)?;
             tracing::info!(file = %base.path.display(), "removed an expired backup");
@@ -328,12 +320,11 @@ impl History {
         Ok(())
     }
 
-    /// Returns the entries among which is the last one that is not after `time`.
+    /// Returns a range containing the last entry at or before `time`.
     fn locate(&self, time: UnixTime) -> Result<RangeInclusive<LogIndex>, ArchiveError> {
         let mut headers = self.headers().map(|(_, header)| header);
         let Some(found) = headers.find(|header| header.last_time() > time) else {
-            // The archiver may have been dead since its last entry, so nothing is known about later
-            // times.
+            // The archiver may have died after its last entry, so later times are unknown.
             let last = self.last();
             return match self.time_of_segment_end(last) {
                 Some(end) if end == time => Ok(last..=last),
@@ -347,7 +338,7 @@ impl History {
         }
     }
 
-    /// Iterates over the headers that can be read and match their file names.
+    /// Iterates over the readable headers that match their file names.
     fn headers(&self) -> impl Iterator<Item = (&SegmentFile, Header)> {
         let peeked = self
             .segments
@@ -364,9 +355,7 @@ impl History {
     }
 }
 
-/// Returns when a backup was written, if it has a label.
 pub(crate) fn written_at(backup: &Backup) -> Option<UnixTime> {
-    Some(UnixTime::from_nanos(
-        backup.written_us()?.saturating_mul(1000),
-    ))
+    let micros = backup.written_us()?;
+    Some(UnixTime::from_nanos(micros.saturating_mul(1000)))
 }

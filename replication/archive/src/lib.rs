@@ -1,20 +1,18 @@
-//! Continuous backup and point-in-time recovery
-//! (docs/internals/protocol/archive.md#archive-and-replay).
+//! Continuous backup and point-in-time recovery.
 //!
-//! An *archive* is a directory of ordinary backups, its *bases*, and of *segments* with the log
-//! entries after them. An [`Archiver`] writes it as a client of the cluster. A [`Replay`] turns a
-//! base and later entries into another ordinary backup, so a restore needs no rule of its own.
+//! An *archive* is a directory of ordinary backups (*bases*) and *segments* holding the log entries
+//! that follow them. An [`Archiver`] writes it as a client of the cluster. A [`Replay`] turns a
+//! base and later entries into another ordinary backup, so restoring needs no special handling.
 //!
 //! ```text
 //! DIR/INDEX-ID.snapshot          a base, with its label and signatures
 //! DIR/CLUSTER/FIRST-LAST.log     a segment
 //! ```
 //!
-//! A file appears under such a name only when it is complete, and never changes. So any tool can
-//! copy an archive while it is being written.
+//! Files get these names only once complete and never change, so a live archive is safe to copy.
 //!
-//! Like the core, this crate performs no I/O and reads no clock. It gets a file system and an
-//! operator's transport, so the simulator runs the same code as the commands.
+//! The caller supplies the file system and transport, so the simulator runs the same code as the
+//! commands. See docs/internals/protocol/archive.md#archive-and-replay.
 
 #![forbid(unsafe_code)]
 

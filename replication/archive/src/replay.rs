@@ -1,4 +1,4 @@
-//! Executes archived entries without a cluster: [`Replay`].
+//! Executes archived entries without a cluster.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -21,26 +21,24 @@ use hovercraft_core::{Instant, LogIndex, Membership, Settings, Skip, UnixTime};
 use crate::segment::Segment;
 use crate::{ArchiveError, History, Target, Verifier};
 
-/// Number of entries that the service sees ahead, so that it can pipeline them or prefetch their
-/// rows.
+/// Entries shown to the service in advance, for pipelining and prefetching.
 const LOOK_AHEAD: usize = 64;
-/// Bytes of changes to tables after which they move from memory to the disk.
+/// Table growth that triggers a checkpoint to disk.
 const CHECKPOINT_BYTES: u64 = 32 << 20;
 
-/// Opens the files in which a replay keeps its tables. Each call must return the same files, which
-/// are initially empty.
+/// Opens a replay's table files. They start out empty, and every call must return the same ones.
 pub type TableFiles<'a> = dyn Fn() -> Box<dyn EngineFiles> + 'a;
 
-/// An operation, or an entry without a request, that a replay has executed.
+/// A replayed operation, or an entry without a request.
 #[derive(Debug)]
 pub struct Executed<'a> {
     /// The operation.
     pub operation: &'a Committed,
     /// The time of day of its entry; see [`LogClock::time_of_day`].
     pub time: Option<UnixTime>,
-    /// The effect of the execution. Only this tells a write from its retransmission.
+    /// Its effect, which is the only way to tell a write from its retransmission.
     pub effect: Effect,
-    /// The reply. It is meaningful only for the effects `Wrote`, `Refused` and `Skipped`.
+    /// Only meaningful if the effect is `Wrote`, `Refused` or `Skipped`.
     pub reply: &'a Reply,
 }
 
@@ -49,7 +47,7 @@ pub trait Observer {
     /// Called for each operation, in log order.
     fn executed(&mut self, _: &Executed<'_>) {}
 
-    /// Called every few entries with the last executed one. A break ends the replay with
+    /// Called periodically with the last executed index. Breaking aborts the replay with
     /// [`ArchiveError::Interrupted`].
     fn progress(&mut self, _: LogIndex) -> ControlFlow<()> {
         ControlFlow::Continue(())
@@ -58,26 +56,25 @@ pub trait Observer {
 
 impl Observer for () {}
 
-/// A copy of a service that starts from a backup and executes later entries. It sends nothing.
+/// An offline replica that starts from a backup and executes later entries.
 #[derive(Debug)]
 pub struct Replay {
     applier: Applier,
     versions: Versions,
-    /// The index, term and membership of the last executed entry. Other fields are those of the
-    /// base.
+    /// The base's metadata, with index, term and membership kept up to date.
     meta: SnapshotMeta,
     clock: LogClock,
-    /// The file from which the last executed entry came.
+    /// The file containing the last executed entry.
     source: PathBuf,
     base_index: LogIndex,
     verified: Option<LogIndex>,
-    /// The applier's table growth at the last checkpoint.
+    /// Table growth at the last checkpoint.
     saved_growth: u64,
 }
 
 impl Replay {
-    /// Loads `backup`, read from the file `path`, into a new `applier`. Without `tables`, all
-    /// tables stay in memory.
+    /// Loads `backup`, opened from `path`, into a fresh `applier`. Without `tables`, all tables
+    /// stay in memory.
     ///
     /// # Errors
     /// The backup is damaged, or this build cannot load it.
@@ -104,7 +101,7 @@ impl Replay {
                     meta: backup.meta,
                 };
                 let checkpoint = open_store(tables)?.restore(&wanted, &mut backup.state)?;
-                // A store finds restored tables when it is opened, as at the first start of a node.
+                // Reopen the store to pick up the restored tables, as a node does on first start.
                 applier = applier.with_store(open_store(tables)?);
                 applier.resume(&checkpoint)?;
             }
@@ -114,8 +111,9 @@ impl Replay {
             }
             None => applier.restore(&mut backup.state)?,
         }
+
         if applier.applied() != meta.index || meta.index != backup.info.index {
-            let detail = "its state and its metadata are of different entries".to_owned();
+            let detail = "its state and metadata are from different entries".to_owned();
             return Err(ArchiveError::Damaged {
                 path: path.to_owned(),
                 detail,
@@ -146,17 +144,17 @@ impl Replay {
         self.clock.time_of_day()
     }
 
-    /// Index of the last archived hash that the state has matched, if any.
+    /// Index of the last archived hash that the state matched.
     pub fn verified(&self) -> Option<LogIndex> {
         self.verified
     }
 
-    /// Index of the last entry at which the state is known to have been the cluster's.
+    /// The last index at which the state is known to match the cluster's.
     pub fn last_confirmed(&self) -> LogIndex {
         self.verified.unwrap_or(self.base_index)
     }
 
-    /// The applier with the state after [`index`](Self::index).
+    /// The applier, as of [`index`](Self::index).
     pub fn applier(&self) -> &Applier {
         &self.applier
     }
@@ -166,10 +164,10 @@ impl Replay {
         self.applier
     }
 
-    /// Executes the entries of `history` up to `target`, and compares each hash that it passes.
+    /// Executes `history` up to `target`, checking every archived hash along the way.
     ///
     /// # Errors
-    /// The target cannot be reached. The state must not be saved then.
+    /// The target cannot be reached, in which case the state must not be saved.
     pub fn run(
         &mut self,
         history: &History,
@@ -198,31 +196,27 @@ impl Replay {
             for overlapping in files.clone().take_while(|later| later.first <= file.last) {
                 segment.check_overlap(&history.read(overlapping, verifier)?)?;
             }
+
             self.execute_segment(&segment, target, observer)?;
             if self.index() < file.last {
                 break;
             }
         }
 
-        // Until the cluster's clock is set, only the oldest base shows that the cluster existed at
-        // a time.
+        // Before the cluster's clock is set, only the oldest base proves that the cluster existed
+        // at the target time.
         if let Target::Time(time) = target
             && self.time().is_none()
-            && history
-                .ranges()
-                .first()
-                .and_then(|range| range.from)
-                .is_none_or(|from| time < from)
         {
-            return Err(ArchiveError::NoBase);
+            let oldest = history.ranges().first().and_then(|range| range.from);
+            if oldest.is_none_or(|from| time < from) {
+                return Err(ArchiveError::NoBase);
+            }
         }
         Ok(())
     }
 
     /// Writes the state to `store` as the snapshot that a node would have taken at this entry.
-    ///
-    /// # Errors
-    /// The disk or the service fails.
     pub fn save(&self, store: &mut dyn SnapshotStore) -> Result<SnapshotInfo, StorageError> {
         let SnapshotWanted { index, term, meta } = self.snapshot_wanted();
         let saved = store.put(index, term, &meta, Box::new(self.applier.freeze()));
@@ -237,9 +231,8 @@ impl Replay {
         observer: &mut dyn Observer,
     ) -> Result<(), ArchiveError> {
         if segment.term_at(self.index()) != self.meta.term {
-            let one = segment.path().to_owned();
             return Err(ArchiveError::Conflict {
-                one,
+                one: segment.path().to_owned(),
                 other: self.source.clone(),
                 index: self.index(),
             });
@@ -255,7 +248,8 @@ impl Replay {
                 is_after(target, index, clock.now())
             });
 
-        for records in records[..beyond_target.unwrap_or(records.len())].chunks(LOOK_AHEAD) {
+        let wanted = &records[..beyond_target.unwrap_or(records.len())];
+        for records in wanted.chunks(LOOK_AHEAD) {
             self.execute_records(segment, records, observer)?;
             self.checkpoint_if_due()?;
             if observer.progress(self.index()).is_break() {
@@ -265,7 +259,6 @@ impl Replay {
         Ok(())
     }
 
-    /// Executes the next entries, which are `records` of `segment`.
     fn execute_records(
         &mut self,
         segment: &Segment,
@@ -281,25 +274,22 @@ impl Replay {
         };
 
         let mut queue = VecDeque::with_capacity(records.len());
-        for (index, LogRecord { entry, body, .. }) in
-            (self.index() + 1..).zip(records.iter().cloned())
-        {
-            queue.extend(
-                header
-                    .skips
-                    .get(&index)
-                    .map(|bits| Work::Skip(index, Skip::from_bits(*bits))),
-            );
-            let received = Instant::ZERO;
+        for (index, record) in (self.index() + 1..).zip(records) {
+            let LogRecord { entry, body, .. } = record.clone();
+            if let Some(bits) = header.skips.get(&index) {
+                queue.push_back(Work::Skip(index, Skip::from_bits(*bits)));
+            }
             queue.push_back(Work::Apply(Committed {
                 index,
                 entry,
                 body,
-                received,
+                received: Instant::ZERO,
                 replayed: true,
                 part: Part::WHOLE,
             }));
-            queue.extend(hash_at(index).map(|_| Work::Digest));
+            if hash_at(index).is_some() {
+                queue.push_back(Work::Digest);
+            }
         }
 
         self.applier.prefetch(&queue);
@@ -337,7 +327,7 @@ impl Replay {
         }
     }
 
-    /// Executes some operations of an entry. Returns whether the entry is complete.
+    /// Executes the next operations of an entry, and returns whether it is complete.
     fn apply(
         &mut self,
         committed: &mut Committed,
@@ -370,6 +360,7 @@ impl Replay {
             });
             true
         };
+
         match self.applier.apply(committed, &mut |_, _| {}, &mut observe) {
             Ok(is_complete) => {
                 self.clock = clock;
@@ -387,10 +378,8 @@ impl Replay {
 
     fn checkpoint_if_due(&mut self) -> Result<(), StorageError> {
         let growth = self.applier.apply_report().table_growth;
-        if let Some(store) = self
-            .applier
-            .store()
-            .filter(|_| growth >= self.saved_growth + CHECKPOINT_BYTES)
+        if let Some(store) = self.applier.store()
+            && growth >= self.saved_growth + CHECKPOINT_BYTES
         {
             let saved = self.applier.freeze().save(store, &self.snapshot_wanted())?;
             if let SnapshotStoreEvent::NotSaved(Some(error)) = saved {
@@ -401,7 +390,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Reports a failed read of a table, which otherwise looks like a panic of the service.
+    /// Surfaces a failed table read, which would otherwise look like a service panic.
     fn check_tables(&self) -> Result<(), StorageError> {
         self.applier.store().map_or(Ok(()), |store| store.check())
     }
@@ -416,6 +405,7 @@ impl Replay {
             membership: self.meta.membership.clone(),
             ..self.meta
         };
+
         SnapshotWanted {
             index: meta.index,
             term: meta.term,
@@ -424,7 +414,6 @@ impl Replay {
     }
 }
 
-/// Whether the entry with this index and time of day comes after `target`.
 fn is_after(target: Target, index: LogIndex, time: UnixTime) -> bool {
     match target {
         Target::Entry(last) => index > last,

@@ -1,4 +1,4 @@
-//! The files with log entries. Numbers are in network byte order.
+//! The segment file format. Integers are big-endian.
 //!
 //! | Bytes | Contents |
 //! |---|---|
@@ -32,15 +32,14 @@ const MAGIC: &[u8; 8] = b"hcraftlg";
 const VERSION: u16 = 1;
 const PREFIX_LEN: usize = MAGIC.len() + 2 + 4;
 const SUFFIX: &str = ".log";
-/// Name of the segment that is being written.
+/// Temporary name of the segment being written.
 const UNFINISHED: &str = ".part";
 
-/// Size of the records, in bytes, at which a segment is full. The last record may exceed it.
+/// Soft limit on a segment's records; the last one may overshoot it.
 pub(crate) const RECORDS_LEN_MAX: usize = 16 << 20;
 const HEADER_LEN_MAX: usize = 1 << 20;
 const FILE_LEN_MAX: usize = HEADER_LEN_MAX + RECORDS_LEN_MAX + StoredRecord::LEN_MAX + 1024;
 
-/// The metadata of a segment's records.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Header {
     #[prost(fixed64, tag = "1")]
@@ -54,24 +53,23 @@ pub(crate) struct Header {
     pub(crate) previous_term: Term,
     /// Time of the first entry. Times never decrease within a segment.
     ///
-    /// The times in headers only guide a search. A replay decides by the clock in the replicated
-    /// state.
+    /// Header times only guide searches; a replay uses the replicated clock.
     #[prost(uint64, tag = "5")]
     pub(crate) first_time_ns: u64,
     /// The clock after the last entry.
     #[prost(message, required, tag = "6")]
     pub(crate) clock: LogClock,
-    /// Hashes of the state after some of the entries, in log order.
+    /// State hashes for some of the entries, in log order.
     #[prost(message, repeated, tag = "7")]
     pub(crate) hashes: Vec<ConfirmedHash>,
     /// See [`LogStatus::skips`](hovercraft_core::admin::LogStatus::skips).
     #[prost(btree_map = "uint64, uint64", tag = "8")]
     pub(crate) skips: BTreeMap<LogIndex, u64>,
-    /// The client keys that were revoked when the segment was written.
+    /// Client keys revoked as of this segment.
     #[prost(fixed32, repeated, tag = "9")]
     pub(crate) revoked: Vec<u32>,
-    /// The times of the entries before this index may be too late. The archiver fetched them
-    /// without knowing the clock's offset at the time, which grows whenever the cluster is down.
+    /// Times before this index may be too late, because the archiver didn't know the clock offset
+    /// back then. The offset grows whenever the cluster is down.
     #[prost(uint64, tag = "10")]
     pub(crate) exact_from: LogIndex,
 }
@@ -85,8 +83,7 @@ impl Header {
         self.clock.now()
     }
 
-    /// Returns `Less` if all entries precede `times`, `Greater` if all follow them, and else
-    /// `Equal`.
+    /// Returns `Equal` unless all entries are known to be on one side of `times`.
     pub(crate) fn compare_with(&self, times: &RangeInclusive<UnixTime>) -> Ordering {
         if self.last_time() < *times.start() {
             Ordering::Less
@@ -98,7 +95,7 @@ impl Header {
     }
 }
 
-/// A segment as its name describes it.
+/// An unopened segment, described by its file name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct SegmentFile {
     pub(crate) first: LogIndex,
@@ -107,19 +104,21 @@ pub(crate) struct SegmentFile {
 }
 
 impl SegmentFile {
-    /// Returns `None` if `name` is not that of a segment.
-    pub(crate) fn named(directory: &Path, name: &str) -> Option<Self> {
+    pub(crate) fn from_name(directory: &Path, name: &str) -> Option<Self> {
         let (first, last) = name.strip_suffix(SUFFIX)?.split_once('-')?;
         let file = Self {
             first: first.parse().ok()?,
             last: last.parse().ok()?,
             path: directory.join(name),
         };
-        Some(file).filter(|file| (1..=file.last).contains(&file.first) && file.last < LogIndex::MAX)
+
+        if file.first == 0 || file.first > file.last || file.last == LogIndex::MAX {
+            return None;
+        }
+        Some(file)
     }
 
-    /// Writes a segment into `directory`, which it creates if necessary. After a crash, the segment
-    /// is either complete or absent.
+    /// Atomically writes a segment, creating `directory` if needed.
     pub(crate) fn write(
         files: &Files,
         directory: &Path,
@@ -156,7 +155,7 @@ impl SegmentFile {
         Ok(files.sync_directory(directory)?)
     }
 
-    /// Reads only the header, without checking it. Returns `None` if that fails.
+    /// Reads the header without verifying it.
     pub(crate) fn peek(&self, files: &Files) -> Option<Header> {
         let file = files.open(&self.path, Access::Read).ok()?;
         let mut prefix = [0; PREFIX_LEN];
@@ -167,7 +166,7 @@ impl SegmentFile {
         Header::decode(&header[..]).ok()
     }
 
-    /// Returns the length of the file in bytes, or 0 if it cannot be opened.
+    /// File size, or 0 on error.
     pub(crate) fn len(&self, files: &Files) -> u64 {
         files
             .open(&self.path, Access::Read)
@@ -175,7 +174,7 @@ impl SegmentFile {
             .unwrap_or(0)
     }
 
-    /// Reads and checks the whole segment, which must belong to `cluster`.
+    /// Reads and verifies the whole segment.
     pub(crate) fn read(
         &self,
         files: &Files,
@@ -184,7 +183,7 @@ impl SegmentFile {
     ) -> Result<Segment, ArchiveError> {
         let read = || {
             let file = files.open(&self.path, Access::Read)?;
-            // A longer file fails its checksum.
+            // An oversized file gets cut off and fails its checksum.
             let mut bytes = vec![0; file.size()?.min(FILE_LEN_MAX as u64) as usize];
             file.read_exact_at(&mut bytes, 0)?;
             io::Result::Ok(Bytes::from(bytes))
@@ -240,6 +239,7 @@ impl SegmentFile {
         if rest.has_remaining() {
             return Err(self.damaged("it has data after its last entry"));
         }
+
         Ok(Segment {
             path: self.path.clone(),
             header,
@@ -251,6 +251,7 @@ impl SegmentFile {
         if prefix.len() < PREFIX_LEN || !prefix.starts_with(MAGIC) {
             return Err(self.damaged("it does not start like a segment"));
         }
+
         prefix.advance(MAGIC.len());
         if prefix.get_u16() != VERSION {
             return Err(ArchiveError::Format(self.path.clone()));
@@ -266,7 +267,7 @@ impl SegmentFile {
     }
 }
 
-/// The checked contents of a segment.
+/// A verified segment.
 #[derive(Debug)]
 pub(crate) struct Segment {
     path: PathBuf,
@@ -283,14 +284,14 @@ impl Segment {
         &self.header
     }
 
-    /// Returns the records from `index` on, which must not precede the segment.
+    /// `index` must not precede the segment.
     pub(crate) fn records_from(&self, index: LogIndex) -> &[LogRecord] {
         self.records
             .get((index - self.header.first) as usize..)
             .unwrap_or_default()
     }
 
-    /// Returns the term of an entry in the segment, or of the entry before it.
+    /// Also works for the entry just before the segment.
     pub(crate) fn term_at(&self, index: LogIndex) -> Term {
         if index < self.header.first {
             self.header.previous_term
@@ -299,15 +300,11 @@ impl Segment {
         }
     }
 
-    /// Compares the entries that a segment with the same or a later start shares with this one.
+    /// Checks that the shared entries match. `later` must not start before `self`.
     pub(crate) fn check_overlap(&self, later: &Self) -> Result<(), ArchiveError> {
         let first = later.header.first;
-        match self
-            .records_from(first)
-            .iter()
-            .zip(&later.records)
-            .position(|(one, other)| one != other)
-        {
+        let mut shared = self.records_from(first).iter().zip(&later.records);
+        match shared.position(|(one, other)| one != other) {
             Some(position) => Err(ArchiveError::Conflict {
                 one: self.path.clone(),
                 other: later.path.clone(),

@@ -1,4 +1,4 @@
-//! How the files of an archive are authenticated. The keys belong to the caller.
+//! Authentication of archive files, with keys held by the caller.
 
 use std::path::Path;
 
@@ -6,33 +6,24 @@ use hovercraft_core::snapshot::SnapshotInfo;
 
 use crate::ArchiveError;
 
-/// The authentication tag at the end of a segment. It is all zeros if the segment is unsigned.
+/// A segment's trailing authentication tag; all zeros if unsigned.
 pub type Signature = [u8; 32];
 
 /// Signs new files.
 pub trait Signer {
-    /// Returns the signature of a segment with these contents.
-    ///
-    /// # Errors
-    /// The key cannot be read.
+    /// Signs a segment.
     fn sign_segment(&self, contents: &[u8]) -> Result<Signature, ArchiveError>;
 
-    /// Adds signature files for the backup `snapshot` in `directory`.
-    ///
-    /// # Errors
-    /// The key cannot be read, or the files cannot be written.
+    /// Writes the signature files for `snapshot` into `directory`.
     fn sign_backup(&self, directory: &Path, snapshot: &SnapshotInfo) -> Result<(), ArchiveError>;
 }
 
-/// Decides whether files are authentic.
+/// Authenticates files.
 pub trait Verifier {
-    /// Whether `signature` is valid for a segment with these contents.
+    /// Whether `signature` is valid for the segment `contents`.
     fn accepts_segment(&self, contents: &[u8], signature: &Signature) -> bool;
 
-    /// Checks the signatures of the snapshot file at `path`.
-    ///
-    /// # Errors
-    /// They are missing or invalid.
+    /// Fails if the signatures of the snapshot at `path` are missing or invalid.
     fn verify_backup(&self, path: &Path) -> Result<(), ArchiveError>;
 }
 

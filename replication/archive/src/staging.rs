@@ -1,4 +1,4 @@
-//! Adds a backup to a directory in one step: [`Staging`].
+//! Atomic publication of backups.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use crate::{ArchiveError, Signer};
 
 const STAGING: &str = ".staging";
 
-/// A hidden subdirectory in which a backup gets its label and its signatures. Without it, a crash
-/// could leave an unsigned backup that looks forged.
+/// A hidden subdirectory where a backup is labeled and signed, so that a crash can't leave an
+/// unsigned backup that looks forged.
 #[derive(Debug)]
 pub struct Staging {
     files: Files,
@@ -27,18 +27,14 @@ pub struct Staging {
 }
 
 impl Staging {
-    /// Prepares a new backup in `destination`, whose lock the caller holds. It resumes a snapshot
-    /// that an earlier process has partly received.
-    ///
-    /// # Errors
-    /// The directory cannot be created or cleared.
+    /// Starts a backup in `destination`, resuming any partial download. The caller must hold the
+    /// directory lock.
     pub fn open(files: &Files, destination: &Path) -> Result<Self, StorageError> {
         let path = destination.join(STAGING);
-        for name in names_in(files, &path)?
-            .iter()
-            .filter(|name| *name != RECEIVING)
-        {
-            remove_file(files, &path.join(name))?;
+        for name in &names_in(files, &path)? {
+            if name != RECEIVING {
+                remove_file(files, &path.join(name))?;
+            }
         }
 
         let store = FileSnapshotStore::open_backups(files, &path, true)?;
@@ -50,10 +46,7 @@ impl Staging {
         })
     }
 
-    /// Deletes any unfinished backup in `destination`, whose lock the caller holds.
-    ///
-    /// # Errors
-    /// A file cannot be deleted.
+    /// Deletes any unfinished backup. The caller must hold the directory lock.
     pub fn discard(files: &Files, destination: &Path) -> Result<(), StorageError> {
         remove_file(files, &destination.join(STAGING))
     }
@@ -63,12 +56,9 @@ impl Staging {
         &mut self.store
     }
 
-    /// Labels the stored snapshot `info` as written at `now`, signs it, and moves it to the
-    /// destination. It replaces any copy of the same snapshot, which an archiver only takes again
-    /// if that is unusable.
+    /// Labels and signs the snapshot, then moves it to the destination.
     ///
-    /// # Errors
-    /// A file cannot be written or signed.
+    /// Overwrites an existing copy, since an archiver only retakes a snapshot if that is unusable.
     pub fn publish(
         mut self,
         info: &SnapshotInfo,
@@ -78,19 +68,20 @@ impl Staging {
         let files = &self.files;
         let snapshot = file_name(info);
         let staged = self.path.join(&snapshot);
+
         let service = self
             .store
             .open(info.id)?
             .and_then(|opened| service_of_snapshot(&opened.meta));
         let service = service.ok_or_else(|| ArchiveError::Format(staged.clone()))?;
+
         Backup::open(files, &staged)?.write_label(files, service.name(), now.as_nanos() / 1000)?;
         signer.sign_backup(&self.path, info)?;
 
-        for name in names_in(files, &self.path)?
-            .iter()
-            .filter(|name| **name != snapshot)
-        {
-            self.move_out(name)?;
+        for name in &names_in(files, &self.path)? {
+            if *name != snapshot {
+                self.move_out(name)?;
+            }
         }
         files.sync_directory(&self.destination)?;
         self.move_out(&snapshot)?;
@@ -100,11 +91,11 @@ impl Staging {
         Ok(Backup::open(files, &self.destination.join(snapshot))?)
     }
 
-    /// Like [`publish`](Self::publish), for a base of an archive.
+    /// Like [`publish`](Self::publish), for an archive base.
     ///
     /// # Errors
-    /// Also if the snapshot is the one that a cluster was restored from. It has only half of the
-    /// new cluster's id, so no entries would follow it, and pruning would take it for the current
+    /// Also rejects the snapshot that a cluster was restored from. It carries only half of the new
+    /// cluster id, so no entries would follow it and pruning would mistake it for the current
     /// cluster.
     pub fn publish_base(
         mut self,
@@ -119,6 +110,7 @@ impl Staging {
         if cluster.is_some_and(|cluster| !cluster.is_complete()) {
             return Err(ArchiveError::ClusterWithoutId);
         }
+
         self.publish(info, now, signer)
     }
 

@@ -1,5 +1,4 @@
-//! Tests of archives that are written by hand. The simulator and the system tests cover the
-//! archiver.
+//! Tests on hand-built archives. The simulator and system tests cover the archiver.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -58,18 +57,16 @@ impl Service for Counter {
 fn new_applier() -> (Applier, Versions) {
     let service: Box<dyn Machine> = Counter::default().into_state_machine().into();
     let versions = service.versions("counter").unwrap();
-    (
-        Applier::new(service, ApplierConfig::new(NodeId(1))),
-        versions,
-    )
+    let applier = Applier::new(service, ApplierConfig::new(NodeId(1)));
+    (applier, versions)
 }
 
-/// The time of the entry `index`, unless the clock was set back before it.
+/// Time of entry `index`, assuming the clock was never set back.
 fn time_of(index: LogIndex) -> UnixTime {
     ZERO + Duration::from_secs(index)
 }
 
-/// A log with one entry per second, and a disk on which parts of it are archived.
+/// A log with one entry per second, and a disk to archive it to.
 struct Fixture {
     disk: SimulatedDisk,
     cluster: ClusterId,
@@ -99,14 +96,12 @@ impl Fixture {
 
         self.log = vec![(Entry::settings(settings.len(), at(1)), settings)];
         let write = |index| {
-            (
-                Entry {
-                    kind: EntryKind::Request,
-                    time: at(index),
-                    ..Entry::term_start()
-                },
-                Bytes::new(),
-            )
+            let entry = Entry {
+                kind: EntryKind::Request,
+                time: at(index),
+                ..Entry::term_start()
+            };
+            (entry, Bytes::new())
         };
         self.log.extend((2..=LAST).map(write));
         self.set_clock(2, ZERO, false);
@@ -212,16 +207,15 @@ impl Fixture {
     fn try_segment(&self, header: &Header) -> Result<PathBuf, ArchiveError> {
         let mut records = Vec::new();
         for (entry, body) in &self.log[header.first as usize - 1..header.last as usize] {
-            records.extend(
-                StoredRecord {
-                    term: 1,
-                    entry: entry.to_bytes(),
-                    body: body.clone(),
-                }
-                .head(),
-            );
+            let record = StoredRecord {
+                term: 1,
+                entry: entry.to_bytes(),
+                body: body.clone(),
+            };
+            records.extend(record.head());
             records.extend(body);
         }
+
         let directory = Path::new(DIRECTORY).join(self.cluster.to_string());
         SegmentFile::write(&self.files(), &directory, header, &records, &Unsigned)?;
         Ok(directory.join(format!("{:020}-{:020}.log", header.first, header.last)))
@@ -309,20 +303,12 @@ fn every_entry_and_every_time_of_a_range_can_be_reached() {
         assert_eq!(fixture.replay(Target::Time(time_of(index))).unwrap(), index);
     }
     for index in 5..LAST {
-        assert_eq!(
-            fixture
-                .replay(Target::Time(time_of(index) + Duration::from_millis(999)))
-                .unwrap(),
-            index
-        );
+        let almost_next = time_of(index) + Duration::from_millis(999);
+        assert_eq!(fixture.replay(Target::Time(almost_next)).unwrap(), index);
     }
-    assert_eq!(
-        fixture
-            .replay_with(Target::Entry(20), &Unsigned)
-            .unwrap()
-            .verified(),
-        Some(11)
-    );
+
+    let replay = fixture.replay_with(Target::Entry(20), &Unsigned).unwrap();
+    assert_eq!(replay.verified(), Some(11));
 }
 
 #[test]
@@ -366,13 +352,8 @@ fn before_the_clock_is_set_a_time_is_covered_from_the_oldest_base_on() {
         Err(ArchiveError::NoBase)
     ));
     assert_eq!(fixture.replay(Target::Time(time_of(1))).unwrap(), 1);
-    assert_eq!(
-        fixture
-            .replay_with(Target::Entry(1), &Unsigned)
-            .unwrap()
-            .time(),
-        None
-    );
+    let replay = fixture.replay_with(Target::Entry(1), &Unsigned).unwrap();
+    assert_eq!(replay.time(), None);
 }
 
 #[test]
@@ -546,13 +527,11 @@ fn pruning_keeps_what_a_recovery_to_the_cutoff_needs() {
         assert_eq!(fixture.ranges(), [(first, 35)]);
         assert_eq!(fixture.replay(Target::Entry(first + 1)).unwrap(), first + 1);
     }
-    assert_eq!(
-        fixture
-            .disk
-            .sizes(|name| name.ends_with(".log") || name.ends_with(".label"))
-            .len(),
-        2
-    );
+
+    let remaining = fixture
+        .disk
+        .sizes(|name| name.ends_with(".log") || name.ends_with(".label"));
+    assert_eq!(remaining.len(), 2);
 }
 
 #[test]
@@ -603,18 +582,17 @@ fn after_a_crash_at_any_step_each_file_is_complete_or_absent() {
             for (_, last) in after.ranges() {
                 assert_eq!(after.replay(Target::Entry(last)).unwrap(), last);
                 assert!(after.archive().histories()[0].bases()[0].label.is_some());
-                assert!(
-                    after
-                        .files()
-                        .kind(&Path::new(DIRECTORY).join("signature"))
-                        .is_some()
-                );
+                let signature = Path::new(DIRECTORY).join("signature");
+                assert!(after.files().kind(&signature).is_some());
             }
-            // The next process is not stopped by the remains.
+
+            // Leftovers don't block the next process.
             after.base(5);
         }
+
         if !fixture.disk.has_crashed() {
-            return assert!(is_done && changes > 10, "{changes} changes");
+            assert!(is_done && changes > 10, "{changes} changes");
+            return;
         }
     }
 }
@@ -638,7 +616,7 @@ fn a_full_disk_leaves_the_archive_as_it_was() {
     fixture.disk.set_fault(Some(Fault::Full));
     assert_refused();
 
-    // A node on the same disk needs the reserve, which is an eighth of it.
+    // An eighth of the disk is reserved for a node that shares it.
     fixture.disk.set_fault(None);
     fixture.disk.set_size(8 << 20, used + (1 << 20));
     assert_refused();
@@ -646,7 +624,10 @@ fn a_full_disk_leaves_the_archive_as_it_was() {
 
 proptest! {
     #[test]
-    fn any_change_of_a_segment_is_detected_and_none_panics(at: prop::sample::Index, mask in 1..=u8::MAX) {
+    fn any_change_of_a_segment_is_detected_and_none_panics(
+        at: prop::sample::Index,
+        mask in 1..=u8::MAX,
+    ) {
         let fixture = Fixture::new();
         fixture.base(2);
         let path = fixture.segment(3, 6);

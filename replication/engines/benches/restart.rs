@@ -1,9 +1,7 @@
-//! `cargo bench -p hovercraft-engines --bench restart`: time that a node with a log of 1 GB needs
-//! until it is ready, compared with merely reading as many bytes. `-- 64` measures only bodies of
-//! 64 bytes.
+//! Compares the time to restart a node with a 1 GB log against just reading as many bytes.
 //!
-//! The result is the ratio, and that the start takes less than 10 s. Disks differ and have other
-//! users.
+//! Run with `cargo bench -p hovercraft-engines --bench restart`, adding `-- 64` for 64-byte bodies
+//! only. Disks vary, so look at the ratio, and check that startup takes under 10 s.
 
 use std::env;
 use std::fs::{self, File};
@@ -20,9 +18,7 @@ use hovercraft_runtime::storage::{DiskStorage, Safety, store_config};
 use r2p2::{Digest, Instant};
 use r2p2_udp::Clock;
 
-/// Size of all entries and bodies in bytes.
 const LOG_BYTES: u64 = 1 << 30;
-/// Size of a batch in bytes.
 const BATCH_BYTES: u64 = 64 << 10;
 
 fn main() {
@@ -32,6 +28,7 @@ fn main() {
         .collect();
     let directory = env::temp_dir().join(format!("hovercraft-bench-{}", std::process::id()));
     fs::create_dir_all(&directory).expect("the directory for temporary files is writable");
+
     println!(
         "in {}, a log of {} MiB",
         directory.display(),
@@ -41,12 +38,13 @@ fn main() {
         "{:>6} {:>9} {:>9} {:>9} {:>9} {:>9} {:>9} {:>12}",
         "body", "entries", "on disk", "read raw", "load", "check", "total", "memory"
     );
-    for body in [1000, 64]
-        .into_iter()
-        .filter(|body| wanted.is_empty() || wanted.contains(body))
-    {
-        measure(&directory.join(body.to_string()), body);
+
+    for body in [1000, 64] {
+        if wanted.is_empty() || wanted.contains(&body) {
+            measure(&directory.join(body.to_string()), body);
+        }
     }
+
     fs::remove_dir_all(&directory).expect("this process owns the directory");
 }
 
@@ -60,10 +58,12 @@ fn measure(directory: &Path, body: usize) {
     };
     let membership = Membership::of_voters([(member, addresses)]);
     let entries = write(directory, member, &membership, body);
+
     let clock = Clock::new();
-    let began = clock.now();
+    let started = clock.now();
     let on_disk = read_raw(directory);
     let read = clock.now();
+
     let store = DiskStorage::open(
         directory,
         GroupId(1),
@@ -75,6 +75,7 @@ fn measure(directory: &Path, body: usize) {
     let stored = store.load().expect("the store is undamaged");
     assert_eq!(stored.log.last(), entries);
     let loaded = clock.now();
+
     let config = NodeConfig {
         durable: true,
         ..NodeConfig::new(member, membership)
@@ -88,10 +89,11 @@ fn measure(directory: &Path, body: usize) {
     )
     .expect("the stored log is valid");
     let checked = clock.now();
+
     println!(
         "{body:>6} {entries:>9} {:>8}M {:>9} {:>9} {:>9} {:>9} {:>11}M",
         on_disk >> 20,
-        seconds(read.since(began)),
+        seconds(read.since(started)),
         seconds(loaded.since(read)),
         seconds(checked.since(loaded)),
         seconds(checked.since(read)),
@@ -112,6 +114,7 @@ fn write(directory: &Path, member: MemberId, membership: &Membership, body: usiz
     let mut store = DiskStorage::create(directory, identity, &store_config(Safety::Synced))
         .expect("the directory is empty");
     store.load().expect("a new store can be loaded");
+
     let request = RequestHead {
         client: "127.0.0.1:9".parse().expect("the address is valid"),
         rid: 1,
@@ -124,6 +127,7 @@ fn write(directory: &Path, member: MemberId, membership: &Membership, body: usiz
         body_len: body as u32,
         ..RequestHead::NONE
     };
+
     let kind = EntryKind::Request;
     let entry = Entry {
         kind,
@@ -138,6 +142,7 @@ fn write(directory: &Path, member: MemberId, membership: &Membership, body: usiz
         entry: entry.to_bytes(),
         body: vec![7; body].into(),
     };
+
     let len = (record.entry.len() + record.body.len()) as u64;
     let per_batch = BATCH_BYTES / len;
     let mut batch = Persist {
@@ -157,6 +162,7 @@ fn write(directory: &Path, member: MemberId, membership: &Membership, body: usiz
         first: 1,
         records: vec![record; per_batch as usize],
     };
+
     while batch.first * len < LOG_BYTES {
         batch.number += 1;
         store.write(&batch).expect("the disk has space");
@@ -165,18 +171,17 @@ fn write(directory: &Path, member: MemberId, membership: &Membership, body: usiz
         }
         batch.first += per_batch;
     }
+
     store.sync().expect("the disk has space");
     batch.first - 1
 }
 
-/// Reads all files, which is the minimum work of any start. Returns their total size.
+/// Reads all files as a baseline for startup, and returns their total size.
 fn read_raw(directory: &Path) -> u64 {
     let mut sum = 0;
     let mut buffer = vec![0; 1 << 20];
-    for entry in fs::read_dir(directory)
-        .expect("the store has a directory")
-        .map(|entry| entry.expect("the directory is readable"))
-    {
+    for entry in fs::read_dir(directory).expect("the store has a directory") {
+        let entry = entry.expect("the directory is readable");
         if entry
             .file_type()
             .expect("the file type is readable")
@@ -185,6 +190,7 @@ fn read_raw(directory: &Path) -> u64 {
             sum += read_raw(&entry.path());
             continue;
         }
+
         let mut file = File::open(entry.path()).expect("the file is readable");
         loop {
             let len = file.read(&mut buffer).expect("the file is readable");
@@ -201,7 +207,7 @@ fn seconds(time: Duration) -> String {
     format!("{:.2} s", time.as_secs_f64())
 }
 
-/// Returns the maximum memory that this process has used, in bytes.
+/// Peak resident memory, in bytes.
 fn peak_memory() -> u64 {
     let status = fs::read_to_string("/proc/self/status").expect("this benchmark needs Linux");
     let line = status

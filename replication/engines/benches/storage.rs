@@ -1,7 +1,7 @@
-//! `cargo bench -p hovercraft-engines --bench storage`: compares the store with a plain append and
-//! fdatasync of the same number of bytes. Both run alternately on the same disk.
+//! Compares the store with a plain append and `fdatasync` of as many bytes, on the same disk.
 //!
-//! Only the ratio is meaningful, because disks differ and have other users.
+//! Run with `cargo bench -p hovercraft-engines --bench storage`. Disks vary, so only the ratio is
+//! meaningful.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -18,7 +18,7 @@ use r2p2_udp::Clock;
 
 /// Length of each request in bytes.
 const BODY: usize = 64;
-/// Number of turns for each of the two, and number of syncs in a turn.
+/// The two alternate for `TURNS` turns of `SYNCS` syncs each.
 const TURNS: usize = 20;
 const SYNCS: usize = 25;
 
@@ -26,6 +26,7 @@ fn main() {
     hovercraft_engines::install();
     let directory = std::env::temp_dir().join(format!("hovercraft-bench-{}", std::process::id()));
     fs::create_dir_all(&directory).expect("the directory for temporary files is writable");
+
     println!(
         "in {}, {BODY} B per request, {} syncs each",
         directory.display(),
@@ -35,9 +36,11 @@ fn main() {
         "{:>8} {:>12} {:>12} {:>8} {:>14}",
         "entries", "bare", "store", "ratio", "CPU per entry"
     );
+
     for entries in [1, 32, 512] {
         measure(&directory.join(entries.to_string()), entries);
     }
+
     fs::remove_dir_all(&directory).expect("this process owns the directory");
 }
 
@@ -62,6 +65,7 @@ fn measure(directory: &Path, entries: u64) {
     let mut store = DiskStorage::create(directory, identity, &store_config(Safety::Synced))
         .expect("the directory is empty");
     store.load().expect("a new store can be loaded");
+
     let mut bare = File::create(directory.join("bare")).expect("the directory is writable");
     let record = StoredRecord {
         term: 1,
@@ -86,14 +90,16 @@ fn measure(directory: &Path, entries: u64) {
         first: 1,
         records: vec![record; entries as usize],
     };
+
     let clock = Clock::new();
     for _ in 0..TURNS {
-        let began = clock.now();
+        let started = clock.now();
         for _ in 0..SYNCS {
             bare.write_all(&bytes)
                 .and_then(|()| bare.sync_data())
                 .expect("the disk has space");
         }
+
         let turn = clock.now();
         let cpu_before = cpu_time();
         for _ in 0..SYNCS {
@@ -104,10 +110,12 @@ fn measure(directory: &Path, entries: u64) {
                 .expect("the disk has space");
             batch.first += entries;
         }
-        bare_time += turn.since(began);
+
+        bare_time += turn.since(started);
         store_time += clock.now().since(turn);
         cpu += cpu_time() - cpu_before;
     }
+
     let per_sync = |time: Duration| {
         format!(
             "{:.1} us",
@@ -126,9 +134,9 @@ fn measure(directory: &Path, entries: u64) {
     );
 }
 
-/// Processor time of all threads of this process.
+/// CPU time across all threads.
 fn cpu_time() -> Duration {
-    // SAFETY: a timespec of zeros is valid, and the call only overwrites it.
+    // SAFETY: an all-zero `timespec` is valid, and the call only writes to it.
     let time = unsafe {
         let mut time: libc::timespec = std::mem::zeroed();
         libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time);

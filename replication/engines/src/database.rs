@@ -1,8 +1,8 @@
-//! The [`Database`] of a store's manifest, in sled.
+//! A sled-backed [`Database`] for the manifest.
 //!
-//! A flush of sled 0.34 ends with `sync_file_range`, which neither empties the disk's cache nor
-//! makes the length of the file safe. So [`Database::sync`] syncs sled's log itself. That would not
-//! suffice for large values, which sled stores in separate files, but these values are small.
+//! sled 0.34 flushes with `sync_file_range`, which persists neither the disk cache nor the file
+//! length, so [`Database::sync`] syncs sled's log directly. That only works because our values are
+//! small; sled keeps large ones in separate files.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -18,29 +18,25 @@ use hovercraft_core::storage::{StorageError, io_error, io_error_in};
 use hovercraft_platform::file::TemporaryDirectory;
 use sled::{Config, Db};
 
-/// Name of sled's log file.
 pub(super) const LOG_FILE: &str = "db";
 
-/// Maximum number of attempts to open the database while it is locked. `OPEN_PAUSE` is the pause
-/// between them.
+/// Attempts to open a locked database, `OPEN_PAUSE` apart.
 const OPEN_ATTEMPTS_MAX: u32 = 500;
 const OPEN_PAUSE: Duration = Duration::from_millis(10);
 
-/// An open sled database. See the [module](self).
 #[derive(Debug)]
 pub(super) struct Sled {
     db: Db,
     log: File,
-    /// The temporary files, if this is a copy of a database. It is the last field, so they are
-    /// removed after sled has closed them.
+    /// Backing directory of a copy. Declared last so that it outlives sled's open files.
     _scratch: Option<TemporaryDirectory>,
 }
 
 impl Sled {
-    /// Opens the database in `path`, or creates an empty one.
     pub(super) fn open(path: &Path) -> Result<Self, StorageError> {
         fs::create_dir_all(path).map_err(io_error)?;
         remove_unfinished(path).map_err(io_error)?;
+
         let db = open_database(path)?;
         let log = File::open(path.join(LOG_FILE)).map_err(io_error)?;
         Ok(Self {
@@ -50,7 +46,7 @@ impl Sled {
         })
     }
 
-    /// Opens a temporary copy of the database in `path`.
+    /// Opens a temporary copy, because sled writes to any database it opens.
     pub(super) fn copy(path: &Path) -> Result<Self, StorageError> {
         let scratch = copy_to_scratch(path)?;
         let copy = Self::open(scratch.path())?;
@@ -63,22 +59,19 @@ impl Sled {
 
 impl Database for Sled {
     fn get(&self, key: &str) -> Result<Option<Vec<u8>>, StorageError> {
-        Ok(self
-            .db
-            .get(key)
-            .map_err(sled_error)?
-            .map(|value| value.to_vec()))
+        let value = self.db.get(key).map_err(sled_error)?;
+        Ok(value.map(|value| value.to_vec()))
     }
 
     fn put(&self, values: &[(&str, Vec<u8>)]) -> Result<(), StorageError> {
         if let [(key, value)] = values {
             self.db.insert(key, &value[..]).map_err(sled_error)?;
         } else {
-            let mut together = sled::Batch::default();
-            values
-                .iter()
-                .for_each(|(key, value)| together.insert(*key, &value[..]));
-            self.db.apply_batch(together).map_err(sled_error)?;
+            let mut batch = sled::Batch::default();
+            for (key, value) in values {
+                batch.insert(*key, &value[..]);
+            }
+            self.db.apply_batch(batch).map_err(sled_error)?;
         }
         self.db.flush().map(drop).map_err(sled_error)
     }
@@ -88,13 +81,13 @@ impl Database for Sled {
     }
 }
 
-/// Copies the database at `path`, because sled writes to every database that it opens.
 fn copy_to_scratch(path: &Path) -> Result<TemporaryDirectory, StorageError> {
     let copy = || {
         let scratch = TemporaryDirectory::create("hovercraft-registers-")?;
         copy_directory(path, scratch.path())?;
         Ok(scratch)
     };
+
     let temporary = std::env::temp_dir();
     copy().map_err(|error| {
         io_error_in(
@@ -107,6 +100,7 @@ fn copy_to_scratch(path: &Path) -> Result<TemporaryDirectory, StorageError> {
 fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
     trusted::check(to)?;
     DirBuilder::new().recursive(true).mode(0o700).create(to)?;
+
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let copy = to.join(entry.file_name());
@@ -119,9 +113,8 @@ fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes the `.generating` files that sled 0.34 leaves if it is killed, or the disk is full,
-/// while it opens a database. Sled would mistake such a file for its newest snapshot, and report
-/// damage.
+/// Removes the `.generating` files left if sled 0.34 is killed or runs out of space while opening.
+/// It would mistake one for its newest snapshot and report corruption.
 fn remove_unfinished(path: &Path) -> io::Result<()> {
     for entry in fs::read_dir(path)? {
         let file = entry?.path();
@@ -132,18 +125,18 @@ fn remove_unfinished(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens a sled database. The threads of an instance that was just dropped may still hold its lock
-/// for a moment.
+/// Retries while locked, because the threads of a just-dropped instance may still hold the lock.
 fn open_database(path: &Path) -> Result<Db, StorageError> {
     let config = Config::new()
         .path(path)
         .flush_every_ms(None)
         .cache_capacity(1 << 20);
+
     let mut attempts = OPEN_ATTEMPTS_MAX;
     loop {
         // sled panics on some files that it cannot parse.
         let Ok(opened) = catch_unwind(AssertUnwindSafe(|| config.open())) else {
-            return Err(damaged("the database has panicked"));
+            return Err(damaged("the database panicked"));
         };
         match opened {
             Err(sled::Error::Io(error)) if error.to_string().contains("could not acquire lock") => {
@@ -169,8 +162,7 @@ fn sled_error(error: sled::Error) -> StorageError {
             io_error(error)
         }
         sled::Error::Corruption { .. } => damaged("a checksum does not match"),
-        // The options never change, so sled calls them unsupported only if its file of them is
-        // damaged.
+        // Our options never change, so `Unsupported` means that sled's config file is corrupt.
         error => damaged(&error.to_string()),
     }
 }
@@ -193,6 +185,7 @@ mod tests {
         let scratch = copy_to_scratch(&first).unwrap();
         let path = scratch.path();
         fs::remove_dir_all(&first).unwrap();
+
         fs::write(path.join("snap.7FFFFFFFFFFFFFFF.generating"), []).unwrap();
         assert_eq!(Sled::open(path).unwrap().get("key").unwrap(), Some(vec![7]));
     }

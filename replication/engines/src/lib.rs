@@ -1,7 +1,6 @@
-//! The databases of a durable node: sled for its manifest, and an LSM tree for its tables.
+//! Storage engines for a durable node: sled for the manifest and an LSM tree for tables.
 //!
-//! The runtime knows them only as [`Engines`]. The crate `hovercraft` calls [`install`] before it
-//! starts a node or runs a command.
+//! The runtime only sees them as [`Engines`]. The `hovercraft` crate calls [`install`] at startup.
 
 mod database;
 mod tables;
@@ -19,7 +18,7 @@ use hovercraft_runtime::storage::{self, Activity, Engines};
 use self::database::Sled;
 use self::tables::{FILE_BYTES, Lsm};
 
-/// Lets the nodes of this process keep data on disk. Further calls change nothing.
+/// Enables on-disk storage for the nodes in this process. Idempotent.
 pub fn install() {
     storage::install(&SledAndLsm);
 }
@@ -41,11 +40,7 @@ impl Engines for SledAndLsm {
         activity: &Arc<Activity>,
         is_read_only: bool,
     ) -> Result<Arc<dyn Engine>, StorageError> {
-        Ok(Arc::new(Lsm::open(
-            path,
-            activity,
-            is_read_only,
-            FILE_BYTES,
-        )?))
+        let lsm = Lsm::open(path, activity, is_read_only, FILE_BYTES)?;
+        Ok(Arc::new(lsm))
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of a store on real files. The crate `hovercraft-storage` tests crashes and damage.
+//! Tests of a store on real files. Crashes and corruption are covered in `hovercraft-storage`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -21,7 +21,6 @@ use super::*;
 
 const N1: MemberId = MemberId::new(NodeId(1), Incarnation(1));
 
-/// A directory that is removed when this value is dropped.
 struct TempStore(PathBuf);
 
 impl TempStore {
@@ -37,37 +36,30 @@ impl TempStore {
     ) -> Result<(DiskStorage, Stored), StorageError> {
         let config = store_config(safety).with_segment_bytes(segment_bytes);
         let address = "127.0.0.1:1".parse().unwrap();
-        let first = Membership::of_voters([(
-            N1,
-            Addresses {
-                peers: address,
-                requests: address,
-                group_requests: None,
-            },
-        )]);
+        let addresses = Addresses {
+            peers: address,
+            requests: address,
+            group_requests: None,
+        };
+        let identity = Identity {
+            group: GroupId(1),
+            member: N1,
+            boot_id: 1,
+            cluster: ClusterId::UNKNOWN,
+            membership: Membership::of_voters([(N1, addresses)]),
+        };
+
         let mut store = match DiskStorage::open(&self.0, GroupId(1), N1.node(), &config)? {
             Some(store) => store,
-            None => DiskStorage::create(
-                &self.0,
-                Identity {
-                    group: GroupId(1),
-                    member: N1,
-                    boot_id: 1,
-                    cluster: ClusterId::UNKNOWN,
-                    membership: first,
-                },
-                &config,
-            )?,
+            None => DiskStorage::create(&self.0, identity, &config)?,
         };
         store.load().map(|stored| (store, stored))
     }
 
     fn inspect(&self) -> Result<Stored, StorageError> {
-        Ok(
-            DiskStorage::inspect(&files(), &self.0, GroupId(1), N1.node())?
-                .expect("the store exists")
-                .1,
-        )
+        let inspected = DiskStorage::inspect(&files(), &self.0, GroupId(1), N1.node())?;
+        let (_, stored, _) = inspected.expect("the store exists");
+        Ok(stored)
     }
 }
 
@@ -77,7 +69,7 @@ impl Drop for TempStore {
     }
 }
 
-/// Returns a batch with the entry `index`, whose term is `index` too.
+/// A batch with one entry, whose index and term are both `index`.
 fn batch(index: u64, len: usize) -> Persist {
     let record = StoredRecord {
         term: index,
@@ -139,12 +131,16 @@ fn an_open_snapshot_can_be_read_after_its_removal() {
 fn registers_with_missing_values_are_damage() {
     let directory = TempStore::new();
     let (mut store, _) = directory.load(Safety::Synced, 4096).unwrap();
-    (1..=5).for_each(|index| store.write(&batch(index, 2000)).unwrap());
+    for index in 1..=5 {
+        store.write(&batch(index, 2000)).unwrap();
+    }
     drop(store);
+
     let expected = directory.inspect().unwrap();
     let log = directory.0.join("registers").join(LOG_FILE);
     let good = fs::read(&log).unwrap();
     let len = good.iter().rposition(|byte| *byte != 0).unwrap();
+
     let mut refused = 0;
     for at in (0..len).step_by(len / 60) {
         fs::write(
@@ -174,6 +170,7 @@ fn segments_that_are_removed_and_reused_beside_a_reader_are_no_damage() {
     let (mut store, _) = directory.load(Safety::Written, 4096).unwrap();
     let mut journal = store.journal();
     let written = AtomicU64::new(1);
+
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             for n in 2..150 {
@@ -190,15 +187,11 @@ fn segments_that_are_removed_and_reused_beside_a_reader_are_no_damage() {
         while !writer.is_finished() {
             journal.scrub().unwrap();
             let n = written.load(Ordering::Relaxed);
-            assert!(
-                journal
-                    .read(n, usize::MAX)
-                    .unwrap()
-                    .iter()
-                    .all(|record| record.term == n)
-            );
+            let records = journal.read(n, usize::MAX).unwrap();
+            assert!(records.iter().all(|record| record.term == n));
         }
     });
+
     drop(store);
     assert!(!directory::segment_path(&directory.0, 50).exists() && directory.inspect().is_ok());
 }

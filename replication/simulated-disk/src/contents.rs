@@ -1,4 +1,4 @@
-//! The contents of a simulated file: what readers see, and what the disk has.
+//! Cached and durable contents of simulated files and databases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -10,21 +10,20 @@ use rand::rngs::SmallRng;
 use super::faults::Loss;
 
 const PAGE: usize = file_system::PAGE as usize;
-/// Number of bytes that a disk writes either completely or not at all.
+/// The unit of atomic writes.
 const SECTOR: usize = 512;
 
-/// The contents of a file. See the [module](self).
 #[derive(Clone, Debug, Default)]
 pub(super) struct Contents {
-    /// The file's bytes in the simulated page cache, which readers see.
+    /// The page cache, which readers see.
     cached: Vec<u8>,
-    /// The bytes on the disk. They are never longer than `cached`.
+    /// Never longer than `cached`.
     durable: Vec<u8>,
-    /// Numbers of the pages that the next sync writes.
+    /// Pages that the next sync writes.
     dirty: BTreeSet<usize>,
-    /// The flipped bits that no write has replaced, by their offset.
+    /// Masks of the live bit flips, by offset.
     flipped: BTreeMap<usize, u8>,
-    /// Numbers of the pages that cannot be read.
+    /// Unreadable pages.
     bad: BTreeSet<usize>,
 }
 
@@ -33,7 +32,6 @@ impl Contents {
         &self.cached
     }
 
-    /// Makes the page with the offset `at` unreadable.
     pub(super) fn spoil(&mut self, at: usize) {
         self.bad.insert(at / PAGE);
     }
@@ -48,14 +46,16 @@ impl Contents {
         if bytes.is_empty() {
             return;
         }
+
         let end = at + bytes.len();
         self.flipped.retain(|offset, _| !(at..end).contains(offset));
         for page in at / PAGE..end.div_ceil(PAGE) {
-            // The system may write a page at any time, so any of its versions may survive.
+            // The OS may write a page back at any time, so any version of it may survive.
             if !self.dirty.insert(page) && rng.random_ratio(1, 8) {
                 self.write_back(page * PAGE..(page + 1) * PAGE);
             }
         }
+
         self.cached.resize(self.cached.len().max(end), 0);
         self.cached[at..end].copy_from_slice(bytes);
     }
@@ -67,19 +67,16 @@ impl Contents {
         }
     }
 
-    /// Writes only some of the dirty pages. Like Linux, it then counts all of them as clean, and
-    /// still shows them to readers.
+    /// Writes only some dirty pages but, like Linux, marks them all clean and keeps them cached.
     pub(super) fn fail_sync(&mut self, rng: &mut SmallRng) {
         self.dirty.retain(|_| rng.random_ratio(1, 4));
         self.sync();
     }
 
-    /// Drops the clean pages that end within `offsets` from the page cache, so that readers see
-    /// what is on the disk.
+    /// Evicts the clean pages that end within `offsets`, exposing what is really on disk.
     pub(super) fn drop_cache(&mut self, offsets: Range<usize>) {
-        for page in
-            offsets.start / PAGE..(offsets.end / PAGE).min(self.durable.len().div_ceil(PAGE))
-        {
+        let end = (offsets.end / PAGE).min(self.durable.len().div_ceil(PAGE));
+        for page in offsets.start / PAGE..end {
             if !self.dirty.contains(&page) {
                 let bytes = page * PAGE..self.durable.len().min((page + 1) * PAGE);
                 self.cached[bytes.clone()].copy_from_slice(&self.durable[bytes]);
@@ -90,29 +87,28 @@ impl Contents {
     pub(super) fn lose_power(&mut self, loss: Loss, rng: &mut SmallRng) {
         let dirty = std::mem::take(&mut self.dirty);
         if loss == Loss::Random && !dirty.is_empty() {
-            // The new length may be safe without the new bytes.
+            // The new length may persist without the new data.
             if rng.random() {
                 self.durable.resize(self.cached.len(), 0);
             }
+
             let share = [0.0, 0.5, 0.5, 0.9, 1.0][rng.random_range(0..5)];
-            for at in dirty
-                .into_iter()
-                .flat_map(|page| (page * PAGE..(page + 1) * PAGE).step_by(SECTOR))
-            {
-                if rng.random_bool(share) {
-                    self.write_back(at..at + SECTOR);
+            for page in dirty {
+                for at in (page * PAGE..(page + 1) * PAGE).step_by(SECTOR) {
+                    if rng.random_bool(share) {
+                        self.write_back(at..at + SECTOR);
+                    }
                 }
             }
         }
         self.cached.clone_from(&self.durable);
     }
 
-    /// Flips the bits `mask` of a byte on the disk, which readers see at once. Returns false if the
-    /// file lacks that byte, or if it is already damaged.
     pub(super) fn flip(&mut self, at: usize, mask: u8) -> bool {
         if at >= self.cached.len() || self.flipped.contains_key(&at) {
             return false;
         }
+
         self.write_back(at - at % PAGE..(at + 1).next_multiple_of(PAGE));
         self.flipped.insert(at, mask);
         self.cached[at] ^= mask;
@@ -135,7 +131,6 @@ impl Contents {
         }
     }
 
-    /// Copies the bytes at `offsets` from the page cache to the disk, up to the end of the file.
     fn write_back(&mut self, offsets: Range<usize>) {
         let offsets = offsets.start..offsets.end.min(self.cached.len());
         if !offsets.is_empty() {
@@ -145,7 +140,7 @@ impl Contents {
     }
 }
 
-/// The values of a database: those on the disk, and the changes since the last sync.
+/// The contents of a simulated database.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Values {
     durable: BTreeMap<String, Vec<u8>>,
@@ -163,26 +158,23 @@ impl Values {
     }
 
     pub(super) fn put(&mut self, values: &[(&str, Vec<u8>)]) {
-        self.unsynced.push(
-            values
-                .iter()
-                .map(|(key, value)| ((*key).to_owned(), value.clone()))
-                .collect(),
-        );
+        let batch = values
+            .iter()
+            .map(|(key, value)| ((*key).to_owned(), value.clone()));
+        self.unsynced.push(batch.collect());
     }
 
     pub(super) fn sync(&mut self) {
         self.durable.extend(self.unsynced.drain(..).flatten());
     }
 
-    /// Simulates a power loss. A database writes a log, so at most a prefix of the unsynced changes
-    /// survives.
+    /// A database is log-structured, so only a prefix of the unsynced changes can survive.
     pub(super) fn lose_power(&mut self, loss: Loss, rng: &mut SmallRng) {
-        self.unsynced.truncate(if loss == Loss::Random {
-            rng.random_range(0..=self.unsynced.len())
-        } else {
-            0
-        });
+        let kept = match loss {
+            Loss::Random => rng.random_range(0..=self.unsynced.len()),
+            Loss::Everything => 0,
+        };
+        self.unsynced.truncate(kept);
         self.sync();
     }
 }

@@ -1,33 +1,32 @@
-//! What a test can do to a disk.
+//! Injectable faults.
 
-/// The part of the unsynced changes that a power loss destroys.
+/// Which unsynced changes a power loss destroys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Loss {
-    /// All unsynced changes are lost, except those that the operating system has already written
-    /// back.
+    /// All that the OS hasn't already written back.
     Everything,
-    /// A random part of the unsynced changes is lost.
+    /// A random subset.
     Random,
 }
 
-/// A condition of a disk that lasts until it is repaired.
+/// A fault that lasts until cleared.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
     /// No file can be created or grow by a page.
     Full,
-    /// No write succeeds for lack of space, as on a file system that never overwrites in place.
+    /// Even overwrites run out of space, as on a copy-on-write file system.
     FullForAllWrites,
     /// Every change and every sync fails.
     Broken,
 }
 
-/// A one-time fault that affects a single change of the files. Syncs count as changes.
+/// A one-shot fault that hits a single change or sync.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Trap {
-    /// The process dies. This call and all its later ones fail.
+    /// The process dies, so this call and all later ones fail.
     Crash,
     /// The change fails for lack of space.
     NoSpace,
-    /// The next sync of a file fails.
+    /// The next file sync fails.
     FailedSync,
 }

@@ -1,22 +1,21 @@
-//! A file system in memory that keeps only the promises of
-//! [`file_system`](hovercraft_core::file_system).
+//! An in-memory file system that guarantees no more than
+//! [`file_system`](hovercraft_core::file_system) promises.
 //!
-//! One process at a time uses a [`SimulatedDisk`], and a seed decides everything that happens to
-//! it.
+//! A [`SimulatedDisk`] is used by one process at a time, and is deterministic given its seed.
 //!
-//! | event | effect |
+//! | Event | Effect |
 //! |---|---|
-//! | the process ends | its files and its background jobs stop working; all its changes stay visible |
-//! | the power fails | each unsynced sector and each unsynced change of a name is lost or kept on its own |
-//! | a sync fails | some dirty pages never reach the disk, but readers see them until they leave the cache |
-//! | the disk is full | a write that needs a new page fails |
-//! | a bit flips | readers see it, and a write replaces it |
+//! | Process exit | Its handles and background jobs stop working; its changes stay visible |
+//! | Power loss | Each unsynced sector and directory change is independently lost or kept |
+//! | Failed sync | Some dirty pages never reach the disk, but stay readable until evicted |
+//! | Full disk | Writes that need a new page fail |
+//! | Bit flip | Visible to readers until overwritten |
 //!
-//! A [`Trap`] strikes between any two changes, or within a write. A background job runs when its
-//! owner waits for it, before a random change of its owner, or when the test says so.
+//! A [`Trap`] can fire between any two changes, or in the middle of a write. A background job runs
+//! when awaited, before a random change, or on request.
 //!
-//! The simulator and the unit tests of `hovercraft-storage` use this crate. A feature of that crate
-//! would not do, because turning it on would rebuild the storage and everything above it.
+//! This is a crate rather than a feature of `hovercraft-storage` because enabling a feature would
+//! rebuild everything above it.
 
 #![forbid(unsafe_code)]
 
@@ -33,11 +32,12 @@ use std::sync::Arc;
 
 pub use faults::{Fault, Loss, Trap};
 
+use contents::Contents;
 use hovercraft_core::file_system::Files;
 use machine::Shared;
 use process::Process;
 
-/// A simulated disk with its file system. See the [crate] documentation. A clone is the same disk.
+/// A handle to a simulated disk. Clones share the same disk.
 #[derive(Clone, Debug)]
 pub struct SimulatedDisk(Shared);
 
@@ -52,15 +52,14 @@ impl SimulatedDisk {
         Arc::new(Process::current(&self.0))
     }
 
-    /// Returns another disk in the state that the end of the process would leave, without faults
-    /// and traps. Unsynced changes stay unsynced in the copy.
+    /// Copies the disk as if the process had exited. Unsynced changes stay unsynced; faults and
+    /// traps aren't copied.
     #[must_use]
     pub fn copy(&self, seed: u64) -> Self {
         Self(self.0.lock().copy(seed))
     }
 
-    /// Runs `work`. If it makes more than `changes` changes, also returns a [copy](Self::copy) of
-    /// the disk from just before the next change.
+    /// Runs `work`, taking a [copy](Self::copy) after `changes` changes if it makes more than that.
     pub fn copy_during<T>(
         &self,
         changes: u32,
@@ -72,38 +71,37 @@ impl SimulatedDisk {
         (result, self.0.lock().take_watched(seed).map(Self))
     }
 
-    /// Ends the current process, and removes any pending `Trap`.
+    /// Ends the current process and clears any pending [`Trap`].
     pub fn end_process(&self) {
         self.0.lock().end_process();
     }
 
-    /// Ends the current process, and loses changes that are not synced.
+    /// Ends the current process and loses unsynced changes.
     pub fn lose_power(&self, loss: Loss) {
         self.0.lock().lose_power(loss);
     }
 
-    /// Makes all changes durable, as the operating system does by itself after a while.
+    /// Makes all changes durable, as the OS eventually does.
     pub fn write_back(&self) {
         self.0.lock().tree().write_back();
     }
 
-    /// Sets or repairs a fault.
+    /// Sets or clears a fault.
     pub fn set_fault(&self, fault: Option<Fault>) {
         self.0.lock().set_fault(fault);
     }
 
-    /// Sets a trap (a one-time fault), with the number of changes that succeed before it fires.
-    /// `None` removes the trap.
+    /// Sets a trap that fires after the given number of changes, or clears it.
     pub fn set_trap(&self, trap: Option<(Trap, u32)>) {
         self.0.lock().set_trap(trap);
     }
 
-    /// Whether a trap (a one-time fault) is set and has not fired yet.
+    /// Whether a trap is still pending.
     pub fn has_trap(&self) -> bool {
         self.0.lock().has_trap()
     }
 
-    /// Whether [`Trap::Crash`] has struck the current process.
+    /// Whether [`Trap::Crash`] has fired in this process.
     pub fn has_crashed(&self) -> bool {
         self.0.lock().has_crashed()
     }
@@ -118,7 +116,7 @@ impl SimulatedDisk {
             .sum()
     }
 
-    /// Returns the length in bytes of each file for whose name `wanted` returns true.
+    /// Sizes of the files whose names match `wanted`.
     pub fn sizes(&self, wanted: impl Fn(&str) -> bool) -> Vec<u64> {
         self.0
             .lock()
@@ -129,69 +127,55 @@ impl SimulatedDisk {
             .collect()
     }
 
-    /// Makes the file system report this `size`, of which its files may use `usable` bytes. Writes
-    /// beyond that still succeed. By default the file system reports no size.
+    /// Reports a disk of `size` bytes, of which files may use `usable`. By default, no size is
+    /// reported.
     pub fn set_size(&self, size: u64, usable: u64) {
         self.0.lock().set_size(size, usable);
     }
 
-    /// Runs the background jobs that have not run yet.
+    /// Runs all pending background jobs.
     pub fn run_background(&self) {
         while self.0.run_next_job() {}
     }
 
-    /// Flips the bits `mask` of the byte at the offset `at` of a file. Returns false if there is no
-    /// such byte, or if it is already damaged.
+    /// Flips the `mask` bits at offset `at`. Returns `false` if that byte is missing or already
+    /// flipped.
     pub fn flip(&self, path: &Path, at: u64, mask: u8) -> bool {
-        let mut machine = self.0.lock();
-        let tree = machine.tree();
-        tree.find(path)
-            .and_then(|inode| tree.contents(inode))
-            .is_ok_and(|contents| contents.flip(at as usize, mask))
+        self.with_contents(path, |contents| contents.flip(at as usize, mask))
+            .unwrap_or(false)
     }
 
-    /// Whether a file has flipped bits that no write has replaced.
+    /// Whether a file has flips that haven't been overwritten.
     pub fn has_flips(&self, path: &Path) -> bool {
-        let mut machine = self.0.lock();
-        let tree = machine.tree();
-        tree.find(path)
-            .and_then(|inode| tree.contents(inode))
-            .is_ok_and(|contents| contents.has_flips())
+        self.with_contents(path, |contents| contents.has_flips())
+            .unwrap_or(false)
     }
 
-    /// Makes the page with the offset `at` of a file unreadable for ever.
+    /// Makes the page containing offset `at` permanently unreadable.
     pub fn spoil(&self, path: &Path, at: u64) {
-        let mut machine = self.0.lock();
-        let tree = machine.tree();
-        _ = tree
-            .find(path)
-            .and_then(|inode| tree.contents(inode))
-            .map(|file| file.spoil(at as usize));
+        self.with_contents(path, |contents| contents.spoil(at as usize));
     }
 
-    /// Makes the flipped bits of a file permanent, so that [`Self::undo_flips`] does not restore
-    /// them.
+    /// Exempts a file's current flips from [`Self::undo_flips`].
     pub fn keep_flips(&self, path: &Path) {
-        let mut machine = self.0.lock();
-        let tree = machine.tree();
-        _ = tree
-            .find(path)
-            .and_then(|inode| tree.contents(inode))
-            .map(|file| file.keep_flips());
+        self.with_contents(path, Contents::keep_flips);
     }
 
-    /// Flips the bits back in the file `path`, or without a path in all files.
+    /// Undoes the flips in `path`, or in all files.
     pub fn undo_flips(&self, path: Option<&Path>) {
+        if let Some(path) = path {
+            self.with_contents(path, Contents::undo_flips);
+            return;
+        }
+        for contents in self.0.lock().tree().all_contents() {
+            contents.undo_flips();
+        }
+    }
+
+    fn with_contents<T>(&self, path: &Path, f: impl FnOnce(&mut Contents) -> T) -> Option<T> {
         let mut machine = self.0.lock();
         let tree = machine.tree();
-        match path {
-            Some(path) => {
-                _ = tree
-                    .find(path)
-                    .and_then(|inode| tree.contents(inode))
-                    .map(|file| file.undo_flips())
-            }
-            None => tree.all_contents().for_each(|file| file.undo_flips()),
-        }
+        let inode = tree.find(path).ok()?;
+        tree.contents(inode).ok().map(f)
     }
 }

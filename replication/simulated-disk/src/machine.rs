@@ -1,4 +1,4 @@
-//! The state behind a simulated disk: its files, its faults, and what the current process holds.
+//! The state behind a simulated disk: files, faults, and the current process's handles.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, ErrorKind};
@@ -12,7 +12,6 @@ use rand::{Rng, SeedableRng};
 use super::faults::{Fault, Loss, Trap};
 use super::tree::{Inode, Tree};
 
-/// A handle of a [`Machine`].
 #[derive(Clone, Debug)]
 pub(super) struct Shared(Arc<Mutex<Machine>>);
 
@@ -25,7 +24,7 @@ impl Shared {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Locks the machine for a change. Sometimes a background job runs first.
+    /// Like `lock`, but sometimes runs a background job first.
     pub(super) fn lock_for_change(&self) -> MutexGuard<'_, Machine> {
         let mut machine = self.lock();
         if machine.jobs.is_empty() || machine.is_in_job || !machine.rng.random_ratio(1, 6) {
@@ -36,7 +35,6 @@ impl Shared {
         self.lock()
     }
 
-    /// Adds a background job.
     pub(super) fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> Box<dyn Background> {
         let job = Arc::new(Mutex::new(Some(job)));
         self.lock().jobs.push_back(Arc::downgrade(&job));
@@ -46,13 +44,14 @@ impl Shared {
         })
     }
 
-    /// Runs the oldest queued background job, unless it has already run. Returns false if the queue
-    /// was empty.
+    /// Returns `false` if the queue was empty.
     pub(super) fn run_next_job(&self) -> bool {
         let Some(job) = self.lock().jobs.pop_front() else {
             return false;
         };
-        job.upgrade().inspect(|job| self.run(job));
+        if let Some(job) = job.upgrade() {
+            self.run(&job);
+        }
         true
     }
 
@@ -66,7 +65,7 @@ impl Shared {
     }
 }
 
-/// A background job that has not begun; `None` once it has.
+/// `None` once started.
 type Job = Mutex<Option<Box<dyn FnOnce() + Send>>>;
 
 struct Spawned {
@@ -93,45 +92,44 @@ impl Background for Spawned {
     }
 }
 
-/// The kind of a file system change, which determines the faults that can affect it.
+/// Determines which faults apply to an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Change {
     /// A new file or directory, or a write that needs a new page.
     Allocate,
     /// A write to existing pages.
     Overwrite,
-    /// A sync of a file.
     SyncFile,
-    /// A rename, a removal, or a sync of a directory or database.
+    /// A rename, removal, or directory or database sync.
     Other,
 }
 
-/// The state of one simulated disk: its files, its faults, and what the current process has open.
-/// See the [module](self).
+#[derive(Clone, Copy, Debug)]
+struct Capacity {
+    /// The reported disk size.
+    size: u64,
+    /// How much of it files may use.
+    usable: u64,
+}
+
 #[derive(Debug)]
 pub(super) struct Machine {
     tree: Tree,
     rng: SmallRng,
     fault: Option<Fault>,
-    /// The size that the disk reports, and how much of it files may use, both in bytes. `None` if
-    /// it reports no size.
-    size: Option<(u64, u64)>,
+    capacity: Option<Capacity>,
     trap: Option<(Trap, u32)>,
-    /// Number of further changes after which the file tree is copied into `watched`. `None` if no
-    /// copy is wanted.
+    /// Changes left until the tree is copied into `watched`.
     watch: Option<u32>,
     watched: Option<Tree>,
-    /// Number of the current process.
     process: u64,
     has_crashed: bool,
-    /// Number of handles that the process has of each open inode.
+    /// Handle counts.
     open: BTreeMap<Inode, usize>,
     locks: BTreeMap<Inode, Weak<()>>,
-    /// The background jobs. Their owners keep them alive, because a job has a handle of the
-    /// machine.
+    /// Weak, because a job holds a handle to the machine.
     jobs: VecDeque<Weak<Job>>,
-    /// Whether a background job is running. No other job may interrupt it, because that job might
-    /// wait for the interrupted one.
+    /// Jobs must not nest, because the inner one might wait for the outer.
     is_in_job: bool,
 }
 
@@ -141,7 +139,7 @@ impl Machine {
             tree,
             rng: SmallRng::seed_from_u64(seed),
             fault: None,
-            size: None,
+            capacity: None,
             trap: None,
             watch: None,
             watched: None,
@@ -159,7 +157,8 @@ impl Machine {
     }
 
     pub(super) fn watch(&mut self, changes: u32) {
-        (self.watch, self.watched) = (Some(changes), None);
+        self.watch = Some(changes);
+        self.watched = None;
     }
 
     pub(super) fn take_watched(&mut self, seed: u64) -> Option<Shared> {
@@ -180,12 +179,14 @@ impl Machine {
     }
 
     pub(super) fn set_size(&mut self, size: u64, usable: u64) {
-        self.size = Some((size, usable));
+        self.capacity = Some(Capacity { size, usable });
     }
 
-    pub(super) fn room(&self) -> Option<DiskSpace> {
-        self.size.map(|(size, usable)| DiskSpace {
-            available: usable.saturating_sub(self.tree.sizes().map(|it| it.1).sum()),
+    pub(super) fn space(&self) -> Option<DiskSpace> {
+        let Capacity { size, usable } = self.capacity?;
+        let used = self.tree.sizes().map(|(_, len)| len).sum();
+        Some(DiskSpace {
+            available: usable.saturating_sub(used),
             size,
         })
     }
@@ -203,7 +204,9 @@ impl Machine {
     }
 
     pub(super) fn end_process(&mut self) {
-        (self.process, self.has_crashed, self.trap) = (self.process + 1, false, None);
+        self.process += 1;
+        self.has_crashed = false;
+        self.trap = None;
         self.open.clear();
         self.locks.clear();
         self.jobs.clear();
@@ -214,7 +217,6 @@ impl Machine {
         self.tree.lose_power(loss, &mut self.rng);
     }
 
-    /// Fails if `process` has ended.
     pub(super) fn check_alive(&self, process: u64) -> io::Result<()> {
         if process == self.process && !self.has_crashed {
             Ok(())
@@ -223,21 +225,23 @@ impl Machine {
         }
     }
 
-    /// Decides whether a change by `process` succeeds. Returns the error of the one-time trap or
-    /// the lasting fault that affects it.
+    /// Fails if a trap or fault hits this change.
     pub(super) fn admit(&mut self, process: u64, change: Change) -> io::Result<()> {
         self.check_alive(process)?;
+
         if self.watch == Some(0) {
             self.watched = Some(self.tree.clone());
         }
         self.watch = self.watch.and_then(|left| left.checked_sub(1));
+
         let broken = || Err(io::Error::other("simulated I/O error"));
         match &mut self.trap {
             Some((_, left @ 1..)) => *left -= 1,
             Some((Trap::FailedSync, _)) if change != Change::SyncFile => {}
             Some((trap, _)) => {
                 let trap = *trap;
-                (self.trap, self.has_crashed) = (None, trap == Trap::Crash);
+                self.trap = None;
+                self.has_crashed = trap == Trap::Crash;
                 return if trap == Trap::NoSpace {
                     no_space()
                 } else {
@@ -246,6 +250,7 @@ impl Machine {
             }
             None => {}
         }
+
         match (self.fault, change) {
             (Some(Fault::Broken), _) => broken(),
             (Some(_), Change::Allocate) | (Some(Fault::FullForAllWrites), Change::Overwrite) => {
@@ -255,7 +260,7 @@ impl Machine {
         }
     }
 
-    /// Writes to a file. A write that fails leaves a prefix, which ends at a page boundary.
+    /// A failed write leaves a prefix that ends on a page boundary.
     pub(super) fn write(
         &mut self,
         process: u64,
@@ -271,22 +276,25 @@ impl Machine {
         } else {
             Change::Overwrite
         };
+
         let mut admitted = self.admit(process, change);
         if change == Change::Allocate
-            && self.room().is_some_and(|space| space.available < end - len)
+            && self
+                .space()
+                .is_some_and(|space| space.available < end - len)
         {
             admitted = admitted.and(no_space());
         }
+
         let until = if admitted.is_ok() {
             end
         } else {
             (self.rng.random_range(at..=end) / PAGE * PAGE).max(at)
         };
-        self.tree.contents(inode)?.write(
-            &bytes[..(until - at) as usize],
-            at as usize,
-            &mut self.rng,
-        );
+        let written = &bytes[..(until - at) as usize];
+        self.tree
+            .contents(inode)?
+            .write(written, at as usize, &mut self.rng);
         admitted
     }
 
@@ -302,12 +310,16 @@ impl Machine {
         admitted
     }
 
-    /// Locks a directory until the result is dropped. Returns `None` if it is locked.
+    /// Returns a lock guard, or `None` if already locked.
     pub(super) fn lock_directory(&mut self, inode: Inode) -> Option<Arc<()>> {
         let held = self.locks.entry(inode).or_default();
-        (held.strong_count() == 0)
-            .then(|| Arc::new(()))
-            .inspect(|lock| *held = Arc::downgrade(lock))
+        if held.strong_count() > 0 {
+            return None;
+        }
+
+        let lock = Arc::new(());
+        *held = Arc::downgrade(&lock);
+        Some(lock)
     }
 
     pub(super) fn open(&mut self, inode: Inode) {
@@ -321,7 +333,7 @@ impl Machine {
         }
     }
 
-    /// Frees the memory of files that are gone for good.
+    /// Drops unreachable files.
     pub(super) fn free(&mut self) {
         self.tree.free(&self.open);
     }

@@ -1,4 +1,4 @@
-//! The traits of [`file_system`](hovercraft_core::file_system) for one process on a simulated disk.
+//! The [`file_system`](hovercraft_core::file_system) traits on a simulated disk.
 
 use std::fmt::Debug;
 use std::io::{self, ErrorKind};
@@ -13,10 +13,9 @@ use super::contents::{Contents, Values};
 use super::machine::{Change, Machine, Shared};
 use super::tree::{Inode, Item};
 
-/// Name of the file of a database in its directory.
 const DATABASE_FILE: &str = "db";
 
-/// The file system as one process sees it. All calls fail once that process has ended.
+/// One process's view of the disk. Every call fails once that process has ended.
 #[derive(Clone, Debug)]
 pub(super) struct Process {
     shared: Shared,
@@ -70,23 +69,16 @@ impl Process {
     }
 }
 
-fn converted<T>(result: io::Result<T>) -> Result<T, StorageError> {
-    result.map_err(io_error)
-}
-
 impl FileSystem for Process {
     fn kind(&self, path: &Path) -> Option<Kind> {
-        let is_directory = self.read(|machine| {
+        let kind = self.read(|machine| {
             let inode = machine.tree().find(path)?;
-            Ok(matches!(machine.tree().item(inode), Item::Directory))
+            Ok(match machine.tree().item(inode) {
+                Item::Directory => Kind::Directory,
+                Item::File(_) | Item::Database(_) => Kind::File,
+            })
         });
-        is_directory.ok().map(|is_directory| {
-            if is_directory {
-                Kind::Directory
-            } else {
-                Kind::File
-            }
-        })
+        kind.ok()
     }
 
     fn list(&self, directory: &Path) -> io::Result<Vec<String>> {
@@ -114,58 +106,63 @@ impl FileSystem for Process {
     }
 
     fn space(&self, _: &Path) -> Option<DiskSpace> {
-        self.shared.lock().room()
+        self.shared.lock().space()
     }
 
     fn create_directory(&self, path: &Path) -> Result<(), StorageError> {
-        converted(
-            self.find_or_create(path, Item::Directory)
-                .and_then(|_| self.list(path)),
-        )
-        .map(drop)
+        self.find_or_create(path, Item::Directory)
+            .map_err(io_error)?;
+        // Fails if the path already existed as a file.
+        self.list(path).map_err(io_error)?;
+        Ok(())
     }
 
     fn sync_directory(&self, path: &Path) -> Result<(), StorageError> {
-        converted(self.change(Change::Other, |machine| {
-            machine.tree().sync_directory(path).map(|()| machine.free())
-        }))
+        self.change(Change::Other, |machine| {
+            machine.tree().sync_directory(path)?;
+            machine.free();
+            Ok(())
+        })
+        .map_err(io_error)
     }
 
-    /// Always succeeds, because a simulated machine has no other users.
+    /// A simulated machine has no other users.
     fn check_trusted(&self, _: &Path) -> Result<(), StorageError> {
         Ok(())
     }
 
     fn lock(&self, directory: &Path) -> Result<Box<dyn Debug + Send>, StorageError> {
-        let inode = converted(self.find(directory))?;
-        let lock = self.shared.lock().lock_directory(inode);
-        Ok(Box::new(lock.ok_or_else(|| {
-            StorageError::InUse(directory.to_owned())
-        })?))
+        let inode = self.find(directory).map_err(io_error)?;
+        match self.shared.lock().lock_directory(inode) {
+            Some(lock) => Ok(Box::new(lock)),
+            None => Err(StorageError::InUse(directory.to_owned())),
+        }
     }
 
     fn open_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError> {
         self.create_directory(directory)?;
-        let inode = self.find_or_create(
-            &directory.join(DATABASE_FILE),
-            Item::Database(Values::default()),
-        );
-        Ok(Arc::new(self.handle(converted(inode)?)))
+        let empty = Item::Database(Values::default());
+        let inode = self
+            .find_or_create(&directory.join(DATABASE_FILE), empty)
+            .map_err(io_error)?;
+        Ok(Arc::new(self.handle(inode)))
     }
 
     fn copy_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError> {
         let values = match self.find(&directory.join(DATABASE_FILE)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Values::default()),
-            found => {
-                found.and_then(|inode| self.read(|machine| machine.tree().values(inode).cloned()))
-            }
+            Ok(inode) => self
+                .read(|machine| machine.tree().values(inode).cloned())
+                .map_err(io_error)?,
+            Err(error) if error.kind() == ErrorKind::NotFound => Values::default(),
+            Err(error) => return Err(io_error(error)),
         };
+
         let scratch = Self::current(&Shared::new(0));
-        let inode = scratch.create(
-            &Path::new("/").join(DATABASE_FILE),
-            Item::Database(converted(values)?),
-        );
-        Ok(Arc::new(scratch.handle(converted(inode)?)))
+        let path = Path::new("/").join(DATABASE_FILE);
+        let inode = scratch
+            .create(&path, Item::Database(values))
+            .map_err(io_error)?;
+        Ok(Arc::new(scratch.handle(inode)))
     }
 
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<Box<dyn Background>> {
@@ -224,35 +221,34 @@ impl File for Handle {
     fn bypass_cache(&self, offsets: Range<u64>) {
         let offsets = offsets.start as usize..offsets.end as usize;
         _ = self.process.read(|machine| {
-            machine
-                .tree()
-                .contents(self.inode)
-                .map(|file| file.drop_cache(offsets))
+            machine.tree().contents(self.inode)?.drop_cache(offsets);
+            Ok(())
         });
     }
 }
 
 impl Database for Handle {
     fn get(&self, key: &str) -> Result<Option<Vec<u8>>, StorageError> {
-        converted(
-            self.process
-                .read(|machine| Ok(machine.tree().values(self.inode)?.get(key))),
-        )
+        self.process
+            .read(|machine| Ok(machine.tree().values(self.inode)?.get(key)))
+            .map_err(io_error)
     }
 
     fn put(&self, values: &[(&str, Vec<u8>)]) -> Result<(), StorageError> {
         let put = |machine: &mut Machine| {
-            machine
-                .tree()
-                .values(self.inode)
-                .map(|database| database.put(values))
+            machine.tree().values(self.inode)?.put(values);
+            Ok(())
         };
-        converted(self.process.change(Change::Overwrite, put))
+        self.process
+            .change(Change::Overwrite, put)
+            .map_err(io_error)
     }
 
     fn sync(&self) -> Result<(), StorageError> {
-        converted(self.process.change(Change::Other, |machine| {
-            machine.tree().values(self.inode).map(Values::sync)
-        }))
+        let sync = |machine: &mut Machine| {
+            machine.tree().values(self.inode)?.sync();
+            Ok(())
+        };
+        self.process.change(Change::Other, sync).map_err(io_error)
     }
 }

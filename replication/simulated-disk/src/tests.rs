@@ -1,4 +1,4 @@
-//! Tests that the simulated disk is as unreliable as the contract permits, and no more.
+//! Checks that the simulated disk is as unreliable as the contract allows, and no more.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -23,16 +23,15 @@ fn sectors(disk: &SimulatedDisk, name: &str) -> Vec<u8> {
     bytes.into_iter().step_by(512).collect()
 }
 
-/// Returns all that `look` finds after many different power losses.
+/// The distinct results of `look` across many power losses.
 fn outcomes<T: Ord>(disk: &SimulatedDisk, look: impl Fn(&SimulatedDisk) -> T) -> Vec<T> {
-    let copies = (0..200)
-        .map(|seed| disk.copy(seed))
-        .inspect(|copy| copy.lose_power(Loss::Random));
-    copies
-        .map(|copy| look(&copy))
-        .collect::<BTreeSet<_>>()
-        .into_iter()
-        .collect()
+    let mut seen = BTreeSet::new();
+    for seed in 0..200 {
+        let copy = disk.copy(seed);
+        copy.lose_power(Loss::Random);
+        seen.insert(look(&copy));
+    }
+    seen.into_iter().collect()
 }
 
 #[test]
@@ -49,6 +48,7 @@ fn a_power_loss_tears_and_reorders_only_unsynced_writes() {
         &[1, 2, 2],
     ];
     assert_eq!(outcomes(&disk, |disk| sectors(disk, "/a")), expected);
+
     file.sync_data().unwrap();
     assert_eq!(outcomes(&disk, |disk| sectors(disk, "/a")), [[1, 2, 2]]);
 }
@@ -66,11 +66,13 @@ fn a_power_loss_forgets_each_unsynced_change_of_a_name_on_its_own() {
         .unwrap()
         .sync_all()
         .unwrap();
+
     let names = |disk: &SimulatedDisk| disk.files().list(root).unwrap().concat();
     assert_eq!(
         outcomes(&disk, names),
         ["a", "ac", "acd", "ad", "b", "bc", "bcd", "bd"]
     );
+
     files.sync_directory(root).unwrap();
     assert_eq!(outcomes(&disk, names), ["bd"]);
 }
@@ -95,12 +97,15 @@ fn a_dead_process_changes_nothing_and_holds_no_lock() {
     let file = create(&disk, "/a", &[1]);
     let _lock = files.lock(root).unwrap();
     assert!(files.lock(root).is_err());
+
     disk.set_trap(Some((Trap::Crash, 1)));
     assert!(file.write_all_at(&[2], 0).is_ok() && file.sync_data().is_err() && disk.has_crashed());
+
     disk.end_process();
     assert!(file.write_all_at(&[3], 0).is_err() && files.remove(Path::new("/a")).is_err());
     assert!(disk.files().lock(root).is_ok());
     assert_eq!(sectors(&disk, "/a"), [2], "the system still has the write");
+
     disk.lose_power(Loss::Everything);
     assert_eq!(sectors(&disk, "/a"), [1]);
 }
@@ -115,6 +120,7 @@ fn a_full_disk_refuses_new_pages() {
         file.write_all_at(&[2], 4096).unwrap_err().kind(),
         ErrorKind::StorageFull
     );
+
     disk.set_fault(Some(Fault::FullForAllWrites));
     assert_eq!(
         file.write_all_at(&[2], 0).unwrap_err().kind(),

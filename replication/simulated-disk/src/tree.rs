@@ -1,5 +1,4 @@
-//! The directory entries of a simulated file system: those that processes see, and those that are
-//! durable on the disk.
+//! Visible and durable directory entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -11,14 +10,12 @@ use rand::rngs::SmallRng;
 use super::contents::{Contents, Values};
 use super::faults::Loss;
 
-/// Number of a file, directory or database. It stays the same when the name changes.
 pub(super) type Inode = u64;
-/// A directory, and a name in it.
+/// A parent directory and a name within it.
 type Name = (Inode, String);
 
 const ROOT: Inode = 0;
 
-/// The contents of an inode.
 #[derive(Clone, Debug)]
 pub(super) enum Item {
     Directory,
@@ -26,7 +23,7 @@ pub(super) enum Item {
     Database(Values),
 }
 
-/// A creation, a renaming or a removal.
+/// A create, rename or remove.
 #[derive(Clone, Debug)]
 struct Change {
     inode: Inode,
@@ -35,8 +32,7 @@ struct Change {
 }
 
 impl Change {
-    /// Applies this change to `names`. Does nothing if `names` lacks the earlier change on which
-    /// this one depends.
+    /// A no-op if an earlier change that this one depends on was lost.
     fn apply(&self, names: &mut BTreeMap<Name, Inode>) {
         if let Some(from) = &self.from {
             if names.get(from) != Some(&self.inode) {
@@ -44,7 +40,9 @@ impl Change {
             }
             names.remove(from);
         }
-        names.extend(self.to.clone().map(|to| (to, self.inode)));
+        if let Some(to) = &self.to {
+            names.insert(to.clone(), self.inode);
+        }
     }
 
     fn names(&self) -> impl Iterator<Item = &Name> {
@@ -52,43 +50,37 @@ impl Change {
     }
 }
 
-/// All files of a disk. See the [module](self).
 #[derive(Clone, Debug)]
 pub(super) struct Tree {
     items: BTreeMap<Inode, Item>,
     next: Inode,
     names: BTreeMap<Name, Inode>,
     durable: BTreeMap<Name, Inode>,
-    /// The changes that lead from `durable` to `names`, in their order.
+    /// The changes from `durable` to `names`, in order.
     unsynced: Vec<Change>,
 }
 
 impl Tree {
     pub(super) fn new() -> Self {
-        let items = BTreeMap::from([(ROOT, Item::Directory)]);
-        let names = BTreeMap::new();
         Self {
-            items,
+            items: BTreeMap::from([(ROOT, Item::Directory)]),
             next: ROOT + 1,
-            durable: names.clone(),
-            names,
+            names: BTreeMap::new(),
+            durable: BTreeMap::new(),
             unsynced: Vec::new(),
         }
     }
 
-    /// Returns the inode of a path. A relative path begins at the root.
+    /// Relative paths start at the root.
     pub(super) fn find(&self, path: &Path) -> io::Result<Inode> {
-        path.components()
-            .try_fold(ROOT, |directory, component| match component {
-                Component::Normal(name) => {
-                    let name = (directory, name.to_string_lossy().into_owned());
-                    self.names
-                        .get(&name)
-                        .copied()
-                        .ok_or_else(|| ErrorKind::NotFound.into())
-                }
-                _ => Ok(directory),
-            })
+        let mut inode = ROOT;
+        for component in path.components() {
+            if let Component::Normal(name) = component {
+                let name = (inode, name.to_string_lossy().into_owned());
+                inode = *self.names.get(&name).ok_or(ErrorKind::NotFound)?;
+            }
+        }
+        Ok(inode)
     }
 
     pub(super) fn item(&mut self, inode: Inode) -> &mut Item {
@@ -113,7 +105,7 @@ impl Tree {
         }
     }
 
-    /// Returns the contents of all files, also of those without a name.
+    /// Includes unlinked files.
     pub(super) fn all_contents(&mut self) -> impl Iterator<Item = &mut Contents> {
         self.items.values_mut().filter_map(|item| {
             if let Item::File(contents) = item {
@@ -124,7 +116,6 @@ impl Tree {
         })
     }
 
-    /// Returns the name and the length of each file that has a name.
     pub(super) fn sizes(&self) -> impl Iterator<Item = (&str, u64)> {
         self.names
             .iter()
@@ -139,12 +130,12 @@ impl Tree {
         Ok(self
             .names
             .keys()
-            .filter(|(of, _)| *of == directory)
+            .filter(|(parent, _)| *parent == directory)
             .map(|(_, name)| name.clone())
             .collect())
     }
 
-    /// Adds an item, which replaces one of the same name.
+    /// Replaces any item of the same name.
     pub(super) fn create(&mut self, path: &Path, item: Item) -> io::Result<Inode> {
         let inode = self.next;
         let to = self.name(path)?;
@@ -158,7 +149,7 @@ impl Tree {
         Ok(inode)
     }
 
-    /// Renames an item, or without `to` removes its name.
+    /// Unlinks `from` if `to` is `None`.
     pub(super) fn rename(&mut self, from: &Path, to: Option<&Path>) -> io::Result<()> {
         let to = to.map(|to| self.name(to)).transpose()?;
         self.change(Change {
@@ -169,19 +160,22 @@ impl Tree {
         Ok(())
     }
 
-    /// Makes the changes in a directory durable, together with the earlier changes on which they
-    /// depend.
+    /// Persists a directory's changes, along with the earlier ones they depend on.
     pub(super) fn sync_directory(&mut self, path: &Path) -> io::Result<()> {
         let directory = self.directory(path)?;
+
         let mut needed = BTreeSet::new();
         let (mut safe, rest): (Vec<Change>, Vec<Change>) =
             self.unsynced.drain(..).rev().partition(|change| {
                 let is_safe = change
                     .names()
                     .any(|name| name.0 == directory || needed.contains(name));
-                needed.extend(change.names().filter(|_| is_safe).cloned());
+                if is_safe {
+                    needed.extend(change.names().cloned());
+                }
                 is_safe
             });
+
         while let Some(change) = safe.pop() {
             change.apply(&mut self.durable);
         }
@@ -197,6 +191,7 @@ impl Tree {
         }
         self.names.clone_from(&self.durable);
         self.free(&BTreeMap::new());
+
         for item in self.items.values_mut() {
             match item {
                 Item::Directory => {}
@@ -206,11 +201,11 @@ impl Tree {
         }
     }
 
-    /// Makes all changes to names and contents durable.
     pub(super) fn write_back(&mut self) {
-        self.unsynced
-            .drain(..)
-            .for_each(|change| change.apply(&mut self.durable));
+        for change in self.unsynced.drain(..) {
+            change.apply(&mut self.durable);
+        }
+
         for item in self.items.values_mut() {
             match item {
                 Item::Directory => {}
@@ -220,7 +215,7 @@ impl Tree {
         }
     }
 
-    /// Frees the items that are not `open`, have no name, and cannot get one back by a power loss.
+    /// Drops the items that are closed, unlinked, and can't reappear after a power loss.
     pub(super) fn free(&mut self, open: &BTreeMap<Inode, usize>) {
         let changed = self.unsynced.iter().map(|change| &change.inode);
         let used: BTreeSet<&Inode> = self

@@ -1,6 +1,4 @@
-//! The backups in a directory, and which of them is the latest.
-//!
-//! A backup is a snapshot file with a label beside it.
+//! Listing, labeling and choosing backups.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,41 +14,34 @@ use serde::{Deserialize, Serialize};
 use crate::directory::{parent, remove_file};
 use crate::snapshot_store::FileSnapshotStore;
 
-/// Maximum length in bytes of a label, the file that describes a backup.
 const LABEL_LEN_MAX: u64 = 4096;
 
-/// Facts about a backup that its snapshot does not contain. The file is TOML, for scripts.
+/// Backup metadata that the snapshot doesn't contain, stored as TOML for scripts.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Label {
-    /// Id of the cluster, in hexadecimal digits.
+    /// The cluster id, in hex.
     pub cluster: String,
-    /// Name of the service.
+    /// The service name.
     pub service: String,
-    /// Time at which the backup was written, in microseconds since 1970.
+    /// Microseconds since the Unix epoch.
     pub written_us: u64,
 }
 
-/// A backup in a directory: a snapshot file, and the label file that describes it.
+/// A snapshot file and the label file next to it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Backup {
     /// Path of the snapshot file.
     pub path: PathBuf,
     /// Index and id of the snapshot.
     pub info: SnapshotInfo,
-    /// Id of the cluster that took the snapshot. It is `ClusterId::UNKNOWN` if a different version
-    /// of the program wrote the snapshot.
+    /// `ClusterId::UNKNOWN` if another release wrote the snapshot.
     pub cluster: ClusterId,
-    /// The contents of the label file beside the snapshot file: the backup's cluster, service and
-    /// time of writing. `None` for backups of earlier program versions, which wrote no label.
+    /// `None` for backups from releases that predate labels.
     pub label: Option<Label>,
 }
 
 impl Backup {
-    /// Reads the backup in the snapshot file `path`, or all backups in the directory `path`,
-    /// ordered by index. Changes no file.
-    ///
-    /// # Errors
-    /// If a file cannot be read or is damaged.
+    /// Lists the backups at `path`, a snapshot file or a directory, in index order. Read-only.
     pub fn list(files: &Files, path: &Path) -> Result<Vec<Self>, StorageError> {
         let mut snapshot_store = FileSnapshotStore::inspect(files, path)?;
         let mut all = Vec::new();
@@ -70,35 +61,26 @@ impl Backup {
     }
 
     /// Reads the backup in the snapshot file `path`.
-    ///
-    /// # Errors
-    /// As for [`list`](Self::list), and if the file is missing.
     pub fn open(files: &Files, path: &Path) -> Result<Self, StorageError> {
         Self::list(files, path)?
             .pop()
             .ok_or_else(|| StorageError::Damaged(format!("{} is missing", path.display())))
     }
 
-    /// Deletes the snapshot, and then its label and signatures.
-    ///
-    /// # Errors
-    /// If a file cannot be deleted.
+    /// Deletes the snapshot, then its label and signatures.
     pub fn remove(&self, files: &Files) -> Result<(), StorageError> {
         remove_file(files, &self.path)?;
-        // After a crash, a snapshot without its signature would look forged.
+        // Sync first, or a crash could leave a snapshot without its signature, which looks forged.
         files.sync_directory(parent(&self.path))?;
 
         let label = label_path(&self.path);
-        [signature_path(&self.path), signature_path(&label), label]
-            .iter()
-            .try_for_each(|path| remove_file(files, path))
+        for path in [signature_path(&self.path), signature_path(&label), label] {
+            remove_file(files, &path)?;
+        }
+        Ok(())
     }
 
-    /// Writes the label file that describes a new backup of `service`. `written_us` is the time of
-    /// the backup, in microseconds since 1970.
-    ///
-    /// # Errors
-    /// If the file cannot be written.
+    /// Atomically writes the backup's [`Label`].
     pub fn write_label(
         &mut self,
         files: &Files,
@@ -110,27 +92,24 @@ impl Backup {
             service: service.to_owned(),
             written_us,
         };
+
         let path = label_path(&self.path);
         let part = self.path.with_extension("label.part");
         let write = || {
             let file = files.open(&part, Access::Replace)?;
-            file.write_all_at(
-                toml::to_string(&label)
-                    .map_err(io::Error::other)?
-                    .as_bytes(),
-                0,
-            )?;
+            let text = toml::to_string(&label).map_err(io::Error::other)?;
+            file.write_all_at(text.as_bytes(), 0)?;
             file.sync_all()?;
             files.rename(&part, &path)
         };
         write().map_err(io_error)?;
         files.sync_directory(parent(&path))?;
+
         self.label = Some(label);
         Ok(())
     }
 
-    /// Time at which the backup was written, in microseconds since 1970. `None` if the backup has
-    /// no label, the metadata stored beside its snapshot file.
+    /// When the backup was written, in microseconds since the Unix epoch, if it has a label.
     pub fn written_us(&self) -> Option<u64> {
         self.label.as_ref().map(|label| label.written_us)
     }
@@ -146,12 +125,12 @@ impl Backup {
     }
 }
 
-/// Returns the path of the label file that describes the backup in `snapshot`.
+/// Path of a snapshot's label.
 pub fn label_path(snapshot: &Path) -> PathBuf {
     snapshot.with_extension("label")
 }
 
-/// Returns the path of the file with the signature of a snapshot or a label.
+/// Path of the signature of a snapshot or label.
 pub fn signature_path(signed: &Path) -> PathBuf {
     let mut name = signed.as_os_str().to_owned();
     name.push(".signature");
@@ -166,10 +145,12 @@ fn read_label(files: &Files, snapshot: &Path) -> Result<Option<Label>, StorageEr
         bytes.resize(file.size()?.min(LABEL_LEN_MAX) as usize, 0);
         file.read_exact_at(&mut bytes, 0)
     });
+
     match read {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         read => read.map_err(io_error)?,
     };
+
     let label = std::str::from_utf8(&bytes)
         .ok()
         .and_then(|text| toml::from_str(text).ok());
@@ -178,16 +159,15 @@ fn read_label(files: &Files, snapshot: &Path) -> Result<Option<Label>, StorageEr
     })
 }
 
-/// Returns the latest backup of each timeline (the part of a log that one cluster has written).
-/// They are ordered by the time at which they were written; see [`backup::latest`].
+/// Returns the latest backup of each timeline, ordered by write time; see [`backup::latest`].
 pub fn latest(all: &[Backup]) -> Vec<&Backup> {
     backup::latest(all, Backup::place)
 }
 
-/// Chooses the backup that a restore takes; see [`backup::choose`].
+/// Chooses the backup to restore; see [`backup::choose`].
 ///
 /// # Errors
-/// If the choice is ambiguous, returns the backups among which the operator has to choose.
+/// Returns the candidates if the choice is ambiguous.
 pub fn choose(all: &[Backup], takes_last: bool) -> Result<&Backup, Vec<&Backup>> {
     backup::choose(all, takes_last, Backup::place)
 }
@@ -196,7 +176,7 @@ pub fn choose(all: &[Backup], takes_last: bool) -> Result<&Backup, Vec<&Backup>>
 mod tests {
     use super::*;
 
-    /// Positions of the latest among backups with this cluster, index and time; 0 for no label.
+    /// Positions of the latest backups, given each one's cluster, index and time (0 for no label).
     fn latest_of(all: &[(u64, u64, u64)]) -> Vec<u64> {
         let backup = |(id, &(cluster, index, written_us))| Backup {
             path: PathBuf::new(),

@@ -1,20 +1,20 @@
-//! Stored form of a batch. All numbers are big-endian. The caller adds a checksum and a version.
+//! The encoding of a batch. Integers are big-endian; the caller adds a checksum and version.
 //!
-//! | bytes | contents |
+//! | Bytes | Contents |
 //! |---|---|
-//! | 2 | flags: 1 = has a hard state, 2 = has a compaction, 4 = has starts, 8 = has hashes, 16 = is a repair, 32 = is a summary |
-//! | 4, 8 | revision and last index of the log, before this batch |
-//! | 8 | number of the batch, which the node core has given it |
-//! | 4, 4, 4 | number of boot ids, of peers and of records |
+//! | 2 | `FLAG_*` bits, which select the optional fields |
+//! | 4, 8 | revision and last log index before this batch |
+//! | 8 | batch number, assigned by the core |
+//! | 4, 4, 4 | counts of boot ids, peers and records |
 //! | 8 | index of the first record |
-//! | 16 | term and vote (0 for none), if there is a hard state |
-//! | 16 | index and term of the last compacted entry, if there is a compaction |
-//! | 1, 12 each | number of starts, and process and loaded batch of each, if there are starts |
-//! | 2, 37 each | number of hashes, and of each: index, replies, version, build, flags (1 = has a state, 2 = is held, 4 = the state is that of tables), state |
-//! | 16, 8, 4, 16 each | in a summary: base and last index of the log, number of its terms, first index and term of each |
+//! | 16 | optional hard state: term, vote (0 for none) |
+//! | 16 | optional compaction: index, term |
+//! | 1, 12 each | optional starts: count, then process and loaded batch |
+//! | 2, 37 each | optional hashes: count, then index, replies, version, build, `HASH_*` bits, state |
+//! | 16, 8, 4, 16 each | summary only: log base, last index, term count, then first index and term |
 //! | 16 each | boot ids: member, boot id |
-//! | 20 each | peers: member, process, number of its last batch |
-//! | 8, 80, 4, n each | records: term, entry, length of the body, body |
+//! | 20 each | peers: member, process, last batch |
+//! | 8, 80, 4, n each | records: term, entry, body length, body |
 
 use std::borrow::Cow;
 use std::hash::Hasher;
@@ -36,40 +36,37 @@ const FLAG_STARTS: u16 = 4;
 const FLAG_HASHES: u16 = 8;
 const FLAG_REPAIR: u16 = 16;
 const FLAG_SUMMARY: u16 = 32;
-/// Maximum length in bytes of the fixed part of an encoded write-ahead log batch. It excludes the
-/// variable-length lists: process starts, state hashes, terms, boot ids, peers and log records.
+
+const HASH_HAS_STATE: u8 = 1;
+const HASH_HELD: u8 = 2;
+const HASH_OF_TABLES: u8 = 4;
+
+/// Maximum length of a batch without its variable-length lists.
 const HEAD_LEN: usize = 74;
 
-/// The contents of a journal record: a batch of changes to persist, and extra data for recovery in
-/// case earlier batches are lost. [`crate::contents`] explains the extra data.
+/// A batch, plus what is needed to recover from losing earlier ones; see [`crate::contents`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Payload<'a> {
     pub(super) before: Position,
     pub(super) batch: Cow<'a, Persist>,
-    /// The Raft term of every log entry. Present only in a summary record, which restates the
-    /// store's whole state except the entries themselves.
+    /// Present only in a summary.
     pub(super) log: Option<Terms>,
 }
 
-/// The position of a node's storage before a batch of writes: a revision number, and the end of the
-/// log. Each batch increments the revision, unless it only appends entries with the same term as
-/// the last entry.
+/// A store's [revision](crate::contents) and last log index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Position {
     pub(super) revision: u32,
-    /// Index of the last entry of the log.
     pub(super) last: LogIndex,
 }
 
-/// Checksum of stored data. It detects accidental changes, not deliberate ones.
+/// Detects accidental corruption, not tampering.
 pub(crate) fn checksum(bytes: &[u8]) -> u64 {
     let mut hasher = SipHasher13::new();
     hasher.write(bytes);
     hasher.finish()
 }
 
-/// Encodes a batch of writes as the contents of a record in the write-ahead log, and appends the
-/// bytes to `to`.
 pub(super) fn put(Payload { before, batch, log }: &Payload<'_>, to: &mut Vec<u8>) {
     let records: usize = batch
         .records
@@ -77,6 +74,7 @@ pub(super) fn put(Payload { before, batch, log }: &Payload<'_>, to: &mut Vec<u8>
         .map(|record| StoredRecord::HEAD_LEN + record.body.len())
         .sum();
     to.reserve(HEAD_LEN + 16 * batch.boot_ids.len() + 20 * batch.peers.len() + records);
+
     let flag = |is_set, flag| if is_set { flag } else { 0 };
     to.put_u16(
         flag(batch.hard_state.is_some(), FLAG_HARD_STATE)
@@ -93,6 +91,7 @@ pub(super) fn put(Payload { before, batch, log }: &Payload<'_>, to: &mut Vec<u8>
     to.put_u32(batch.peers.len() as u32);
     to.put_u32(batch.records.len() as u32);
     to.put_u64(batch.first);
+
     if let Some(HardState { term, vote }) = batch.hard_state {
         to.put_u64(term);
         to.put_u64(vote.map_or(0, MemberId::raft));
@@ -109,53 +108,20 @@ pub(super) fn put(Payload { before, batch, log }: &Payload<'_>, to: &mut Vec<u8>
         }
     }
     if !batch.hashes.is_empty() {
-        to.put_u16(batch.hashes.iter().len() as u16);
-        for (
-            StateHash {
-                index,
-                replies,
-                state,
-                is_of_tables,
-                program,
-            },
-            outcome,
-        ) in batch.hashes.iter()
-        {
-            to.put_u64(index);
-            to.put_u64(replies);
-            to.put_u32(program.version);
-            to.put_u64(program.build);
-            to.put_u8(
-                u8::from(state.is_some())
-                    | u8::from(outcome == Outcome::Held) << 1
-                    | u8::from(is_of_tables) << 2,
-            );
-            to.put_u64(state.unwrap_or(0));
-        }
+        put_hashes(&batch.hashes, to);
     }
     if let Some(log) = log {
-        [log.base().0, log.base().1, log.last()]
-            .into_iter()
-            .for_each(|number| to.put_u64(number));
-        to.put_u32(log.runs().len() as u32);
-        log.runs()
-            .iter()
-            .flat_map(|(first, term)| [first, term])
-            .for_each(|number| to.put_u64(*number));
+        put_terms(log, to);
     }
+
     for (member, boot_id) in &batch.boot_ids {
         to.put_u64(member.raft());
         to.put_u64(*boot_id);
     }
-    for PeerStorage {
-        member,
-        process,
-        stored,
-    } in &batch.peers
-    {
-        to.put_u64(member.raft());
-        to.put_u32(*process);
-        to.put_u64(*stored);
+    for peer in &batch.peers {
+        to.put_u64(peer.member.raft());
+        to.put_u32(peer.process);
+        to.put_u64(peer.stored);
     }
     for record in &batch.records {
         to.put_slice(&record.head());
@@ -163,140 +129,159 @@ pub(super) fn put(Payload { before, batch, log }: &Payload<'_>, to: &mut Vec<u8>
     }
 }
 
-/// Parses the batch at the start of `from`, and returns it with the remaining bytes. `number`
-/// identifies the journal record in error messages. The request bodies in the batch share the
-/// memory of `from`.
-///
-/// # Errors
-/// [`StorageError::Damaged`] if the format is invalid.
+fn put_hashes(hashes: &ConfirmedHashes, to: &mut Vec<u8>) {
+    let flag = |is_set, flag| if is_set { flag } else { 0 };
+    to.put_u16(hashes.iter().len() as u16);
+    for (hash, outcome) in hashes.iter() {
+        to.put_u64(hash.index);
+        to.put_u64(hash.replies);
+        to.put_u32(hash.program.version);
+        to.put_u64(hash.program.build);
+        to.put_u8(
+            flag(hash.state.is_some(), HASH_HAS_STATE)
+                | flag(outcome == Outcome::Held, HASH_HELD)
+                | flag(hash.is_of_tables, HASH_OF_TABLES),
+        );
+        to.put_u64(hash.state.unwrap_or(0));
+    }
+}
+
+fn put_terms(log: &Terms, to: &mut Vec<u8>) {
+    let (base_index, base_term) = log.base();
+    to.put_u64(base_index);
+    to.put_u64(base_term);
+    to.put_u64(log.last());
+
+    to.put_u32(log.runs().len() as u32);
+    for (first, term) in log.runs() {
+        to.put_u64(*first);
+        to.put_u64(*term);
+    }
+}
+
+/// Parses one batch without copying its bodies, and returns the remaining bytes. `number` is only
+/// for error messages.
 pub(super) fn parse(
     number: u64,
     mut from: Bytes,
 ) -> Result<(Payload<'static>, Bytes), StorageError> {
-    let damaged = || StorageError::Damaged(format!("record {number} has an invalid format"));
-    let read = |_| damaged();
-    let flags = from.try_get_u16().map_err(read)?;
-    let before = Position {
-        revision: from.try_get_u32().map_err(read)?,
-        last: from.try_get_u64().map_err(read)?,
-    };
-    let number = from.try_get_u64().map_err(read)?;
-    let boot_ids_len = from.try_get_u32().map_err(read)?;
-    let peers_len = from.try_get_u32().map_err(read)?;
-    let records_len = from.try_get_u32().map_err(read)?;
-    let first = from.try_get_u64().map_err(read)?;
-    let hard_state = if flags & FLAG_HARD_STATE != 0 {
-        let term = from.try_get_u64().map_err(read)?;
-        let vote = from.try_get_u64().map_err(read)?;
-        Some(HardState {
-            term,
-            vote: (vote != 0).then(|| MemberId::from_raft(vote)),
-        })
-    } else {
-        None
-    };
-    let compacted = if flags & FLAG_COMPACTED != 0 {
-        Some((
-            from.try_get_u64().map_err(read)?,
-            from.try_get_u64().map_err(read)?,
-        ))
-    } else {
-        None
-    };
-    let mut starts = Starts::default();
-    if flags & FLAG_STARTS != 0 {
-        for _ in 0..from.try_get_u8().map_err(read)? {
-            starts.push(Start {
-                process: from.try_get_u32().map_err(read)?,
-                loaded: from.try_get_u64().map_err(read)?,
-            });
-        }
+    match parse_payload(&mut from) {
+        Some(payload) => Ok((payload, from)),
+        None => Err(StorageError::Damaged(format!(
+            "record {number} has an invalid format"
+        ))),
     }
-    let mut hashes = ConfirmedHashes::default();
+}
+
+fn parse_payload(from: &mut Bytes) -> Option<Payload<'static>> {
+    let flags = from.try_get_u16().ok()?;
+    let before = Position {
+        revision: from.try_get_u32().ok()?,
+        last: from.try_get_u64().ok()?,
+    };
+    let number = from.try_get_u64().ok()?;
+    let boot_ids_len = from.try_get_u32().ok()?;
+    let peers_len = from.try_get_u32().ok()?;
+    let records_len = from.try_get_u32().ok()?;
+    let mut batch = Persist {
+        number,
+        first: from.try_get_u64().ok()?,
+        is_repair: flags & FLAG_REPAIR != 0,
+        ..Persist::default()
+    };
+
+    if flags & FLAG_HARD_STATE != 0 {
+        let term = from.try_get_u64().ok()?;
+        let vote = match from.try_get_u64().ok()? {
+            0 => None,
+            vote => Some(MemberId::from_raft(vote)),
+        };
+        batch.hard_state = Some(HardState { term, vote });
+    }
+    if flags & FLAG_COMPACTED != 0 {
+        batch.compacted = Some((from.try_get_u64().ok()?, from.try_get_u64().ok()?));
+    }
+    if flags & FLAG_STARTS != 0 {
+        batch.starts = parse_starts(from)?;
+    }
     if flags & FLAG_HASHES != 0 {
-        for _ in 0..from.try_get_u16().map_err(read)? {
-            let index = from.try_get_u64().map_err(read)?;
-            let replies = from.try_get_u64().map_err(read)?;
-            let program = Program {
-                version: from.try_get_u32().map_err(read)?,
-                build: from.try_get_u64().map_err(read)?,
-            };
-            let bits = from.try_get_u8().map_err(read)?;
-            let state = from.try_get_u64().map_err(read)?;
-            let outcome = if bits & 2 == 0 {
-                Outcome::Confirmed
-            } else {
-                Outcome::Held
-            };
-            let state = (bits & 1 != 0).then_some(state);
-            let is_of_tables = bits & 4 != 0;
-            hashes.push(
-                StateHash {
-                    index,
-                    replies,
-                    state,
-                    is_of_tables,
-                    program,
-                },
-                outcome,
-            );
-        }
+        batch.hashes = parse_hashes(from)?;
     }
     let log = if flags & FLAG_SUMMARY != 0 {
-        Some(parse_terms(&mut from).ok_or_else(damaged)?)
+        Some(parse_terms(from)?)
     } else {
         None
     };
-    let mut boot_ids = Vec::new();
-    let mut peers = Vec::new();
-    let mut records = Vec::new();
+
     for _ in 0..boot_ids_len {
-        let member = MemberId::from_raft(from.try_get_u64().map_err(read)?);
-        boot_ids.push((member, from.try_get_u64().map_err(read)?));
+        let member = MemberId::from_raft(from.try_get_u64().ok()?);
+        batch.boot_ids.push((member, from.try_get_u64().ok()?));
     }
     for _ in 0..peers_len {
-        let member = MemberId::from_raft(from.try_get_u64().map_err(read)?);
-        let process = from.try_get_u32().map_err(read)?;
-        let stored = from.try_get_u64().map_err(read)?;
-        peers.push(PeerStorage {
-            member,
-            process,
-            stored,
+        batch.peers.push(PeerStorage {
+            member: MemberId::from_raft(from.try_get_u64().ok()?),
+            process: from.try_get_u32().ok()?,
+            stored: from.try_get_u64().ok()?,
         });
     }
     for _ in 0..records_len {
-        records.push(StoredRecord::parse(&mut from).ok_or_else(damaged)?);
+        batch.records.push(StoredRecord::parse(from)?);
     }
-    let highest = first
-        .max(before.last)
-        .max(compacted.map_or(0, |(index, _)| index));
-    if flags >= 2 * FLAG_SUMMARY || first == 0 || highest > NUMBER_MAX {
-        return Err(damaged());
+
+    let compacted = batch.compacted.map_or(0, |(index, _)| index);
+    let highest = batch.first.max(before.last).max(compacted);
+    if flags >= 2 * FLAG_SUMMARY || batch.first == 0 || highest > NUMBER_MAX {
+        return None;
     }
-    let starts_afresh = false;
-    let is_repair = flags & FLAG_REPAIR != 0;
-    let batch = Persist {
-        number,
-        hard_state,
-        boot_ids,
-        peers,
-        starts,
-        hashes,
-        compacted,
-        starts_afresh,
-        follows_checkpoint: false,
-        is_repair,
-        first,
-        records,
-    };
-    Ok((
-        Payload {
-            before,
-            batch: Cow::Owned(batch),
-            log,
-        },
-        from,
-    ))
+    Some(Payload {
+        before,
+        batch: Cow::Owned(batch),
+        log,
+    })
+}
+
+fn parse_starts(from: &mut Bytes) -> Option<Starts> {
+    let mut starts = Starts::default();
+    for _ in 0..from.try_get_u8().ok()? {
+        starts.push(Start {
+            process: from.try_get_u32().ok()?,
+            loaded: from.try_get_u64().ok()?,
+        });
+    }
+    Some(starts)
+}
+
+fn parse_hashes(from: &mut Bytes) -> Option<ConfirmedHashes> {
+    let mut hashes = ConfirmedHashes::default();
+    for _ in 0..from.try_get_u16().ok()? {
+        let index = from.try_get_u64().ok()?;
+        let replies = from.try_get_u64().ok()?;
+        let program = Program {
+            version: from.try_get_u32().ok()?,
+            build: from.try_get_u64().ok()?,
+        };
+        let flags = from.try_get_u8().ok()?;
+        let state = from.try_get_u64().ok()?;
+
+        let hash = StateHash {
+            index,
+            replies,
+            state: if flags & HASH_HAS_STATE != 0 {
+                Some(state)
+            } else {
+                None
+            },
+            is_of_tables: flags & HASH_OF_TABLES != 0,
+            program,
+        };
+        let outcome = if flags & HASH_HELD != 0 {
+            Outcome::Held
+        } else {
+            Outcome::Confirmed
+        };
+        hashes.push(hash, outcome);
+    }
+    Some(hashes)
 }
 
 fn parse_terms(from: &mut Bytes) -> Option<Terms> {
@@ -305,6 +290,7 @@ fn parse_terms(from: &mut Bytes) -> Option<Terms> {
             .ok()
             .filter(|number| *number <= NUMBER_MAX)
     };
+
     let mut log = Terms::after((number(from)?, number(from)?));
     let last = number(from)?;
     for _ in 0..from.try_get_u32().ok()? {
@@ -440,7 +426,10 @@ pub(super) mod tests {
         }
 
         #[test]
-        fn a_truncated_batch_is_rejected(batch in batches(), at in any::<proptest::sample::Index>()) {
+        fn a_truncated_batch_is_rejected(
+            batch in batches(),
+            at in any::<proptest::sample::Index>(),
+        ) {
             let mut bytes = Vec::new();
             put(&batch, &mut bytes);
             bytes.truncate(at.index(bytes.len()));

@@ -1,4 +1,4 @@
-//! [`StoreConfig`]: what a store needs from its caller.
+//! Store configuration.
 
 use std::hash::Hasher;
 use std::path::Path;
@@ -9,10 +9,10 @@ use siphasher::sip::SipHasher13;
 
 use crate::Safety;
 
-/// Size at which a segment is full, in bytes.
+/// Default size of a WAL segment.
 pub const SEGMENT_BYTES: u64 = 64 << 20;
 
-/// The file system, the sync policy and the random seed of a [`DiskStorage`](crate::DiskStorage).
+/// Configuration for a [`DiskStorage`](crate::DiskStorage).
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
     files: Files,
@@ -22,10 +22,10 @@ pub struct StoreConfig {
 }
 
 impl StoreConfig {
-    /// Returns the configuration of a store with journal segments of 64 MiB.
+    /// Creates a configuration with 64 MiB segments.
     ///
-    /// `seed` determines the random identifier (boot id) of a restored store, and the salts for the
-    /// checksums of segments. So each process needs a new seed, which clients cannot guess.
+    /// Segment salts and a restored store's boot id derive from `seed`, so it must be fresh for
+    /// each process and unguessable by clients.
     pub fn new(files: Files, safety: Safety, seed: u64) -> Self {
         Self {
             files,
@@ -35,7 +35,7 @@ impl StoreConfig {
         }
     }
 
-    /// Sets the size at which a segment is full. With small segments, a short test fills many.
+    /// Sets the segment size, so that short tests can fill many segments.
     #[must_use]
     pub fn with_segment_bytes(self, segment_bytes: u64) -> Self {
         Self {
@@ -44,8 +44,7 @@ impl StoreConfig {
         }
     }
 
-    /// Returns this configuration with the segment size reduced, if necessary, to suit the size of
-    /// the disk that holds `path`.
+    /// Shrinks the segment size if the disk holding `path` is small.
     pub(crate) fn for_disk(&self, path: &Path) -> Self {
         let fitting = self
             .files
@@ -55,13 +54,12 @@ impl StoreConfig {
             .with_segment_bytes(self.segment_bytes.min(fitting))
     }
 
-    /// The file system of the store.
+    /// The store's file system.
     pub fn files(&self) -> &Files {
         &self.files
     }
 
-    /// The sync policy: whether a persisted batch must be on the disk, or only handed to the
-    /// operating system.
+    /// The sync policy.
     pub fn safety(&self) -> Safety {
         self.safety
     }
@@ -70,20 +68,18 @@ impl StoreConfig {
         self.segment_bytes
     }
 
-    /// Returns the boot id (the random id of a store) for a store that this process restores from a
-    /// backup.
+    /// The boot id for a store restored from a backup.
     pub(crate) fn boot_id(&self) -> u64 {
         derive(self.seed, 0)
     }
 
-    /// Returns the secret from which a new store derives the salts of its log segments. The store's
-    /// public random id (boot id) is derived from the same seed, but does not reveal this secret.
+    /// Source of a new store's salts. It can't be inferred from the public boot id.
     pub(crate) fn secret(&self) -> u64 {
         derive(self.seed, 1)
     }
 }
 
-/// Derives a pseudorandom value from `secret` and `number`. The result does not reveal the secret.
+/// A keyed PRF, whose output doesn't reveal `secret`.
 pub(crate) fn derive(secret: u64, number: u64) -> u64 {
     let mut hasher = SipHasher13::new_with_keys(secret, 0);
     hasher.write(&number.to_be_bytes());

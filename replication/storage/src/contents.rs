@@ -1,8 +1,8 @@
-//! The state of a store without its records, as its batches have changed it.
+//! A store's state apart from the log entries themselves.
 //!
-//! Most batches only append entries of the last term. All others begin a new *revision*. Each
-//! record states the revision and the end of the log before it, so it tells what a lost batch has
-//! appended. A *summary* repeats the whole state, and so makes up for any lost batch before it.
+//! Most batches only append entries of the last term; any other starts a new *revision*. Each
+//! record carries the revision and last index that preceded it, from which a lost append can be
+//! reconstructed. A *summary* restates the whole state, and so covers for any batch lost before it.
 
 use std::borrow::Cow;
 
@@ -10,8 +10,6 @@ use hovercraft_core::storage::{HardState, PeerStorage, Persist, Stored};
 
 use super::codec::{Payload, Position};
 
-/// Everything that a node's store holds apart from log entries, such as the term and vote. It
-/// reflects all write batches applied so far. See the [module](self).
 #[derive(Clone, Debug, Default)]
 pub(super) struct Contents {
     stored: Stored,
@@ -23,9 +21,6 @@ impl Contents {
         &self.stored
     }
 
-    /// Returns the index of the last log entry, and the store's revision number. The revision
-    /// counts the batches whose changes later records do not show, such as a new vote or a
-    /// truncation.
     pub(super) fn position(&self) -> Position {
         Position {
             revision: self.revision,
@@ -33,7 +28,7 @@ impl Contents {
         }
     }
 
-    /// Returns the payload of the journal record for `batch`, which must be the next batch.
+    /// `batch` must be the next one.
     pub(super) fn payload<'a>(&self, batch: &'a Persist) -> Payload<'a> {
         Payload {
             before: self.position(),
@@ -42,7 +37,7 @@ impl Contents {
         }
     }
 
-    /// Returns the payload of an empty record, which only states the current position.
+    /// An empty record that only carries the current position.
     pub(super) fn mark(&self) -> Payload<'static> {
         let mark = Persist {
             number: self.stored.number,
@@ -56,9 +51,7 @@ impl Contents {
         }
     }
 
-    /// Returns a summary: the payload of a journal record that repeats the store's whole state,
-    /// except the log entries. It includes the hashes of the replicated state only if `with_hashes`
-    /// is set, because they are many, and losing some does no harm.
+    /// Hashes are optional because there are many, and losing some is harmless.
     pub(super) fn summary(&self, with_hashes: bool) -> Payload<'static> {
         let Stored {
             number,
@@ -70,10 +63,15 @@ impl Contents {
             log,
             ..
         } = &self.stored;
+
+        let vote = match hard_state.vote {
+            Some(vote) if !mutated!(SegmentWithoutVote) => Some(vote),
+            _ => None,
+        };
         let batch = Persist {
             number: *number,
             hard_state: Some(HardState {
-                vote: hard_state.vote.filter(|_| !mutated!(SegmentWithoutVote)),
+                vote,
                 ..*hard_state
             }),
             boot_ids: boot_ids.clone(),
@@ -94,9 +92,8 @@ impl Contents {
         }
     }
 
-    /// Whether `batch` begins a new *revision* of the journal: if it is lost, later records do not
-    /// show what it changed. Examples are a new vote and a truncation. Appending entries of the
-    /// log's last term begins none, nor do repairs or updates of `hashes` and `peers`.
+    /// Whether later records couldn't reveal what `batch` changed. Repairs and updates to `hashes`
+    /// or `peers` don't count.
     fn is_revision(&self, batch: &Persist) -> bool {
         let Stored {
             hard_state,
@@ -104,7 +101,8 @@ impl Contents {
             log,
             ..
         } = &self.stored;
-        let is_other_log = |term| term != log.last_term() || batch.first != log.last() + 1;
+        let is_plain_append = |term| term == log.last_term() && batch.first == log.last() + 1;
+
         batch.hard_state.is_some_and(|new| new != *hard_state)
             || batch.compacted.is_some()
             || batch.is_truncation()
@@ -113,35 +111,45 @@ impl Contents {
                 .boot_ids
                 .iter()
                 .any(|boot_id| !boot_ids.contains(boot_id))
-            || !batch.is_repair
+            || (!batch.is_repair
                 && batch
                     .records
                     .last()
-                    .is_some_and(|record| is_other_log(record.term))
+                    .is_some_and(|record| !is_plain_append(record.term)))
     }
 
-    /// Applies a batch. Its records must continue or replace the end of the log.
+    /// The batch's records must continue or replace the end of the log.
     pub(super) fn apply(&mut self, batch: &Persist) {
-        let before = r2p2::verify::is_on().then(|| (self.position(), self.unstated()));
-        self.revision = self.revision.wrapping_add(self.is_revision(batch).into());
+        let before = if r2p2::verify::is_on() {
+            Some((self.position(), self.summary_only_state()))
+        } else {
+            None
+        };
+
+        if self.is_revision(batch) {
+            self.revision = self.revision.wrapping_add(1);
+        }
         self.apply_without_log(batch);
         if let Some(compacted) = batch.compacted {
             self.stored.log.compact(compacted);
         }
-        // A quorum may confirm the hash of an entry after its compaction.
+        // A quorum may confirm an entry's hash after it was compacted.
         self.stored.hashes.remove_up_to(self.stored.log.base().0);
+
         if batch.is_truncation() {
             self.stored.log.truncate(batch.first);
             self.stored.hashes.remove_from(batch.first);
         } else if !batch.is_repair && !batch.records.is_empty() {
-            // Confirmed entries are only replaced by a damaged node that continues alone.
+            // Confirmed entries are replaced only when a damaged node continues on its own.
             self.stored.hashes.remove_from(batch.first);
             self.stored
                 .log
                 .put(batch.first, batch.records.iter().map(|record| record.term));
         }
-        if let Some((Position { revision, last }, unstated)) = before {
-            let appends = self.stored.log.last() >= last && self.unstated() == unstated;
+
+        if let Some((Position { revision, last }, summary_only_state)) = before {
+            let appends =
+                self.stored.log.last() >= last && self.summary_only_state() == summary_only_state;
             verify!(
                 appends || self.revision != revision,
                 "a batch that does more than append begins a revision"
@@ -149,10 +157,8 @@ impl Contents {
         }
     }
 
-    /// Returns the parts of the store's state that are not repeated in every write-ahead log
-    /// record, such as the term and vote. If they are lost, they can only be recovered from a
-    /// record that summarizes the whole state.
-    fn unstated(&self) -> impl PartialEq + use<> {
+    /// The state that ordinary records don't repeat, so that only a summary can recover it.
+    fn summary_only_state(&self) -> impl PartialEq + use<> {
         let Stored {
             hard_state,
             boot_ids,
@@ -169,8 +175,7 @@ impl Contents {
         )
     }
 
-    /// Applies the parts of a journal batch that do not depend on earlier batches, such as the Raft
-    /// hard state. It leaves the log entries unchanged.
+    /// Applies the parts of a batch that don't depend on earlier ones.
     pub(super) fn apply_without_log(&mut self, batch: &Persist) {
         let stored = &mut self.stored;
         stored.number = stored.number.max(batch.number);
@@ -185,30 +190,34 @@ impl Contents {
         }
     }
 
-    /// Replaces the store's state by that in the journal record `payload`, if the record is a
-    /// summary of the whole state. Otherwise returns `false` and changes nothing.
+    /// Replaces the state with `payload` if that is a summary, and returns whether it was.
     pub(super) fn adopt(&mut self, payload: &Payload<'_>) -> bool {
         let Some(log) = &payload.log else {
             return false;
         };
-        (self.stored.boot_ids, self.stored.peers) = (Vec::new(), Vec::new());
+
+        self.stored.boot_ids = Vec::new();
+        self.stored.peers = Vec::new();
         self.apply_without_log(&payload.batch);
         self.stored.hashes.remove_up_to(log.base().0);
-        (self.stored.log, self.revision) = (log.clone(), payload.before.revision);
+        self.stored.log = log.clone();
+        self.revision = payload.before.revision;
         true
     }
 
-    /// Bridges a gap of lost journal writes by extending the log to `position`, which comes from
-    /// the first intact record after the gap. This works only if the lost writes did nothing but
-    /// append entries of the last term. Otherwise it returns `false` and changes nothing.
+    /// Bridges lost batches by extending the log to `position`, taken from the next intact record.
+    /// Returns `false` if they did more than append.
     pub(super) fn skip_to(&mut self, position: Position) -> bool {
-        let is_same = position.revision == self.revision;
-        if is_same && !mutated!(LostEntriesForgotten) {
+        if position.revision != self.revision {
+            return false;
+        }
+
+        if !mutated!(LostEntriesForgotten) {
             guard!("wal-lost-entries", position.last > self.stored.log.last());
             self.stored
                 .log
                 .extend_to(position.last, self.stored.log.last_term());
         }
-        is_same
+        true
     }
 }

@@ -1,4 +1,4 @@
-//! Files in the directory of a store, and the lock on it.
+//! The layout and locking of a store's directory.
 
 use std::fmt::Debug;
 use std::io;
@@ -9,17 +9,15 @@ use hovercraft_core::storage::{StorageError, io_error};
 
 use super::Safety;
 
-/// Subdirectory of a node's snapshots in its data directory.
+/// The snapshot subdirectory.
 pub const SNAPSHOTS: &str = "snapshots";
-/// Prefix of the names of segment files.
 const SEGMENT_NAME: &str = "segment-";
-/// Name of the spare file: the file of a removed segment. The next segment reuses it, because its
-/// disk blocks are already allocated.
+/// A retired segment, kept for reuse because its blocks are already allocated.
 const SPARE: &str = "spare";
-/// Directory of the manifest.
+/// The manifest subdirectory.
 pub const MANIFEST: &str = "registers";
 
-/// Path of the segment `number` of the store in `path`.
+/// Path of a WAL segment.
 pub fn segment_path(path: &Path, number: u64) -> PathBuf {
     path.join(format!("{SEGMENT_NAME}{number:010}"))
 }
@@ -32,7 +30,7 @@ pub(crate) fn manifest_path(path: &Path) -> PathBuf {
     path.join(MANIFEST)
 }
 
-/// Returns the numbers of all segment files, in ascending order.
+/// Segment numbers in ascending order.
 pub(crate) fn segments_in(files: &Files, path: &Path) -> Result<Vec<u64>, StorageError> {
     let named = names_in(files, path)?.into_iter();
     let mut numbers: Vec<u64> = named
@@ -42,27 +40,20 @@ pub(crate) fn segments_in(files: &Files, path: &Path) -> Result<Vec<u64>, Storag
     Ok(numbers)
 }
 
-/// Removes the file of a segment.
 pub(crate) fn remove_segment(files: &Files, path: &Path, number: u64) -> Result<(), StorageError> {
     remove_file(files, &segment_path(path, number))
 }
 
-/// Removes a file, or a directory with its files, unless it is missing already.
+/// Removes a file or a whole directory, if it exists.
 pub fn remove_file(files: &Files, path: &Path) -> Result<(), StorageError> {
-    let removed = files.remove(path);
-    removed.or_else(|error| {
-        if error.kind() == io::ErrorKind::NotFound {
-            Ok(())
-        } else {
-            Err(io_error(error))
-        }
-    })
+    match files.remove(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result.map_err(io_error),
+    }
 }
 
-/// Names, such as `lost+found`, that file systems, storage appliances and tools create in the root
-/// directory of a volume. Hidden names are not listed, because they are recognised by their leading
-/// dot.
-const OF_VOLUMES: [&str; 8] = [
+/// Non-hidden names that file systems and storage appliances create at the root of a volume.
+const VOLUME_NAMES: [&str; 8] = [
     "lost+found",
     "aquota.user",
     "aquota.group",
@@ -73,17 +64,15 @@ const OF_VOLUMES: [&str; 8] = [
     "System Volume Information",
 ];
 
-/// Name prefix of the directories that hold old data which a node no longer uses.
+/// Prefix of directories holding data that a node has set aside.
 pub const STALE_STORE: &str = "old-copy-of-incarnation-";
 
-/// Whether a file of this name may exist on an empty volume, so that it does not show that its
-/// directory is in use.
+/// Whether this name can appear in a directory that is otherwise unused.
 pub fn is_of_volume(name: &str) -> bool {
-    name.starts_with('.') || name.starts_with(STALE_STORE) || OF_VOLUMES.contains(&name)
+    name.starts_with('.') || name.starts_with(STALE_STORE) || VOLUME_NAMES.contains(&name)
 }
 
-/// Returns the names of all files in a directory, or none if the directory does not exist. Omits
-/// names that do not show that the directory is in use, such as `lost+found` and hidden files.
+/// Lists a directory, which may be missing, skipping hidden files and the likes of `lost+found`.
 pub fn names_in(files: &Files, path: &Path) -> Result<Vec<String>, StorageError> {
     let mut names = match files.list(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -93,10 +82,10 @@ pub fn names_in(files: &Files, path: &Path) -> Result<Vec<String>, StorageError>
     Ok(names)
 }
 
-/// Creates a directory and all missing directories above it.
+/// Creates a directory and any missing parents.
 ///
-/// With [`Safety::Synced`] they survive a power loss: each new directory is synced into the one
-/// that contains it. Otherwise a node could forget everything that it has promised.
+/// With [`Safety::Synced`], each is synced into its parent, or a power loss could make the node
+/// forget all its promises.
 pub fn create_directory(files: &Files, path: &Path, safety: Safety) -> Result<(), StorageError> {
     let parent = parent(path);
     let exists = files.kind(path) == Some(Kind::Directory);
@@ -104,17 +93,18 @@ pub fn create_directory(files: &Files, path: &Path, safety: Safety) -> Result<()
         create_directory(files, parent, safety)?;
     }
     files.create_directory(path)?;
+
     let synced = if safety == Safety::Synced {
         files.sync_directory(parent)
     } else {
         Ok(())
     };
-    // An operator or a killed process may have created the directory just now. But this process may
-    // lack the permission to open the one above it.
+    // Sync even if it existed, since it may be brand new. But then tolerate failure, because we may
+    // not have permission to open its parent.
     if exists { Ok(()) } else { synced }
 }
 
-/// Returns the directory that contains `path`. For a bare name, that is the current directory.
+/// Like [`Path::parent`], but returns `.` for a bare name.
 pub fn parent(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
@@ -123,8 +113,7 @@ pub fn parent(path: &Path) -> &Path {
     }
 }
 
-/// Takes the lock on the directory for this process. Fails if another user could modify the
-/// directory.
+/// Locks the directory. Fails if another user could modify it.
 pub(crate) fn lock(files: &Files, path: &Path) -> Result<Box<dyn Debug + Send>, StorageError> {
     files.check_trusted(path)?;
     files.lock(path)

@@ -1,10 +1,10 @@
-//! Files on a simulated disk that tests read and damage.
+//! Test access to files on a simulated disk.
 
 use std::path::PathBuf;
 
 use hovercraft_core::file_system::{Access, Files};
 
-/// A file that a test changes behind the back of its owner.
+/// A file that a test modifies behind its owner's back.
 #[derive(Debug)]
 pub(crate) struct TestFile(pub(crate) Files, pub(crate) PathBuf);
 
@@ -16,23 +16,17 @@ impl TestFile {
         bytes
     }
 
-    /// Replaces the contents on the disk. The file stays the same one unless it becomes shorter.
+    /// Durably replaces the contents, keeping the inode unless the file shrinks.
     pub(crate) fn write(&self, bytes: impl AsRef<[u8]>) {
         let is_shorter = self.exists() && self.read().len() > bytes.as_ref().len();
-        let file = self
-            .0
-            .open(
-                &self.1,
-                if is_shorter {
-                    Access::Replace
-                } else {
-                    Access::Write
-                },
-            )
-            .unwrap();
-        file.write_all_at(bytes.as_ref(), 0)
-            .and_then(|()| file.sync_data())
-            .unwrap();
+        let access = if is_shorter {
+            Access::Replace
+        } else {
+            Access::Write
+        };
+        let file = self.0.open(&self.1, access).unwrap();
+        file.write_all_at(bytes.as_ref(), 0).unwrap();
+        file.sync_data().unwrap();
     }
 
     pub(crate) fn remove(&self) {

@@ -1,11 +1,11 @@
-//! The stored form of a node's [`Identity`]. All numbers are big-endian.
+//! The encoding of a node's [`Identity`]. Integers are big-endian.
 //!
-//! | bytes | contents |
+//! | Bytes | Contents |
 //! |---|---|
-//! | 2 | version ([`VERSION`]) |
+//! | 2 | [`VERSION`] |
 //! | 4, 8, 8, 8 | group, member, boot id, cluster |
-//! | n | the membership with which the log begins |
-//! | 8 | checksum of everything before |
+//! | n | initial membership |
+//! | 8 | checksum of the above |
 
 use bytes::{Buf, BufMut};
 use hovercraft_core::id::{ClusterId, GroupId, MemberId};
@@ -14,10 +14,8 @@ use hovercraft_core::storage::{Identity, StorageError};
 
 use super::codec;
 
-/// Version of the format that this program writes.
 pub(super) const VERSION: u16 = 3;
 
-/// Encodes a node's identity for the disk, with version and checksum.
 pub(super) fn emit(identity: &Identity) -> Vec<u8> {
     let mut to = Vec::new();
     to.put_u16(VERSION);
@@ -26,19 +24,20 @@ pub(super) fn emit(identity: &Identity) -> Vec<u8> {
         to.put_u64(word);
     }
     to.extend(identity.membership.emit());
+
     let sum = codec::checksum(&to);
     to.put_u64(sum);
     to
 }
 
-/// Decodes a node's stored identity, and verifies its checksum and version.
 pub(super) fn parse(bytes: &[u8]) -> Result<Identity, StorageError> {
     let damaged =
         || StorageError::Damaged("the store's identity does not match its checksum".to_owned());
-    let checked = bytes
-        .split_last_chunk()
-        .filter(|(rest, sum)| codec::checksum(rest) == u64::from_be_bytes(**sum));
-    let (mut from, _) = checked.ok_or_else(damaged)?;
+    let (mut from, checksum) = bytes.split_last_chunk().ok_or_else(damaged)?;
+    if codec::checksum(from) != u64::from_be_bytes(*checksum) {
+        return Err(damaged());
+    }
+
     let found = from.try_get_u16().map_err(|_| damaged())?;
     if found != VERSION {
         return Err(StorageError::Version {
@@ -46,6 +45,7 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Identity, StorageError> {
             known: VERSION,
         });
     }
+
     let mut fields = || {
         let group = GroupId(from.try_get_u32().ok()?);
         let member = MemberId::from_raft(from.try_get_u64().ok()?);

@@ -1,14 +1,14 @@
-//! A sparse index of the journal, which its writer shares with its readers.
+//! A sparse index from log indexes to WAL positions, shared by the writer and its readers.
 //!
-//! It contains only batches that are safe and segments that are in the manifest. Its lock is never
-//! held during a system call.
+//! It covers only persisted batches in segments that the manifest lists. Its lock is never held
+//! across a system call.
 //!
-//! A point names a batch with records. From there on, the batches of the same segment have the
-//! entries up to the next point, in order and each once. So there is a point at the first records
-//! of a segment and wherever entries are replaced. Further points limit what a reader must skip.
+//! From each point on, the batches of one segment hold every entry up to the next point, in order
+//! and exactly once. That requires a point at the start of each segment and wherever entries are
+//! replaced; further points bound how far a reader must skip.
 //!
-//! Damage is the exception: the entries of a lost batch are missing, or are those that it has
-//! replaced. A reader skips that batch, and a repair puts its own point in between.
+//! The exception is a corrupt batch, whose entries are missing or stale. Readers skip it, and a
+//! repair inserts its own point.
 
 use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
@@ -19,37 +19,31 @@ use hovercraft_core::storage::{Persist, Terms};
 
 use super::record::SegmentHeader;
 
-/// Number of journal bytes after which the sparse index gets another point (the position of a
-/// batch).
+/// WAL bytes between points.
 pub(super) const POINT_EVERY: u64 = 64 << 10;
 
-/// A shared handle of the sparse index that maps log indexes to positions in the journal. See the
-/// [module](self).
 #[derive(Clone, Debug, Default)]
 pub(super) struct Index(Arc<Mutex<Contents>>);
 
 #[derive(Debug, Default)]
 struct Contents {
-    /// The journal's segment files, oldest first. Their numbers are consecutive.
+    /// Consecutive, oldest first.
     segments: VecDeque<Extent>,
-    /// The indexed positions of batches in the journal, ordered by log index.
+    /// Ordered by log index.
     points: VecDeque<Point>,
-    /// Index of the last log entry that compaction has removed. The next field, `last`, is the
-    /// index of the last entry in the log.
+    /// The last compacted entry.
     base: LogIndex,
     last: LogIndex,
 }
 
-/// A segment file of the write-ahead log, and the offset at which its last persisted batch of
-/// records ends.
+/// A segment and the end of its persisted batches.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Extent {
     pub(super) header: SegmentHeader,
     pub(super) end: u64,
 }
 
-/// An element of the sparse index: the segment and byte offset of a batch whose first entry has the
-/// log index `first`.
+/// The position of a batch whose first entry is `first`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Point {
     pub(super) first: LogIndex,
@@ -57,8 +51,7 @@ pub(super) struct Point {
     pub(super) at: u64,
 }
 
-/// A range of consecutive log entries that one segment stores in order, in the batches from the
-/// offset `at` on.
+/// Consecutive entries stored in order in one segment, starting at offset `at`.
 #[derive(Debug)]
 pub(super) struct Span {
     pub(super) entries: RangeInclusive<LogIndex>,
@@ -67,64 +60,63 @@ pub(super) struct Span {
 }
 
 impl Index {
-    /// Returns where the journal stores the log from the entry `first` on, as at most `count`
-    /// consecutive spans of entries.
+    /// Returns up to `count` consecutive spans, starting at entry `first`.
     pub(super) fn spans(&self, first: LogIndex, count: usize) -> Vec<Span> {
         let mut spans = Vec::with_capacity(count);
         let contents = self.lock();
         let Contents {
             points, base, last, ..
         } = &*contents;
-        let start = points
-            .partition_point(|point| point.first <= first)
-            .checked_sub(1);
-        let Some(start) = start.filter(|_| first > *base) else {
+        let after = points.partition_point(|point| point.first <= first);
+        if after == 0 || first <= *base {
             return spans;
-        };
-        spans.extend((start..points.len()).take(count).map_while(|n| {
+        }
+
+        for n in (after - 1..points.len()).take(count) {
+            let point = points[n];
             let until = points
                 .get(n + 1)
                 .map_or(*last, |next| (next.first - 1).min(*last));
-            let entries = points[n].first.max(first)..=until;
-            let segment = contents.segment(points[n].segment)?;
-            (!entries.is_empty()).then_some(Span {
+            let entries = point.first.max(first)..=until;
+            let Some(segment) = contents.segment(point.segment) else {
+                break;
+            };
+            if entries.is_empty() {
+                break;
+            }
+            spans.push(Span {
                 entries,
                 segment,
-                at: points[n].at,
-            })
-        }));
+                at: point.at,
+            });
+        }
         spans
     }
 
-    /// Returns segment `number`, unless it is removed.
     pub(super) fn segment(&self, number: u64) -> Option<Extent> {
         self.lock().segment(number)
     }
 
-    /// Returns the first and the last segment.
+    /// The first and last segments.
     pub(super) fn ends(&self) -> Option<(Extent, Extent)> {
         let contents = self.lock();
-        contents
-            .segments
-            .front()
-            .copied()
-            .zip(contents.segments.back().copied())
+        Some((*contents.segments.front()?, *contents.segments.back()?))
     }
 
-    /// Number of persisted bytes from the first point after the entry `index` on.
+    /// Persisted bytes from the first point after entry `index`.
     pub(super) fn size_after(&self, index: LogIndex) -> u64 {
         let contents = self.lock();
         let Some(point) = contents.points.iter().find(|point| point.first > index) else {
             return 0;
         };
-        let segments = contents
+
+        let total: u64 = contents
             .segments
             .iter()
-            .filter(|segment| segment.header.number >= point.segment);
-        segments
+            .filter(|segment| segment.header.number >= point.segment)
             .map(|segment| segment.end)
-            .sum::<u64>()
-            .saturating_sub(point.at)
+            .sum();
+        total.saturating_sub(point.at)
     }
 
     fn lock(&self) -> MutexGuard<'_, Contents> {
@@ -139,20 +131,23 @@ impl Contents {
     }
 }
 
-/// The journal writer's handle for updating the sparse index, which tells readers where log entries
-/// are in the segment files.
 #[derive(Debug, Default)]
 pub(super) struct IndexWriter {
     index: Index,
-    /// Index entries for the journal batches that are not persisted yet. If a batch repairs damaged
-    /// log entries, the `Option` holds the log index after its last entry.
-    pending: Vec<(Point, Option<LogIndex>)>,
-    /// Number of the journal's last segment file. The next field, `pointed`, is the offset in that
-    /// file of the last batch that has an index entry.
+    /// Points for batches that aren't persisted yet.
+    pending: Vec<PendingPoint>,
     segment: u64,
-    pointed: Option<u64>,
-    /// Log index that follows the last entry added so far.
+    /// Offset of the last point in `segment`.
+    last_point: Option<u64>,
+    /// The index after the last entry added.
     next: LogIndex,
+}
+
+#[derive(Debug)]
+struct PendingPoint {
+    point: Point,
+    /// For a repair, the index after its last entry.
+    repair_end: Option<LogIndex>,
 }
 
 impl IndexWriter {
@@ -160,8 +155,6 @@ impl IndexWriter {
         self.index.clone()
     }
 
-    /// Returns the contents of the journal's sparse index that readers can see: the segment files,
-    /// and the points that map log indexes to file offsets.
     pub(super) fn to_parts(&self) -> (Vec<Extent>, Vec<Point>) {
         let contents = self.index.lock();
         (
@@ -170,26 +163,23 @@ impl IndexWriter {
         )
     }
 
-    /// Replaces the points of the sparse index, which map log indexes to file positions, with those
-    /// that an earlier process has saved.
     pub(super) fn set_points(&mut self, points: Vec<Point>) {
         self.index.lock().points = points.into();
     }
 
-    /// Adds a segment that is persisted up to the offset `end`. Batches that are added from now on
-    /// belong to this segment.
+    /// Switches to a new segment, which is persisted up to `end`.
     pub(super) fn add_segment(&mut self, header: SegmentHeader, end: u64) {
-        (self.segment, self.pointed) = (header.number, None);
+        self.segment = header.number;
+        self.last_point = None;
         self.index.lock().segments.push_back(Extent { header, end });
     }
 
-    /// Adds a batch of log entries to the journal's sparse index. `offsets` is the batch's byte
-    /// range in the current segment. Readers of the journal find it after the next
-    /// [`Self::publish`].
+    /// Adds a batch at `offsets` in the current segment. Readers see it after [`Self::publish`].
     pub(super) fn add_batch(&mut self, batch: &Persist, offsets: Range<u64>) {
         if batch.records.is_empty() {
             return;
         }
+
         let point = Point {
             first: batch.first,
             segment: self.segment,
@@ -197,25 +187,34 @@ impl IndexWriter {
         };
         let end = batch.first + batch.records.len() as u64;
         if batch.is_repair {
-            self.pending.push((point, Some(end)));
-            return self.interrupt();
+            self.pending.push(PendingPoint {
+                point,
+                repair_end: Some(end),
+            });
+            self.interrupt();
+            return;
         }
-        if batch.first != self.next || self.pointed.is_none_or(|at| offsets.end - at > POINT_EVERY)
+
+        if batch.first != self.next
+            || self
+                .last_point
+                .is_none_or(|at| offsets.end - at > POINT_EVERY)
         {
-            self.pending.push((point, None));
-            self.pointed = Some(offsets.start);
+            self.pending.push(PendingPoint {
+                point,
+                repair_end: None,
+            });
+            self.last_point = Some(offsets.start);
         }
         self.next = end;
     }
 
-    /// Records that a reader of the journal cannot continue sequentially from the last batch to the
-    /// next one. The next batch therefore gets its own entry in the sparse index.
+    /// Forces a point for the next batch, which readers can't reach sequentially.
     pub(super) fn interrupt(&mut self) {
-        self.pointed = None;
+        self.last_point = None;
     }
 
-    /// Makes the added batches visible to readers, after all of them are persisted. `end` is the
-    /// offset at which they end, and `log` is the resulting log.
+    /// Exposes the added batches once they are persisted up to `end`. `log` is the resulting log.
     pub(super) fn publish(&mut self, end: u64, log: &Terms) {
         let mut contents = self.index.lock();
         let Contents {
@@ -224,7 +223,8 @@ impl IndexWriter {
             base,
             last,
         } = &mut *contents;
-        for (point, repair_end) in self.pending.drain(..) {
+
+        for PendingPoint { point, repair_end } in self.pending.drain(..) {
             if let Some(end) = repair_end {
                 insert(points, point, end);
                 continue;
@@ -238,13 +238,16 @@ impl IndexWriter {
             }
             points.push_back(point);
         }
-        (*base, *last) = (log.base().0, log.last());
+
+        *base = log.base().0;
+        *last = log.last();
         while points
             .get(1)
             .is_some_and(|second| second.first <= *base + 1)
         {
             points.pop_front();
         }
+
         verify!(
             points.iter().is_sorted_by(|a, b| a.first < b.first),
             "the points are in the order of the log"
@@ -254,24 +257,24 @@ impl IndexWriter {
         }
     }
 
-    /// Removes the first `count` segments. Call it before their files change.
+    /// Removes the oldest `count` segments. Call before touching their files.
     pub(super) fn remove_segments(&self, count: usize) {
         self.index.lock().segments.drain(..count);
     }
 }
 
-/// Inserts `point` as the position of the entries `point.first..end`. Entries from `end` on keep
-/// their previous position.
+/// Redirects the entries `point.first..end` to `point`, leaving later ones where they were.
 fn insert(points: &mut VecDeque<Point>, point: Point, end: LogIndex) {
     let from = points.partition_point(|other| other.first < point.first);
     let to = points.partition_point(|other| other.first <= end);
-    let behind = to.checked_sub(1).map(|at| Point {
+    let rest = to.checked_sub(1).map(|at| Point {
         first: end,
         ..points[at]
     });
+
     points.drain(from..to);
-    behind
-        .into_iter()
-        .chain([point])
-        .for_each(|point| points.insert(from, point));
+    if let Some(rest) = rest {
+        points.insert(from, rest);
+    }
+    points.insert(from, point);
 }

@@ -1,17 +1,16 @@
-//! The files of a durable node: its journal (a write-ahead log), its snapshots, and backups.
+//! A durable node's files: its write-ahead log (WAL), snapshots and backups.
 //!
-//! This crate decides what is written, in which order, and when it is synced. It performs no I/O,
-//! reads no clock, starts no thread and draws no random number. Its caller provides a
-//! [`FileSystem`](hovercraft_core::file_system::FileSystem) and a seed. The runtime provides the
-//! file system of the operating system. Tests and the simulator provide a simulated one.
+//! This crate decides what is written, in which order, and when it is synced. It is deterministic:
+//! all I/O and threads go through the caller's
+//! [`FileSystem`](hovercraft_core::file_system::FileSystem), which may be real or simulated, and
+//! all randomness comes from a seed.
 
 #![forbid(unsafe_code)]
 
 #[macro_use(guard, verify)]
 extern crate r2p2;
 
-/// Whether the deliberately injected bug of this name is active; see `hovercraft_core::mutation`.
-/// Without the feature `mutations`, the result is the constant `false`.
+/// Whether this mutant is active. Always `false` without the `mutations` feature.
 #[cfg(feature = "mutations")]
 macro_rules! mutated {
     ($mutation:ident) => {
@@ -56,7 +55,7 @@ pub use reader::DiskJournal;
 pub use safety::Safety;
 pub use store::DiskStorage;
 
-/// The name and version number of each file format that this program writes.
+/// The name and version of each file format that this build writes.
 pub const LAYOUTS: [(&str, u16); 3] = [
     ("identity", identity::VERSION),
     ("journal", record::VERSION),

@@ -1,8 +1,8 @@
-//! The reader of a store's journal. [`Journal`] states the contract.
+//! Reads the WAL concurrently with its writer.
 //!
-//! It reads only what the [index](super::index) calls safe, and these bytes never change while
-//! their segment is in the index. The file of a removed segment may vanish or be overwritten during
-//! a read. So a failed read is an error only if the index still has the segment afterwards.
+//! Only bytes published in the [index](super::index) are read, and they don't change while their
+//! segment is listed there. A removed segment may vanish or be overwritten mid-read, so a failure
+//! counts only if the index still lists the segment afterwards.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -18,30 +18,33 @@ use super::directory::segment_path;
 use super::index::{Extent, Index, POINT_EVERY, Span};
 use super::record::{RECORD_HEADER_LEN, Record, SEGMENT_HEADER_LEN, SegmentHeader};
 
-/// Maximum number of spans (ranges of consecutive entries) that one read takes from the journal's
-/// index. It limits the time for which the index is locked.
+/// Spans fetched per read, which bounds how long the index stays locked.
 const SPANS_MAX: usize = 128;
 
-/// A reader of the journal of a [`DiskStorage`](super::DiskStorage), for any thread.
+/// Reads the WAL of a [`DiskStorage`](super::DiskStorage) from any thread.
 #[derive(Debug)]
 pub struct DiskJournal {
     files: Files,
     path: PathBuf,
     index: Index,
-    /// Cache of the long batch in the middle of which the last read ended, with its segment and
-    /// offset. Without it, each read of a part of that batch would load the whole batch again.
-    unfinished: Option<((u64, u64), Persist)>,
+    unfinished: Option<CachedBatch>,
     pass: Option<Pass>,
 }
 
-/// Progress of a scrub, a pass that verifies the checksums of the whole journal.
-#[derive(Clone, Copy, Debug)]
-struct Pass {
-    /// Number of the journal segment in which the check for damage continues, at the offset `at`.
+/// A large batch that the last read stopped inside, kept so that it isn't reloaded for each part.
+#[derive(Debug)]
+struct CachedBatch {
     segment: u64,
     at: u64,
-    /// The write-ahead log's last segment and its end offset, as they were when this pass of
-    /// checksum verification began.
+    batch: Persist,
+}
+
+/// Progress of a scrub.
+#[derive(Clone, Copy, Debug)]
+struct Pass {
+    segment: u64,
+    at: u64,
+    /// The last segment as of the start of the pass.
     last: Extent,
 }
 
@@ -50,17 +53,15 @@ struct Gathered {
     records: Vec<StoredRecord>,
     /// Log index of the next record.
     next: LogIndex,
-    /// Number of bytes of log entries and request bodies that this read may still collect.
-    room: usize,
+    bytes_left: usize,
 }
 
 impl Gathered {
     fn wants_more_of(&self, span: &Span) -> bool {
-        self.room > 0 && span.entries.contains(&self.next)
+        self.bytes_left > 0 && span.entries.contains(&self.next)
     }
 
-    /// Adds those records of `batch` that belong to `span`, until the limit on bytes is reached.
-    /// Returns whether the batch has further records of the span.
+    /// Collects the records of `batch` within `span`. Returns whether the byte limit left some out.
     fn add(&mut self, batch: &Persist, span: &Span) -> bool {
         let passed = self
             .next
@@ -72,7 +73,9 @@ impl Gathered {
             }
             self.records.push(record.clone());
             self.next += 1;
-            self.room = self.room.saturating_sub(ENTRY_LEN + record.body.len());
+            self.bytes_left = self
+                .bytes_left
+                .saturating_sub(ENTRY_LEN + record.body.len());
         }
         false
     }
@@ -89,8 +92,7 @@ impl DiskJournal {
         }
     }
 
-    /// Returns the file and the offsets of the batch that has the entry `index`, if the journal can
-    /// be read up to there. Tests damage a batch with it.
+    /// Locates the batch containing entry `index`, so that tests can corrupt it.
     pub fn locate(&self, index: LogIndex) -> Option<(PathBuf, Range<u64>)> {
         let Span {
             segment: Extent { header, end },
@@ -98,22 +100,19 @@ impl DiskJournal {
             ..
         } = self.index.spans(index, 1).pop()?;
         let mut cursor = Cursor::open(&self.files, &self.path, header.number, at..end).ok()?;
+
         loop {
             let at = cursor.at();
-            let batch = next_record(&mut cursor, &header)
-                .ok()?
-                .payload()
-                .ok()?
-                .batch;
+            let record = next_record(&mut cursor, &header).ok()?;
+            let batch = record.payload().ok()?.batch;
             if (batch.first..batch.first + batch.records.len() as u64).contains(&index) {
                 return Some((segment_path(&self.path, header.number), at..cursor.at()));
             }
         }
     }
 
-    /// Returns the files and byte ranges of the readable batches that contain this term and vote,
-    /// oldest first. The last item is the position of the safety marker that may follow the last
-    /// batch. Tests use the result to damage these batches.
+    /// Locates the readable batches with this term and vote, oldest first, followed by the safety
+    /// marker's position, so that tests can corrupt them.
     pub fn locate_vote(&self, hard_state: HardState) -> Vec<(PathBuf, Range<u64>)> {
         let Some((first, last)) = self.index.ends() else {
             return Vec::new();
@@ -123,27 +122,31 @@ impl DiskJournal {
             path(last.header.number),
             last.end..last.end + RECORD_HEADER_LEN as u64,
         )];
-        for Extent { header, end } in (first.header.number..=last.header.number)
-            .rev()
-            .filter_map(|n| self.index.segment(n))
-        {
+
+        let numbers = (first.header.number..=last.header.number).rev();
+        for Extent { header, end } in numbers.filter_map(|number| self.index.segment(number)) {
             let offsets = SEGMENT_HEADER_LEN as u64..end;
             let Ok(mut cursor) = Cursor::open(&self.files, &self.path, header.number, offsets)
             else {
                 break;
             };
+
             let mut found = Vec::new();
             let mut has_earlier = false;
             let mut at = cursor.at();
             while let Ok(stated) = next_record(&mut cursor, &header)
                 .and_then(|record| Ok(record.payload()?.batch.hard_state))
             {
-                found.extend(
-                    (stated == Some(hard_state)).then(|| (path(header.number), at..cursor.at())),
-                );
-                has_earlier |= stated.is_some_and(|stated| stated != hard_state);
+                match stated {
+                    Some(stated) if stated == hard_state => {
+                        found.push((path(header.number), at..cursor.at()))
+                    }
+                    Some(_) => has_earlier = true,
+                    None => {}
+                }
                 at = cursor.at();
             }
+
             places.splice(..0, found);
             if has_earlier {
                 break;
@@ -154,50 +157,58 @@ impl DiskJournal {
 
     fn read_span(&mut self, span: &Span, gathered: &mut Gathered) -> Result<(), StorageError> {
         let Extent { header, end } = span.segment;
-        // A long batch is alone in its span.
-        if let Some((place, batch)) = self
-            .unfinished
-            .take()
-            .filter(|(place, _)| *place == (header.number, span.at))
+        // A large batch has its span to itself.
+        if let Some(cached) = self.unfinished.take()
+            && cached.segment == header.number
+            && cached.at == span.at
         {
-            self.unfinished = gathered.add(&batch, span).then_some((place, batch));
+            if gathered.add(&cached.batch, span) {
+                self.unfinished = Some(cached);
+            }
             return Ok(());
         }
         let mut cursor = Cursor::open(&self.files, &self.path, header.number, span.at..end)?;
         let mut skipped = None;
         while gathered.wants_more_of(span) {
             let at = cursor.at();
-            let batch = match next_record(&mut cursor, &header).and_then(|record| record.payload())
-            {
-                // A start has not read the batches before its bookmark, so no point lies behind
-                // their damage.
-                Err(error @ StorageError::Damaged(_)) => {
-                    let later = cursor.find(header.salt)?.map(|record| record.payload());
-                    later.unwrap_or(Err(skipped.get_or_insert(error).clone()))?
-                }
-                payload => payload?,
-            };
-            let batch = batch.batch.into_owned();
+            let payload =
+                match next_record(&mut cursor, &header).and_then(|record| record.payload()) {
+                    // Startup didn't read the batches before the bookmark, so there may be no point
+                    // after this corruption.
+                    Err(error @ StorageError::Damaged(_)) => {
+                        let later = cursor.find(header.salt)?.map(|record| record.payload());
+                        let first_error = skipped.get_or_insert(error);
+                        later.unwrap_or(Err(first_error.clone()))?
+                    }
+                    payload => payload?,
+                };
+
+            let batch = payload.batch.into_owned();
             if batch.first > gathered.next && !batch.records.is_empty() {
                 guard!("wal-read-skips-entry");
                 let missing = || {
                     StorageError::Damaged(format!(
-                        "entry {} is missing from the journal",
+                        "entry {} is missing from the WAL",
                         gathered.next
                     ))
                 };
                 return Err(skipped.unwrap_or_else(missing));
             }
-            if gathered.add(&batch, span) && cursor.at() - at > POINT_EVERY && skipped.is_none() {
-                self.unfinished = Some(((header.number, at), batch));
+
+            let has_more = gathered.add(&batch, span);
+            if has_more && cursor.at() - at > POINT_EVERY && skipped.is_none() {
+                self.unfinished = Some(CachedBatch {
+                    segment: header.number,
+                    at,
+                    batch,
+                });
             }
         }
         Ok(())
     }
 
-    /// Verifies the next part of a segment, from the offset `at` on, and returns the offset for the
-    /// next step. Bytes before the offset `cached` are read from the disk, bypassing the system's
-    /// cache.
+    /// Scrubs one step from `at`, and returns the next offset. Bypasses the page cache below offset
+    /// `cached`.
     fn check(
         &self,
         Extent { header, end }: Extent,
@@ -208,6 +219,7 @@ impl DiskJournal {
         let until = end.min(at + SCRUB_STEP_BYTES as u64);
         let mut bypassed = until.min(cached);
         cursor.file().bypass_cache(at..bypassed);
+
         if at == 0
             && SegmentHeader::parse(&cursor.header()?, header.number, header.boot_id)? != header
         {
@@ -216,8 +228,9 @@ impl DiskJournal {
                 header.number
             )));
         }
+
         while cursor.at() < until {
-            // The last record of a step may reach far beyond it.
+            // The last record may extend far beyond the step.
             let record_end = cursor.record_end(header.salt)?.min(cached);
             if record_end > bypassed {
                 cursor.file().bypass_cache(bypassed..record_end);
@@ -238,12 +251,11 @@ impl Journal for DiskJournal {
         let mut gathered = Gathered {
             records: Vec::new(),
             next: first,
-            room: bytes_max.max(1),
+            bytes_left: bytes_max.max(1),
         };
-        for span in self
-            .index
-            .spans(first, (bytes_max / POINT_EVERY as usize + 2).min(SPANS_MAX))
-        {
+        let spans_max = (bytes_max / POINT_EVERY as usize + 2).min(SPANS_MAX);
+
+        for span in self.index.spans(first, spans_max) {
             if !gathered.wants_more_of(&span) {
                 break;
             }
@@ -251,7 +263,7 @@ impl Journal for DiskJournal {
                 if !gathered.records.is_empty() {
                     break;
                 }
-                // If the segment is removed, the entry is compacted or a later segment has it.
+                // If the segment is gone, the entry was compacted or moved to a later one.
                 let is_removed = self.index.segment(span.segment.header.number).is_none();
                 return if guard!("wal-read-of-removed-segment", is_removed) {
                     self.read(first, bytes_max)
@@ -273,15 +285,15 @@ impl Journal for DiskJournal {
             last: newest,
         });
         if pass.segment < first.header.number {
-            (pass.segment, pass.at) = (first.header.number, 0);
+            pass.segment = first.header.number;
+            pass.at = 0;
         }
+
         let last = pass.last.header.number;
-        if let Some(segment) = self
-            .index
-            .segment(pass.segment)
-            .filter(|_| pass.segment <= last)
+        if let Some(segment) = self.index.segment(pass.segment)
+            && pass.segment <= last
         {
-            // The page at the end may still be written, so it stays in the cache.
+            // The last page may still be written to, so leave it cached.
             let cached = segment.end;
             let segment = if pass.segment == last {
                 pass.last
@@ -291,11 +303,18 @@ impl Journal for DiskJournal {
             match self.check(segment, pass.at, cached) {
                 Ok(at) if at < segment.end => pass.at = at,
                 Err(error) if self.index.segment(pass.segment).is_some() => return Err(error),
-                Ok(_) | Err(_) => (pass.segment, pass.at) = (pass.segment + 1, 0),
+                Ok(_) | Err(_) => {
+                    pass.segment += 1;
+                    pass.at = 0;
+                }
             }
         }
-        self.pass = (pass.segment <= last).then_some(pass);
-        Ok(self.pass.is_none())
+
+        if pass.segment > last {
+            return Ok(true);
+        }
+        self.pass = Some(pass);
+        Ok(false)
     }
 
     fn size_after(&self, index: LogIndex) -> u64 {
@@ -303,8 +322,7 @@ impl Journal for DiskJournal {
     }
 }
 
-/// Reads the next record, which is known to have been persisted. An invalid record is therefore
-/// reported as damage.
+/// Reads a record known to be persisted, so an invalid one means corruption.
 fn next_record<'a>(
     cursor: &'a mut Cursor,
     header: &SegmentHeader,

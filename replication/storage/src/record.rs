@@ -1,31 +1,28 @@
-//! Format of segments and their records. All numbers are big-endian.
+//! The WAL's segment and record format. Integers are big-endian.
 //!
-//! A segment begins with a header:
+//! A segment starts with a header:
 //!
-//! | bytes | contents |
+//! | Bytes | Contents |
 //! |---|---|
 //! | 8 | `hvrcraft` |
-//! | 2, 2 | version ([`VERSION`]), zeros |
-//! | 8 | number of the segment |
-//! | 8 | number of its first batch |
-//! | 8 | boot id of the store |
-//! | 8 | salt, which differs between segments and which clients cannot guess |
+//! | 2, 2 | [`VERSION`], zeros |
+//! | 8 | segment number |
+//! | 8 | first batch number |
+//! | 8 | the store's boot id |
+//! | 8 | salt, unique per segment and unguessable by clients |
 //! | 16 | zeros |
-//! | 4 | CRC-32 of everything before |
+//! | 4 | CRC-32 of the above |
 //!
-//! The header is followed by records, one for each batch:
+//! One record per batch follows:
 //!
-//! | bytes | contents |
+//! | Bytes | Contents |
 //! |---|---|
-//! | 8 | salt of the segment, which tells its records from those of an earlier segment in the same file |
-//! | 4 | CRC-32 of the salt and of everything behind this field |
-//! | 4 | length of the batch with its padding |
-//! | 8 | number of the batch |
-//! | 8 | number of the first batch that was not known to be safe when this record was written |
-//! | n | the batch ([`codec`]), padded with zeros to a multiple of 8 bytes |
-//!
-//! A safety marker may follow the last record. It is a record with the number [`SAFETY_MARKER`],
-//! whose batch changes nothing.
+//! | 8 | salt, which rules out stale records in a reused file |
+//! | 4 | CRC-32 of the rest of the record, including the salt |
+//! | 4 | padded batch length |
+//! | 8 | batch number |
+//! | 8 | first batch not yet known to be persisted |
+//! | n | the batch ([`codec`]), zero-padded to a multiple of 8 bytes |
 
 use bytes::{Buf, BufMut, Bytes};
 use hovercraft_core::message::NUMBER_MAX;
@@ -33,37 +30,27 @@ use hovercraft_core::storage::StorageError;
 
 use super::codec::{self, Payload};
 
-/// The only version of the format that this program writes and reads.
 pub(super) const VERSION: u16 = 9;
 
-/// The reserved batch number of a safety marker. Such a record follows the last batch and only
-/// states which batches are persisted. The next batch overwrites it.
+/// Batch number of a trailing record that only says which batches are persisted. The next batch
+/// overwrites it.
 pub(super) const SAFETY_MARKER: u64 = u64::MAX;
 
 const MAGIC: [u8; 8] = *b"hvrcraft";
 
-/// Length of the header of a segment.
 pub(super) const SEGMENT_HEADER_LEN: usize = 64;
-/// Byte offset of the boot id (the random id of the node's store) in a journal segment's header.
 const BOOT_ID_OFFSET: usize = 28;
-/// Length in bytes of the header of a journal record, which precedes the record's payload.
 pub(super) const RECORD_HEADER_LEN: usize = 32;
-/// Records begin at multiples of this offset.
 pub(super) const ALIGNMENT: usize = 8;
-/// Offset in a record of the first byte after the checksum field.
+/// Offset just past a record's checksum.
 const CHECKED_OFFSET: usize = 12;
 
-/// Header of a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct SegmentHeader {
-    /// Number of the segment.
     pub(super) number: u64,
-    /// Number of the segment's first batch.
+    /// The first batch number.
     pub(super) first: u64,
-    /// Random id that the node drew when it first started without data (its boot id). It ties this
-    /// journal segment to that node's store.
     pub(super) boot_id: u64,
-    /// The salt of this journal segment: a number with which each of its records begins.
     pub(super) salt: u64,
 }
 
@@ -77,30 +64,26 @@ impl SegmentHeader {
         for word in [self.number, self.first, self.boot_id, self.salt] {
             to.put_u64(word);
         }
+
         let sum = crc32fast::hash(&bytes[..SEGMENT_HEADER_LEN - 4]);
         bytes[SEGMENT_HEADER_LEN - 4..].copy_from_slice(&sum.to_be_bytes());
         bytes
     }
 
-    /// Returns the boot id (the random id of the node's store) in a journal segment's header,
-    /// without checking the rest of the header.
+    /// Extracts the boot id without verifying the header.
     pub(super) fn boot_id_in(bytes: &[u8]) -> Option<u64> {
         Some(bytes.get(BOOT_ID_OFFSET..BOOT_ID_OFFSET + 8)?.get_u64())
     }
 
-    /// Whether `bytes` begin with a header that matches its checksum.
     pub(super) fn is_intact(bytes: &[u8]) -> bool {
-        let Some((fields, mut sum)) = bytes
-            .get(..SEGMENT_HEADER_LEN)
-            .map(|all| all.split_at(all.len() - 4))
-        else {
+        let Some(header) = bytes.get(..SEGMENT_HEADER_LEN) else {
             return false;
         };
+        let (fields, mut sum) = header.split_at(SEGMENT_HEADER_LEN - 4);
         crc32fast::hash(fields) == sum.get_u32() && fields.starts_with(&MAGIC)
     }
 
-    /// Parses the header of the journal segment `number`. Fails if the header is damaged, has
-    /// another format version or number, or does not carry `boot_id`, the random id of this store.
+    /// Parses a header, checking that it is for segment `number` of the store with `boot_id`.
     pub(super) fn parse(bytes: &[u8], number: u64, boot_id: u64) -> Result<Self, StorageError> {
         let damaged = || {
             StorageError::Damaged(format!(
@@ -110,14 +93,17 @@ impl SegmentHeader {
         if !Self::is_intact(bytes) {
             return Err(damaged());
         }
+
         let mut from = &bytes[MAGIC.len()..];
-        let (version, _) = (from.get_u16(), from.get_u16());
+        let version = from.get_u16();
+        let _padding = from.get_u16();
         if version != VERSION {
             return Err(StorageError::Version {
                 found: version,
                 known: VERSION,
             });
         }
+
         let header = Self {
             number: from.get_u64(),
             first: from.get_u64(),
@@ -129,19 +115,14 @@ impl SegmentHeader {
                 "segment {number} belongs to another store"
             )));
         }
-        if header.number == number {
-            Ok(header)
-        } else {
-            Err(damaged())
+        if header.number != number {
+            return Err(damaged());
         }
+        Ok(header)
     }
 }
 
-/// Appends to `to` the record of the batch `number`. The record states that all batches before
-/// `safe` are persisted.
-///
-/// # Errors
-/// [`StorageError::Io`] if the batch is too long.
+/// Appends a record for batch `number`, stating that all batches before `safe` are persisted.
 pub(super) fn put(
     to: &mut Vec<u8>,
     salt: u64,
@@ -156,13 +137,15 @@ pub(super) fn put(
     to.put_u64(safe);
     codec::put(batch, to);
     to.resize(at + (to.len() - at).next_multiple_of(ALIGNMENT), 0);
+
     let record = &mut to[at..];
     let len = record.len() - RECORD_HEADER_LEN;
     let len = u32::try_from(len).map_err(|_| {
         StorageError::Io(
-            format!("a batch of {len} bytes exceeds the maximum length of a journal record").into(),
+            format!("a batch of {len} bytes exceeds the maximum length of a WAL record").into(),
         )
     })?;
+
     record[CHECKED_OFFSET..CHECKED_OFFSET + 4].copy_from_slice(&len.to_be_bytes());
     let sum = checksum(record);
     record[8..CHECKED_OFFSET].copy_from_slice(&sum.to_be_bytes());
@@ -173,50 +156,49 @@ pub(super) fn put(
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Record<'a> {
     pub(super) number: u64,
-    /// Number of the first write batch that was not yet known to be durable when this record was
-    /// written. All earlier batches were already persisted.
+    /// All earlier batches were persisted when this record was written.
     pub(super) safe: u64,
     /// The encoded payload with its padding.
     pub(super) batch: &'a [u8],
 }
 
 impl<'a> Record<'a> {
-    /// Returns the length of the record at the start of `bytes`, as its header states it. `None` if
-    /// the header is incomplete or does not begin with `salt`, the number that identifies the
-    /// records of one journal segment.
+    /// The record's length according to its unverified header, if that has the right salt.
     pub(super) fn stated_len(bytes: &[u8], salt: u64) -> Option<usize> {
         let mut head = bytes.get(..RECORD_HEADER_LEN)?;
-        let found = head.get_u64();
+        if head.get_u64() != salt {
+            return None;
+        }
         let _sum = head.get_u32();
         let len = head.get_u32();
-        RECORD_HEADER_LEN
-            .checked_add(len as usize)
-            .filter(|_| found == salt)
+        RECORD_HEADER_LEN.checked_add(len as usize)
     }
 
-    /// Parses the journal record at the start of `bytes`. Returns `None` unless it is complete, has
-    /// a correct checksum, and begins with `salt`, the value unique to its segment file.
+    /// Parses the record at the start of `bytes`, verifying its salt and checksum.
     pub(super) fn at(bytes: &'a [u8], salt: u64) -> Option<Self> {
         let mut head = bytes.get(..RECORD_HEADER_LEN)?;
         if head.get_u64() != salt {
             return None;
         }
+
         let sum = head.get_u32();
         let len = head.get_u32() as usize;
         let record = bytes.get(..RECORD_HEADER_LEN.checked_add(len)?)?;
-        let is_whole = len.is_multiple_of(ALIGNMENT)
-            && (!guard!("wal-checksum-mismatch", checksum(record) != sum)
-                || mutated!(RecordUnchecked));
-        is_whole.then(|| Self {
+        if !len.is_multiple_of(ALIGNMENT) {
+            return None;
+        }
+        if guard!("wal-checksum-mismatch", checksum(record) != sum) && !mutated!(RecordUnchecked) {
+            return None;
+        }
+
+        Some(Self {
             number: head.get_u64(),
             safe: head.get_u64(),
             batch: &record[RECORD_HEADER_LEN..],
         })
     }
 
-    /// Returns the record's position in the journal's sequence of batches, which is normally its
-    /// own batch number. For a safety marker (a record that only states which batches are
-    /// persisted), it is `safe`, the number of the first batch not known to be persisted.
+    /// The record's position in the batch sequence; a safety marker sits at `safe`.
     pub(super) fn place(&self) -> u64 {
         if self.number == SAFETY_MARKER {
             self.safe
@@ -225,26 +207,21 @@ impl<'a> Record<'a> {
         }
     }
 
-    /// Length of the whole record.
     pub(super) fn len(&self) -> usize {
         RECORD_HEADER_LEN + self.batch.len()
     }
 
-    /// Parses the batch. The result does not share memory with the segment, because a small part of
-    /// it may be kept for a long time.
+    /// Copies the batch, so that a long-lived part of it can't pin the read buffer.
     pub(super) fn payload(&self) -> Result<Payload<'static>, StorageError> {
         let (batch, rest) = codec::parse(self.number, Bytes::copy_from_slice(self.batch))?;
-        if self.place() <= NUMBER_MAX
-            && rest.len() < ALIGNMENT
-            && rest.iter().all(|byte| *byte == 0)
-        {
-            Ok(batch)
-        } else {
-            Err(StorageError::Damaged(format!(
+        let is_padding = rest.len() < ALIGNMENT && rest.iter().all(|byte| *byte == 0);
+        if self.place() > NUMBER_MAX || !is_padding {
+            return Err(StorageError::Damaged(format!(
                 "batch {} has an invalid format",
                 self.number
-            )))
+            )));
         }
+        Ok(batch)
     }
 }
 
@@ -328,7 +305,8 @@ mod tests {
             }
             let files = SimulatedDisk::new(0).files();
             let path = std::path::Path::new("/");
-            files.open(&segment_path(path, 1), Access::Write).unwrap().write_all_at(&bytes, 0).unwrap();
+            let file = files.open(&segment_path(path, 1), Access::Write).unwrap();
+            file.write_all_at(&bytes, 0).unwrap();
             let find = |salt| {
                 let mut cursor = Cursor::open(&files, path, 1, 0..u64::MAX).unwrap();
                 let mut found = Vec::new();
@@ -337,7 +315,10 @@ mod tests {
                 }
                 found
             };
-            let expected = batches.into_iter().zip(7..).map(|(batch, number)| (number, number - 1, Ok(batch)));
+            let expected = batches
+                .into_iter()
+                .zip(7..)
+                .map(|(batch, number)| (number, number - 1, Ok(batch)));
             prop_assert_eq!(find(99), expected.collect::<Vec<_>>());
             prop_assert!(find(98).is_empty());
         }

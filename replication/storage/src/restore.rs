@@ -1,11 +1,11 @@
-//! Creation of a node's files from a snapshot.
+//! Creates a node's files from a backup.
 
 use std::io::{self, Write};
 use std::path::Path;
 
 use hovercraft_core::backup::{RestoreRefusal, Restored};
 use hovercraft_core::file_system::Files;
-use hovercraft_core::id::{ClusterId, GroupId, MemberId, NodeId, Term};
+use hovercraft_core::id::{ClusterId, GroupId, NodeId, Term};
 use hovercraft_core::membership::Membership;
 use hovercraft_core::service::SnapshotView;
 use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore, SnapshotWanted};
@@ -16,26 +16,21 @@ use crate::directory::SNAPSHOTS;
 use crate::snapshot_store::FileSnapshotStore;
 use crate::{DiskStorage, StoreConfig};
 
-/// The reason why the data of a node was not created.
+/// An error from [`restore`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RestoreError {
-    /// The target directory already contains a node's data, or the remains of an earlier restore.
-    /// The directory was left unchanged.
+    /// The directory already holds a node's data or an earlier restore, and was left unchanged.
     HasData,
-    /// The node cannot continue from this backup.
+    /// The node cannot start from this backup.
     Refused(RestoreRefusal),
-    /// The backup cannot be read, or the data cannot be written. A partly written directory
-    /// remains; a node refuses to start with it.
+    /// Reading or writing failed. A node refuses to start from the partly written directory.
     Storage(StorageError),
 }
 
-/// A function that returns the files of the tables in a given directory.
+/// Opens the table files in a directory.
 pub type TablesIn<'a> = dyn Fn(&Path) -> Box<dyn EngineFiles> + 'a;
 
-/// Returns whether a restore of `node` would overwrite data in the directory `path`.
-///
-/// # Errors
-/// If the directory has other files, or cannot be read.
+/// Whether a restore into `path` would overwrite data. Fails if it holds unrelated files.
 pub fn has_data(
     files: &Files,
     path: &Path,
@@ -46,13 +41,8 @@ pub fn has_data(
         || DiskStorage::inspect(files, path, group, node)?.is_some())
 }
 
-/// Creates the data of `node` in the directory `path` from `backup`. The node becomes a member of a
-/// new group, which consists of the nodes in `first`. If the backup contains key-value tables, they
-/// are written directly into their files. The callback `tables` provides those files for a given
-/// directory.
-///
-/// # Errors
-/// See [`RestoreError`].
+/// Creates the data of `node` in `path` from `backup`, as a member of a new group with the
+/// membership `first`.
 pub fn restore(
     path: &Path,
     (group, node): (GroupId, NodeId),
@@ -66,30 +56,34 @@ pub fn restore(
         guard!("restore-over-data");
         return Err(RestoreError::HasData);
     }
+
     let Restored {
         member,
         membership,
         meta,
         term,
     } = Restored::new(node, first, &backup.info, &backup.meta).map_err(RestoreError::Refused)?;
-    write_files(
-        path,
-        (group, member, &membership),
-        term,
-        Opened { meta, ..backup },
-        (config, tables),
-    )
-    .map_err(RestoreError::Storage)
+    let identity = Identity {
+        group,
+        member,
+        boot_id: config.boot_id(),
+        // The cluster id comes from the snapshot.
+        cluster: ClusterId::UNKNOWN,
+        membership,
+    };
+
+    let snapshot = Opened { meta, ..backup };
+    write_files(path, identity, term, snapshot, config, tables).map_err(RestoreError::Storage)
 }
 
-/// Creates the data of `member` in the empty directory `path`. The member starts in `term`, with
-/// the metadata and the state of `snapshot`.
+/// Populates the empty directory `path` with `snapshot` and a WAL that starts in `term`.
 fn write_files(
     path: &Path,
-    (group, member, membership): (GroupId, MemberId, &Membership),
+    identity: Identity,
     term: Term,
     mut snapshot: Opened,
-    (config, tables): (&StoreConfig, &TablesIn<'_>),
+    config: &StoreConfig,
+    tables: &TablesIn<'_>,
 ) -> Result<SnapshotInfo, StorageError> {
     let has_tables = peek_tables(&mut snapshot)?;
     let Opened {
@@ -104,18 +98,9 @@ fn write_files(
         first: info.index + 1,
         ..Persist::default()
     };
-    // The snapshot names the cluster.
-    let boot_id = config.boot_id();
-    let cluster = ClusterId::UNKNOWN;
-    let identity = Identity {
-        group,
-        member,
-        boot_id,
-        cluster,
-        membership: membership.clone(),
-    };
-    // Write the snapshot first. If the process dies in between, a node refuses a directory without
-    // a journal. A journal without a snapshot would start from an empty state instead.
+
+    // Write the snapshot first: after a crash, a node refuses a directory without a WAL, but would
+    // start from an empty state given a WAL without a snapshot.
     let mut snapshot_store =
         FileSnapshotStore::open(config.files(), &path.join(SNAPSHOTS), config.safety())?;
     let restored = if has_tables {
@@ -124,15 +109,16 @@ fn write_files(
             term: info.term,
             meta,
         };
-        Store::open(tables(&path.join(SNAPSHOTS)), boot_id)?.restore(&wanted, &mut state)?
+        Store::open(tables(&path.join(SNAPSHOTS)), identity.boot_id)?
+            .restore(&wanted, &mut state)?
     } else {
         snapshot_store.put(info.index, info.term, &meta, Box::new(CopiedState(state)))?
     };
+
     DiskStorage::create_with(path, identity, Some(&first), config)?;
     Ok(restored)
 }
 
-/// A snapshot's state, copied without change.
 struct CopiedState(Box<dyn io::Read + Send>);
 
 impl SnapshotView for CopiedState {
@@ -145,7 +131,7 @@ impl SnapshotView for CopiedState {
 mod tests {
     use std::io::Read as _;
 
-    use hovercraft_core::id::Incarnation;
+    use hovercraft_core::id::{Incarnation, MemberId};
     use hovercraft_core::membership::Addresses;
     use hovercraft_core::snapshot::{CHUNK_LEN, MemorySnapshotStore};
     use hovercraft_core::storage::Storage;
@@ -158,8 +144,8 @@ mod tests {
     const N1: MemberId = MemberId::new(NodeId(1), Incarnation(1));
     const STATE: [u8; 2 * CHUNK_LEN] = [7; 2 * CHUNK_LEN];
 
-    /// Lets `work` die at each of its changes, with and without a power loss. Then calls `check`
-    /// with the files, and with whether the work has succeeded.
+    /// Crashes `work` at each of its changes, with and without power loss, then calls `check` with
+    /// the files and whether `work` succeeded.
     fn crash_everywhere(
         work: impl Fn(&Files) -> Result<(), StorageError>,
         check: impl Fn(&Files, bool),
@@ -168,6 +154,7 @@ mod tests {
             let disk = SimulatedDisk::new(0);
             disk.set_trap(Some((Trap::Crash, changes)));
             let is_done = work(&disk.files()).is_ok();
+
             for seed in 0..16 {
                 let copy = disk.copy(seed);
                 if seed > 0 {
@@ -179,8 +166,10 @@ mod tests {
                 }
                 check(&copy.files(), is_done);
             }
+
             if !disk.has_crashed() {
-                return assert!(is_done && changes > 8, "{changes} changes");
+                assert!(is_done && changes > 8, "{changes} changes");
+                return;
             }
         }
     }
@@ -216,6 +205,7 @@ mod tests {
             snapshot_store.seal()?;
             Backup::list(files, path)?[0].write_label(files, "kv", 5)
         };
+
         crash_everywhere(back_up, |files, is_done| {
             let found = Backup::list(files, path).unwrap().pop();
             assert!(
@@ -244,17 +234,24 @@ mod tests {
         let config = |files: &Files| {
             StoreConfig::new(files.clone(), Safety::Synced, 1).with_segment_bytes(4096)
         };
+
         let work = |files: &Files| {
             let (mut source, info) = source();
-            write_files(
-                path,
-                (GroupId(1), N1, &first),
-                5,
-                source.open(info.id)?.unwrap(),
-                (&config(files), &|_| panic!("there are no tables")),
-            )
+            let config = config(files);
+            let identity = Identity {
+                group: GroupId(1),
+                member: N1,
+                boot_id: config.boot_id(),
+                cluster: ClusterId::UNKNOWN,
+                membership: first.clone(),
+            };
+            let snapshot = source.open(info.id)?.unwrap();
+            write_files(path, identity, 5, snapshot, &config, &|_| {
+                panic!("there are no tables")
+            })
             .map(drop)
         };
+
         crash_everywhere(work, |files, is_done| {
             match DiskStorage::open(path, GroupId(1), N1.node(), &config(files)) {
                 Ok(Some(mut store)) => {

@@ -1,11 +1,10 @@
-//! [`Safety`]: what a sync of the store guarantees.
+//! The sync policy.
 
-/// The sync policy of a store: what is guaranteed for a batch that counts as persisted.
+/// What a store guarantees for a persisted batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Safety {
-    /// The operating system has the batch. It survives the end of the process, but not reliably
-    /// that of the machine.
+    /// Handed to the OS. Survives process crashes, but not power loss.
     Written,
-    /// The batch is synced: the disk has reported it as durable.
+    /// Synced to disk.
     Synced,
 }

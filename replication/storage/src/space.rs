@@ -1,8 +1,8 @@
-//! How a store uses free disk space, and how it frees some at a start
-//! (docs/internals/protocol/snapshots.md#disk-space).
+//! Disk space checks, and freeing space at startup. See
+//! docs/internals/protocol/snapshots.md#disk-space.
 //!
-//! Freeing space takes a few writes. So, like CockroachDB, a store keeps a *ballast* file, which a
-//! start on a full disk deletes first.
+//! Freeing space takes a few writes, so, like CockroachDB, we keep a *ballast* file to delete when
+//! starting on a full disk.
 
 use std::path::Path;
 
@@ -16,18 +16,13 @@ use crate::config::derive;
 use crate::directory::{remove_file, spare_path};
 
 const BALLAST: &str = "ballast";
-/// Size of the ballast, unless half of the floor is less. It suffices to open the manifest and to
-/// start a WAL segment.
+/// Enough to open the manifest and start a WAL segment.
 const BALLAST_BYTES_MAX: u64 = 4 << 20;
 
-/// Frees all the space that a starting node can do without, if its disk is below the reserve.
+/// If the disk is below its reserve, frees the WAL and snapshots covered by `stored.snapshot`, and
+/// table garbage.
 ///
-/// That is the WAL and the older snapshots that `stored.snapshot` covers, and the garbage in the
-/// tables. Opening the stores has already removed their unfinished files. Updates `stored`, and
-/// returns the batch that compacted the WAL, if there was one.
-///
-/// # Errors
-/// The disk has failed, or has no space even for that batch.
+/// Updates `stored`, and returns the batch that compacted the WAL, if any.
 pub fn free_at_start(
     wal: &mut DiskStorage,
     snapshots: &mut dyn SnapshotStore,
@@ -49,7 +44,7 @@ pub fn free_at_start(
     };
     snapshots.remove_before(newest.index)?;
 
-    // A received snapshot may replace the whole log. That can change the term, so it is left to the
+    // A received snapshot may replace the whole log. That can change the term, so leave it to the
     // core.
     let mut batch = None;
     if !guard!(
@@ -61,20 +56,19 @@ pub fn free_at_start(
         stored.hashes.remove_up_to(newest.index);
     }
 
-    // This comes last, because a merge needs working space.
+    // Last, because merging needs working space.
     tables.reclaim()?;
     Ok(batch)
 }
 
-/// Whether `bytes` may be preallocated. That only saves time, so it stays well clear of the
-/// reserve.
+/// Whether to preallocate `bytes`. It is only an optimization, so stay well clear of the reserve.
 pub(crate) fn can_spare(files: &Files, path: &Path, bytes: u64) -> bool {
     files
         .space(path)
         .is_none_or(|space| space.available >= 2 * (space.reserve() + bytes))
 }
 
-/// Removes the spare file, an old segment kept for reuse, if disk space is scarce.
+/// Removes the spare segment if space is tight.
 pub(crate) fn release_spare(
     files: &Files,
     path: &Path,
@@ -87,9 +81,8 @@ pub(crate) fn release_spare(
     }
 }
 
-/// Removes the ballast if the disk is below the floor.
-///
-/// Only a start does this. Otherwise a process that is filling the disk would take that space too.
+/// Removes the ballast if the disk is below the floor. Only for startup, or a process that is
+/// filling the disk would take that space too.
 pub(crate) fn release_ballast(files: &Files, path: &Path) -> Result<(), StorageError> {
     let is_full = files
         .space(path)
@@ -101,8 +94,7 @@ pub(crate) fn release_ballast(files: &Files, path: &Path) -> Result<(), StorageE
     }
 }
 
-/// Writes the ballast if it is incomplete and fits above the reserve. A failure only leaves the
-/// store without it.
+/// Recreates the ballast, on a best-effort basis, if it fits above the reserve.
 pub(crate) fn restore_ballast(files: &Files, path: &Path) {
     let Some(space) = files.space(path) else {
         return;
@@ -116,52 +108,42 @@ pub(crate) fn restore_ballast(files: &Files, path: &Path) {
     let found = files
         .open(&ballast, Access::Read)
         .and_then(|file| file.size());
-    if !found.is_ok_and(|found| found >= len) {
-        // Zeros would take no space on a file system that compresses.
-        let bytes =
-            Vec::from_iter((0..len.div_ceil(8)).flat_map(|word| derive(len, word).to_le_bytes()));
-        _ = files
-            .open(&ballast, Access::Replace)
-            .and_then(|file| file.write_all_at(&bytes, 0));
+    if found.is_ok_and(|found| found >= len) {
+        return;
+    }
+
+    // Zeros would take no space on a compressing file system.
+    let bytes =
+        Vec::from_iter((0..len.div_ceil(8)).flat_map(|word| derive(len, word).to_le_bytes()));
+    if let Ok(file) = files.open(&ballast, Access::Replace) {
+        _ = file.write_all_at(&bytes, 0);
     }
 }
 
-/// Checks that the disk of `directory` stays above its floor if a file grows by `bytes`.
-///
-/// # Errors
-/// [`StorageError::Full`], with the missing bytes.
+/// Fails with [`StorageError::Full`] if writing `bytes` would take the disk below its floor.
 pub fn check_growth(files: &Files, directory: &Path, bytes: u64) -> Result<(), StorageError> {
-    require(
-        directory,
-        files
-            .space(directory)
-            .map_or(0, |space| space.missing_for(bytes)),
-    )
+    let missing = files
+        .space(directory)
+        .map_or(0, |space| space.missing_for(bytes));
+    require(directory, missing)
 }
 
-/// Checks that a backup can grow by `bytes` and leave the disk's reserve free, because a node may
-/// share that disk.
-///
-/// # Errors
-/// [`StorageError::Full`] if it cannot.
+/// Like [`check_growth`], but keeps the whole reserve free, since a backup may share its disk with
+/// a node.
 pub fn check_reserve(files: &Files, directory: &Path, bytes: u64) -> Result<(), StorageError> {
-    require(
-        directory,
-        files
-            .space(directory)
-            .map_or(0, |space| space.missing_above_reserve(bytes)),
-    )
+    let missing = files
+        .space(directory)
+        .map_or(0, |space| space.missing_above_reserve(bytes));
+    require(directory, missing)
 }
 
 fn require(directory: &Path, missing: u64) -> Result<(), StorageError> {
-    match missing {
-        0 => Ok(()),
-        missing => Err(StorageError::Full(
-            format!(
-                "{} needs at least {missing} more free bytes",
-                directory.display()
-            )
-            .into(),
-        )),
+    if missing == 0 {
+        return Ok(());
     }
+    let detail = format!(
+        "{} needs at least {missing} more free bytes",
+        directory.display()
+    );
+    Err(StorageError::Full(detail.into()))
 }

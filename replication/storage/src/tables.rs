@@ -1,4 +1,4 @@
-//! The files of a node's tables, which lie beside its snapshots: [`TableFiles`].
+//! Names and manages a node's table files, which live next to its snapshots.
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -11,16 +11,14 @@ use hovercraft_core::table::{Engine, EngineFiles};
 
 use crate::directory::{names_in, remove_file};
 
-/// End of the name of a file of tables. A number precedes it.
+/// The extension of table files.
 pub const SUFFIX: &str = ".tables";
-/// Name to which a node renames tables that it could not read. They stay until it has new ones.
+/// Where unreadable tables are kept until the node has new ones.
 pub const DAMAGED: &str = "damaged-tables";
 
-/// A function that opens the storage engine at a path, or creates it.
 type Open = dyn Fn(&Path) -> Result<Arc<dyn Engine>, StorageError> + Send + Sync;
 
-/// Manages the files of a node's tables in one directory: it chooses their names, and syncs the
-/// directory so that the names survive a crash.
+/// The [`EngineFiles`] in one directory.
 pub struct TableFiles {
     files: Files,
     directory: PathBuf,
@@ -29,8 +27,7 @@ pub struct TableFiles {
 }
 
 impl TableFiles {
-    /// Creates the manager of the table files in `directory`. `open` opens the storage engine at a
-    /// path.
+    /// Manages `directory`, using `open` to open or create an engine.
     pub fn new(
         files: &Files,
         directory: &Path,
@@ -44,7 +41,7 @@ impl TableFiles {
         })
     }
 
-    /// Sets whether the files are only inspected, so that none may be renamed or removed.
+    /// Forbids renaming and removing files.
     #[must_use]
     pub fn with_read_only(mut self: Box<Self>, is_read_only: bool) -> Box<Self> {
         self.is_read_only = is_read_only;
@@ -57,10 +54,9 @@ impl TableFiles {
 
     fn sync_names(&self) -> Result<(), StorageError> {
         if mutated!(TablesNameUnsynced) {
-            Ok(())
-        } else {
-            self.files.sync_directory(&self.directory)
+            return Ok(());
         }
+        self.files.sync_directory(&self.directory)
     }
 }
 
@@ -73,12 +69,11 @@ impl EngineFiles for TableFiles {
             .collect())
     }
 
-    /// Opens the storage engine's file with this `number`, which holds the service's tables, and
-    /// syncs the directory. Every call syncs, because a killed process may have created the file
-    /// without doing so.
+    /// Always syncs, because a killed process may have created the file without doing so.
     fn open(&self, number: u64) -> Result<Arc<dyn Engine>, StorageError> {
         let engine = (self.open)(&self.path(number))?;
-        self.sync_names().map(|()| engine)
+        self.sync_names()?;
+        Ok(engine)
     }
 
     fn remove(&self, number: u64) -> Result<(), StorageError> {
@@ -92,21 +87,22 @@ impl EngineFiles for TableFiles {
         if self.is_read_only {
             return Err(io_error(ErrorKind::ReadOnlyFilesystem.into()));
         }
+
         let path = self.directory.join(DAMAGED);
         self.remove_set_aside()?;
         self.files
             .rename(&self.path(number), &path)
             .map_err(io_error)?;
-        self.files
-            .sync_directory(&self.directory)
-            .map(|()| path.display().to_string())
+        self.files.sync_directory(&self.directory)?;
+        Ok(path.display().to_string())
     }
 
     fn remove_set_aside(&self) -> Result<(), StorageError> {
         let path = self.directory.join(DAMAGED);
-        self.files
-            .kind(&path)
-            .map_or(Ok(()), |_| remove_file(&self.files, &path))
+        if self.files.kind(&path).is_some() {
+            remove_file(&self.files, &path)?;
+        }
+        Ok(())
     }
 }
 

@@ -1,13 +1,10 @@
-//! [`Task`]: background work of a store, and its result.
+//! Background jobs with results.
 
 use std::sync::mpsc::{Receiver, sync_channel};
 
+use hovercraft_core::file_system::{Background, Files};
 use hovercraft_core::storage::{StorageError, io_error};
 
-use hovercraft_core::file_system::{Background, Files};
-
-/// A background job that runs concurrently with the writes to a node's on-disk store, and yields a
-/// `T`.
 #[derive(Debug)]
 pub(crate) struct Task<T> {
     background: Box<dyn Background>,
@@ -19,9 +16,9 @@ impl<T: Send + 'static> Task<T> {
         files: &Files,
         job: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
     ) -> Result<Self, StorageError> {
-        let (give, result) = sync_channel(1);
+        let (sender, result) = sync_channel(1);
         let background = files
-            .spawn(Box::new(move || _ = give.send(job())))
+            .spawn(Box::new(move || _ = sender.send(job())))
             .map_err(io_error)?;
         Ok(Self { background, result })
     }
@@ -30,12 +27,11 @@ impl<T: Send + 'static> Task<T> {
         self.background.is_finished()
     }
 
-    /// Waits for the job and returns its result.
     pub(crate) fn join(self) -> Result<T, StorageError> {
         self.background.wait();
         self.result.try_recv().unwrap_or_else(|_| {
             Err(StorageError::Io(
-                "a thread that prepares or removes journal segments panicked; its message is on \
+                "a thread that prepares or removes WAL segments panicked; its message is on \
                  standard error"
                     .into(),
             ))

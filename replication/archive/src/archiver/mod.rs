@@ -1,4 +1,4 @@
-//! Follows a cluster's log, and writes it to an archive: [`Archiver`].
+//! Tails a cluster's log into an archive.
 
 mod schedule;
 mod tail;
@@ -21,30 +21,29 @@ use self::tail::Tail;
 use crate::segment::RECORDS_LEN_MAX;
 use crate::{Archive, ArchiveError, History, Signer};
 
-/// Time limit of one search for the leader. The entries in memory wait that long for their segment.
+/// Timeout for one leader search, during which buffered entries can't be flushed.
 const SEARCH_TIME: Duration = Duration::from_secs(1);
-/// Time limit for the last entries. Supervisors typically kill a process 30 s after asking it to
-/// stop.
+/// Timeout for the final catch-up. Supervisors typically send SIGKILL after 30 s.
 const FINISH_TIME: Duration = Duration::from_secs(10);
-/// Pause while a node loads entries from its disk.
+/// Pause while a node loads entries from disk.
 const LOADING_PAUSE: Duration = Duration::from_millis(2);
 
-/// The intervals and sizes of an [`Archiver`]. Only tests and the simulator shorten them.
+/// Tuning for an [`Archiver`]. Only tests and the simulator override the defaults.
 #[derive(Clone, Copy, Debug)]
 pub struct ArchiverConfig {
     /// Pause between queries while the archive is up to date.
     pub poll_interval: Duration,
-    /// Maximum time for which a fetched entry stays in memory only.
+    /// Maximum time that a fetched entry stays buffered.
     pub segment_interval: Duration,
-    /// Size in bytes at which a segment is written earlier; at most 16 MiB.
+    /// Buffered bytes that trigger an early flush; at most 16 MiB.
     pub segment_bytes: usize,
-    /// A base is due when the entries since the last one span this time.
+    /// Time span of entries after which a new base is taken.
     pub base_interval: Duration,
-    /// A base is due when the entries since the last one exceed both its size and this many bytes.
+    /// A new base is also taken once the entries outgrow both the last base and this size.
     pub base_bytes_min: u64,
-    /// Pause after the first failed base. It doubles with each further failure.
+    /// Initial backoff after a failed base; doubles with each failure.
     pub base_backoff: Duration,
-    /// Time without a usable leader after which the archiver fails, so that its supervisor notices.
+    /// Time without a usable leader before the archiver fails, so that its supervisor notices.
     pub outage_max: Duration,
 }
 
@@ -62,19 +61,19 @@ impl Default for ArchiverConfig {
     }
 }
 
-/// The reason why an archiver cannot continue.
+/// An error that stops an [`Archiver`].
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiverError {
-    /// The cluster does not answer, has no leader, or refuses.
+    /// The cluster is unreachable, has no leader, or rejected the request.
     #[error(transparent)]
     Operator(#[from] OperatorError),
     /// The archive cannot be read or written.
     #[error(transparent)]
     Archive(#[from] ArchiveError),
-    /// The leader has not executed entries that the archive has.
+    /// The archive is ahead of the leader.
     #[error(
         "the archive ends with entry {archived}, but the leader has executed only {executed}. If \
-         the nodes were returned to an earlier state, archive into a new directory"
+                 the nodes were rolled back to an earlier state, archive into a new directory"
     )]
     LeaderBehind {
         /// The last entry in the archive.
@@ -82,7 +81,7 @@ pub enum ArchiverError {
         /// The last entry that the leader has executed.
         executed: LogIndex,
     },
-    /// The cluster has another entry at the end of the archive.
+    /// The cluster's log has diverged from the archive.
     #[error(
         "the cluster's log differs from the archive at entry {0}; archive into a new directory"
     )]
@@ -104,35 +103,34 @@ impl ArchiverError {
     }
 }
 
-/// The progress of an [`Archiver`]. The counters start at 0 in each process.
+/// The progress of an [`Archiver`]. Counters reset when the process restarts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Status {
-    /// The cluster that is being archived, once it has answered.
+    /// The cluster being archived, once known.
     pub cluster: Option<ClusterId>,
-    /// Index of the last entry that is no longer only in memory.
+    /// The last entry written to the archive.
     pub archived: LogIndex,
-    /// Time since the last moment up to which everything that the leader had executed can be
-    /// recovered. It stays low while the cluster is idle, and grows while there is no usable base.
-    /// At first it counts from the start of the archiver.
+    /// Time since everything the leader had executed was last recoverable, or else since startup.
+    /// Stays low while the cluster is idle, and grows while there is no usable base.
     pub age: Duration,
-    /// Whether the archive has been up to date since the start, so that `age` is a real bound.
+    /// Whether the archive has been up to date since startup, making `age` a real bound.
     pub has_caught_up: bool,
-    /// Number of times that the nodes no longer had the next entry.
+    /// Times that the next entry was no longer on any node.
     pub gaps: u64,
-    /// Number of bases that were written.
+    /// Bases written.
     pub bases: u64,
-    /// Number of bases that have failed.
+    /// Failed attempts to take a base.
     pub base_failures: u64,
-    /// Bytes of entries that were written.
+    /// Bytes of entries written.
     pub bytes: u64,
 }
 
 /// Copies every entry that a cluster executes into an archive.
 ///
-/// The driver locks the directory and calls [`step`](Self::step) in a loop. Whenever
-/// [`start_base`](Self::start_base) says so, it takes a backup through a
-/// [`Staging`](crate::Staging) area, concurrently and with another operator. Otherwise a base that
-/// takes longer than the nodes keep their logs would always be followed by a gap.
+/// The driver locks the directory and calls [`step`](Self::step) in a loop. When
+/// [`start_base`](Self::start_base) returns `true`, it takes a backup through a
+/// [`Staging`](crate::Staging) area. That must run concurrently, on another operator, or a base
+/// that outlasts the nodes' log retention would always leave a gap.
 pub struct Archiver {
     files: Files,
     directory: PathBuf,
@@ -141,9 +139,9 @@ pub struct Archiver {
     members: Option<Members>,
     following: Option<Following>,
     is_taking_base: bool,
-    /// Time of the first of the latest consecutive failures.
+    /// Start of the current run of failures.
     failing_since: Option<Instant>,
-    /// The moment from which [`Status::age`] counts.
+    /// Origin of [`Status::age`].
     recoverable_at: Instant,
     status: Status,
 }
@@ -155,24 +153,24 @@ struct Members {
     others: Vec<Address>,
 }
 
-/// The state for one uninterrupted run of entries.
+/// State for one gapless run of entries.
 #[derive(Debug)]
 struct Following {
     tail: Tail,
     schedule: Schedule,
-    /// When the oldest entry that is only in memory was fetched.
+    /// When the oldest buffered entry was fetched.
     unwritten_since: Option<Instant>,
-    /// A moment whose entries are not all fetched yet. A steady lag would never reach the newest
-    /// one.
+    /// The leader position we are catching up to. It is fixed, because with a steady lag we would
+    /// never reach the latest one.
     goal: Option<Moment>,
-    /// The latest moment whose entries are all fetched.
+    /// Everything the leader had executed by this time has been fetched.
     fetched_at: Option<Instant>,
     is_announced: bool,
 }
 
 impl Following {
-    fn is_flush_due(&self, now: Instant, config: &ArchiverConfig) -> bool {
-        // After a start, the backlog is old already, so it does not wait for the interval.
+    fn should_flush(&self, now: Instant, config: &ArchiverConfig) -> bool {
+        // The backlog after startup is already old, so don't make it wait for the interval.
         let has_just_caught_up =
             !self.is_announced && self.fetched_at.is_some() && self.schedule.has_base();
         has_just_caught_up
@@ -182,7 +180,7 @@ impl Following {
     }
 }
 
-/// How far the leader had executed its log at some time.
+/// The leader's executed index at a point in time.
 #[derive(Clone, Copy, Debug)]
 struct Moment {
     at: Instant,
@@ -190,7 +188,7 @@ struct Moment {
 }
 
 impl Archiver {
-    /// Creates an archiver for `directory`. `now` is the time on the clock of its operator.
+    /// Creates an archiver for `directory`. `now` must come from the operator's clock.
     pub fn new(
         now: Instant,
         files: &Files,
@@ -226,11 +224,11 @@ impl Archiver {
         }
     }
 
-    /// Fetches one batch of entries, writes a segment if one is due, and pauses if there is nothing
-    /// to do. It takes a few seconds at most.
+    /// Fetches a batch, flushes a segment if one is due, and sleeps if idle. Takes a few seconds at
+    /// most.
     ///
     /// # Errors
-    /// A lasting failure. The fetched entries are written first, if possible.
+    /// Fails on a persistent error, after trying to flush the buffered entries.
     pub fn step<'a>(
         &'a mut self,
         operator: &'a mut Operator<dyn Transport>,
@@ -240,22 +238,22 @@ impl Archiver {
             let pause = match self.poll(operator).await {
                 Ok(pause) => {
                     if self.failing_since.take().is_some() {
-                        tracing::info!("the leader answers again");
+                        tracing::info!("the leader is reachable again");
                     }
                     pause
                 }
                 Err(error) => {
-                    // A key that has never worked is not in the middle of a rotation.
+                    // If the key has never worked, this isn't a key rotation.
                     let is_forbidden =
                         matches!(error, ArchiverError::Operator(OperatorError::Forbidden(_)));
-                    let is_transient =
-                        error.is_transient() && !(is_forbidden && self.following.is_none());
+                    let is_wrong_key = is_forbidden && self.following.is_none();
+                    let is_transient = error.is_transient() && !is_wrong_key;
                     if self.failing_since.is_none() && is_transient {
                         tracing::warn!(%error, "cannot fetch entries; retrying");
                     }
-                    let failing_for = operator
-                        .now()
-                        .since(*self.failing_since.get_or_insert(started));
+
+                    let failing_since = *self.failing_since.get_or_insert(started);
+                    let failing_for = operator.now().since(failing_since);
                     if !is_transient || failing_for >= self.config.outage_max {
                         self.flush()?;
                         return Err(error);
@@ -265,22 +263,17 @@ impl Archiver {
             };
 
             let now = operator.now();
-            if self
-                .following
-                .as_ref()
-                .is_some_and(|following| following.is_flush_due(now, &self.config))
+            if let Some(following) = &self.following
+                && following.should_flush(now, &self.config)
             {
                 self.flush()?;
             }
+
             Ok(operator.sleep(pause).await?)
         })
     }
 
-    /// Tries for up to ten seconds to fetch what the leader has executed so far, and writes all
-    /// entries that are in memory.
-    ///
-    /// # Errors
-    /// The archive cannot be written.
+    /// Spends up to ten seconds catching up with the leader, then flushes.
     pub fn finish<'a>(
         &'a mut self,
         operator: &'a mut Operator<dyn Transport>,
@@ -295,7 +288,7 @@ impl Archiver {
         })
     }
 
-    /// Returns whether the driver must start a base now. It then reports the result to
+    /// Returns whether the driver must start a base now and report its result to
     /// [`finish_base`](Self::finish_base).
     pub fn start_base(&mut self, now: Instant) -> bool {
         if self.is_taking_base || self.failing_since.is_some() {
@@ -313,17 +306,17 @@ impl Archiver {
         true
     }
 
-    /// Returns the cluster whose newest entries this archiver takes for recoverable, if any. It
-    /// does not read its files again, so the driver should check them now and then.
+    /// Returns the cluster whose latest entries are believed to be recoverable. The archiver never
+    /// rereads its files, so the driver should verify them periodically.
     pub fn recoverable(&self) -> Option<ClusterId> {
-        let following = self
-            .following
-            .as_ref()
-            .filter(|following| following.schedule.has_base())?;
+        let following = self.following.as_ref()?;
+        if !following.schedule.has_base() {
+            return None;
+        }
         Some(following.tail.cluster())
     }
 
-    /// Reports that the newest base, or a segment after it, is unusable. A new base is due then.
+    /// Schedules a new base because the newest one, or a later segment, is unusable.
     pub fn discard_base(&mut self) {
         if let Some(following) = &mut self.following {
             following.schedule.discard_base(following.tail.written());
@@ -331,12 +324,16 @@ impl Archiver {
         }
     }
 
-    /// Records the new base, or with `None` that it has failed.
+    /// Records a finished base, or a failure if `base` is `None`.
     pub fn finish_base(&mut self, now: Instant, base: Option<&Backup>) {
         self.is_taking_base = false;
         match base {
             Some(base) => {
-                tracing::info!(file = %base.path.display(), entry = base.info.index, "base backup written");
+                tracing::info!(
+                    file = %base.path.display(),
+                    entry = base.info.index,
+                    "base backup written"
+                );
                 self.status.bases += 1;
             }
             None => self.status.base_failures += 1,
@@ -351,7 +348,7 @@ impl Archiver {
         }
     }
 
-    /// Returns whether it has fetched, in time, all entries that were executed before the call.
+    /// Fetches everything executed before this call. Returns `false` on timeout.
     async fn catch_up(
         &mut self,
         operator: &mut Operator<dyn Transport>,
@@ -359,10 +356,8 @@ impl Archiver {
         let started = operator.now();
         while operator.now().since(started) < FINISH_TIME {
             let pause = self.poll(operator).await?;
-            if self
-                .following
-                .as_ref()
-                .is_some_and(|following| following.fetched_at >= Some(started))
+            if let Some(following) = &self.following
+                && following.fetched_at >= Some(started)
             {
                 return Ok(true);
             }
@@ -376,7 +371,7 @@ impl Archiver {
         &mut self,
         operator: &mut Operator<dyn Transport>,
     ) -> Result<Duration, ArchiverError> {
-        // After an error, the next call looks for the leader again.
+        // Put back only on success, so that an error forces a new leader search.
         let mut members = match self.members.take() {
             Some(members) => members,
             None => find_members(operator).await?,
@@ -418,17 +413,16 @@ impl Archiver {
         following.tail.observe(&leader_status);
         following.schedule.raise_base_min(leader_status.base_min);
         self.append(asked_at, &batch)?;
-        Ok(self.track(
-            Moment {
-                at: asked_at,
-                executed: leader_status.executed,
-            },
-            &batch,
-        ))
+
+        let latest = Moment {
+            at: asked_at,
+            executed: leader_status.executed,
+        };
+        Ok(self.track_progress(latest, &batch))
     }
 
-    /// Chooses the entry after which to fetch. `compacted` names the cluster whose nodes no longer
-    /// have the entry after its last segment.
+    /// Chooses where to start fetching. `compacted` is the cluster, if any, whose nodes have
+    /// already discarded the next entry.
     async fn start(
         &mut self,
         operator: &mut Operator<dyn Transport>,
@@ -450,20 +444,21 @@ impl Archiver {
                 "ignoring a base backup that cannot be read"
             );
         }
-        for other in archive
-            .histories()
-            .iter()
-            .filter(|history| history.cluster() != cluster && !has_gap)
-        {
-            tracing::warn!(other = %other.cluster(), "the directory also has files of another cluster");
+        for other in archive.histories() {
+            if other.cluster() != cluster && !has_gap {
+                tracing::warn!(
+                    other = %other.cluster(),
+                    "the directory also has files of another cluster"
+                );
+            }
         }
         let bases = archive.history(cluster).map_or(&[][..], History::bases);
         let history = History::list(&self.files, &self.directory, cluster, bases)
             .map_err(ArchiveError::from)?;
         history.sync_names().map_err(ArchiveError::from)?;
 
-        // The oldest base that the leader's log continues gives the longest range. Failing that,
-        // another member may still have the entries after the newest one.
+        // The oldest base that connects to the leader's log gives the longest range. Failing that,
+        // another member may still hold the entries after the newest base.
         let continued = bases
             .iter()
             .find(|base| base.info.index + 1 >= status.oldest);
@@ -483,8 +478,8 @@ impl Archiver {
             (None, None) => Tail::new(&history, status.executed, term, status.clock),
         };
 
-        match self.following.as_ref().filter(|_| has_gap) {
-            Some(before) => {
+        match &self.following {
+            Some(before) if has_gap => {
                 let first = before.tail.fetched() + 1;
                 tracing::warn!(
                     first,
@@ -493,8 +488,9 @@ impl Archiver {
                 );
                 self.status.gaps += 1;
             }
-            None => tracing::info!(%cluster, first = tail.fetched() + 1, "archiving"),
+            _ => tracing::info!(%cluster, first = tail.fetched() + 1, "archiving"),
         }
+
         let schedule = Schedule::new(&history, tail.fetched());
         self.following = Some(Following {
             tail,
@@ -509,10 +505,8 @@ impl Archiver {
 
     fn append(&mut self, now: Instant, batch: &Batch) -> Result<(), ArchiverError> {
         let tail = &self.following().tail;
-        if batch
-            .status
-            .previous_term
-            .is_some_and(|term| term != tail.term())
+        if let Some(term) = batch.status.previous_term
+            && term != tail.term()
         {
             return Err(ArchiverError::OtherHistory(tail.fetched()));
         }
@@ -520,7 +514,7 @@ impl Archiver {
         for record in &batch.records {
             let segment_bytes = self.config.segment_bytes;
             let tail = &self.following().tail;
-            // A search by time relies on segments within which the time never decreases.
+            // Searching by time requires that time never decreases within a segment.
             if tail.unwritten_len() >= segment_bytes || tail.sets_clock_back(record) {
                 self.flush()?;
             }
@@ -532,8 +526,8 @@ impl Archiver {
         Ok(())
     }
 
-    /// Notes how current the fetched entries are, and returns how long to pause.
-    fn track(&mut self, latest: Moment, batch: &Batch) -> Duration {
+    /// Updates `fetched_at`, and returns how long to pause.
+    fn track_progress(&mut self, latest: Moment, batch: &Batch) -> Duration {
         let following = self.following();
         let fetched = following.tail.fetched();
         if let Some(reached) = following.goal.take_if(|goal| goal.executed <= fetched) {
@@ -552,11 +546,11 @@ impl Archiver {
         }
     }
 
-    /// Writes the entries that are only in memory.
     fn flush(&mut self) -> Result<(), ArchiveError> {
         let Some(following) = &mut self.following else {
             return Ok(());
         };
+
         let len = following.tail.unwritten_len();
         following.tail.write(&self.files, &*self.signer)?;
         following.unwritten_since = None;
@@ -564,9 +558,8 @@ impl Archiver {
         self.status.bytes += len as u64;
         self.status.archived = following.tail.written();
 
-        if let Some(fetched_at) = following
-            .fetched_at
-            .filter(|_| following.schedule.has_base())
+        if let Some(fetched_at) = following.fetched_at
+            && following.schedule.has_base()
         {
             self.recoverable_at = fetched_at;
             self.status.has_caught_up = true;
@@ -613,7 +606,7 @@ async fn find_members(operator: &mut Operator<dyn Transport>) -> Result<Members,
     })
 }
 
-/// Only the leader knows whether the archive is up to date.
+/// Fetches entries from `leader`, the only node that knows whether the archive is up to date.
 async fn ask_leader(
     operator: &mut Operator<dyn Transport>,
     leader: Address,
@@ -627,7 +620,7 @@ async fn ask_leader(
     }
 }
 
-/// Looks for a member that still has the entry `first`, and moves it to the front of `others`.
+/// Fetches from a member that still holds `first`, and moves it to the front of `others`.
 async fn ask_others(
     operator: &mut Operator<dyn Transport>,
     others: &mut [Address],

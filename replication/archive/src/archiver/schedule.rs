@@ -1,4 +1,4 @@
-//! When an archiver takes a new base: [`Schedule`].
+//! Decides when to take a new base.
 
 use std::time::Duration;
 
@@ -10,15 +10,14 @@ use super::tail::Tail;
 use crate::History;
 use crate::history::written_at;
 
-/// Upper bound on the backoff after failed bases, as a multiple of the first one.
+/// Cap on the backoff, as a multiple of the initial one.
 const BACKOFF_FACTOR_MAX: u32 = 64;
 
-/// Decides whether the history that is being extended needs a new base.
 #[derive(Debug)]
 pub(super) struct Schedule {
     /// The newest base, unless a gap separates it from the tail.
     base: Option<Base>,
-    /// Index of the entry at which the tail started. No gap follows it.
+    /// Where the tail started. There are no gaps after this entry.
     start: LogIndex,
     bytes_since_base: u64,
     /// See [`LogStatus::base_min`](hovercraft_core::admin::LogStatus::base_min).
@@ -35,7 +34,6 @@ struct Base {
 }
 
 impl Schedule {
-    /// Creates the schedule for a tail that continues `history` after the entry `start`.
     pub(super) fn new(history: &History, start: LogIndex) -> Self {
         let newest = history
             .bases()
@@ -47,6 +45,7 @@ impl Schedule {
             time: written_at(base).unwrap_or(UnixTime::EPOCH),
         });
         let bytes_since_base = base.map_or(0, |base| history.bytes_after(base.index));
+
         Self {
             base,
             start,
@@ -62,7 +61,7 @@ impl Schedule {
         self.base.is_some()
     }
 
-    /// Forgets the base. Only one from the entry `start` on can replace it.
+    /// Forgets the base. Its replacement must be at `start` or later.
     pub(super) fn discard_base(&mut self, start: LogIndex) {
         self.base = None;
         self.start = start;
@@ -76,7 +75,7 @@ impl Schedule {
         self.base_min = self.base_min.max(index);
     }
 
-    /// Returns why a base is due at `now`, if it is.
+    /// Returns the reason for taking a base now, if any.
     pub(super) fn reason(
         &self,
         now: Instant,
@@ -91,9 +90,9 @@ impl Schedule {
         };
 
         if base.index < self.base_min {
-            Some("the version has changed, or the replicas have differed")
+            Some("the version has changed, or the replicas have diverged")
         } else if self.bytes_since_base > base.len.max(config.base_bytes_min) {
-            Some("the entries since the last base are larger than it")
+            Some("the entries since the last base have outgrown it")
         } else if tail.fetched() > base.index
             && tail.time().since(base.time) >= config.base_interval
         {
@@ -103,27 +102,27 @@ impl Schedule {
         }
     }
 
-    /// Records a new backup. It does not count if it precedes the tail, as a resumed one may.
+    /// Records a new backup, ignoring one that predates the tail, as a resumed download may.
     pub(super) fn succeeded(&mut self, backup: &Backup, tail: &Tail) {
         self.failures = 0;
-        if backup.info.index >= self.start {
-            // The clock of this machine may be behind the cluster's.
-            let time = written_at(backup)
-                .unwrap_or(UnixTime::EPOCH)
-                .max(tail.time());
-            self.base = Some(Base {
-                index: backup.info.index,
-                len: backup.info.len,
-                time,
-            });
-            self.bytes_since_base = 0;
+        if backup.info.index < self.start {
+            return;
         }
+
+        // Our clock may be behind the cluster's.
+        let written = written_at(backup).unwrap_or(UnixTime::EPOCH);
+        self.base = Some(Base {
+            index: backup.info.index,
+            len: backup.info.len,
+            time: written.max(tail.time()),
+        });
+        self.bytes_since_base = 0;
     }
 
     /// Backs off, because each attempt costs the leader a snapshot.
     pub(super) fn failed(&mut self, now: Instant, first_backoff: Duration) {
-        self.retry_at =
-            now + first_backoff * 2u32.saturating_pow(self.failures).min(BACKOFF_FACTOR_MAX);
+        let factor = 2u32.saturating_pow(self.failures).min(BACKOFF_FACTOR_MAX);
+        self.retry_at = now + first_backoff * factor;
         self.failures = self.failures.saturating_add(1);
     }
 }

@@ -1,4 +1,4 @@
-//! The end of the history that an archiver extends: [`Tail`].
+//! Buffers fetched entries for the next segment.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -15,32 +15,33 @@ use hovercraft_storage::backups::Backup;
 use crate::segment::{Header, SegmentFile};
 use crate::{ArchiveError, History, Signer, Unsigned};
 
-/// Maximum number of hashes that wait for their entries. Further ones are dropped, because each
-/// hash also covers the replies to all earlier entries.
+/// Limits the hashes waiting for their entries. Dropping the excess is safe, because each hash also
+/// covers the replies to all earlier entries.
 const HASHES_MAX: usize = 4096;
 
-/// The last fetched entry, and the entries that are not in a segment yet.
+/// The end of the history being extended, including entries not yet written.
 #[derive(Debug)]
 pub(super) struct Tail {
     directory: PathBuf,
-    /// The header of the next segment. Without records, its `last` is `first - 1`.
+    /// Header of the next segment. While it is empty, `last` is `first - 1`.
     header: Header,
     /// Term of the last fetched entry.
     term: Term,
     records: Vec<u8>,
     hashes: VecDeque<ConfirmedHash>,
-    /// The leader's clock after the entry before `header.exact_from`, if this process has only
-    /// estimated the times up to there.
+    /// The leader's clock as of `header.exact_from - 1`, if we only estimated the times up to
+    /// there.
     exact_clock: Option<LogClock>,
 }
 
 impl Tail {
-    /// Continues after the last segment of `history`. Returns `None` if there is none.
+    /// Continues after the last segment of `history`, if any.
     pub(super) fn after_segments(history: &History) -> Result<Option<Self>, ArchiveError> {
         let Some(file) = history.last_segment() else {
             return Ok(None);
         };
-        // An archiver with an operator's key could not verify the signature.
+
+        // An archiver that only holds an operator key can't verify the signature.
         let segment = history.read(file, &Unsigned)?;
         let mut tail = Self::new(
             history,
@@ -52,38 +53,35 @@ impl Tail {
         Ok(Some(tail))
     }
 
-    /// Continues after `base`. `status` is the leader's.
+    /// Continues after `base`, given the leader's `status`.
     pub(super) fn after_base(history: &History, base: &Backup, status: &LogStatus) -> Self {
         if base.info.index == status.executed {
             return Self::new(history, base.info.index, base.info.term, status.clock);
         }
 
-        // The present floor of the clock would hide the times of older entries.
+        // The clock's current floor would mask the times of older entries.
         let floor = history.newest_time_of_entries().unwrap_or(UnixTime::EPOCH);
-        let clock = LogClock::new(
-            AgreedClock {
-                floor,
-                ..status.clock.agreed()
-            },
-            Instant::ZERO,
-        );
+        let agreed = AgreedClock {
+            floor,
+            ..status.clock.agreed()
+        };
+        let clock = LogClock::new(agreed, Instant::ZERO);
         let mut tail = Self::new(history, base.info.index, base.info.term, clock);
         tail.header.exact_from = status.executed + 1;
         tail.exact_clock = Some(status.clock);
         tail
     }
 
-    /// Continues after the entry with this index and term.
     pub(super) fn new(history: &History, index: LogIndex, term: Term, clock: LogClock) -> Self {
-        let cluster = history.cluster().0;
         let header = Header {
-            cluster,
+            cluster: history.cluster().0,
             first: index + 1,
             last: index,
             previous_term: term,
             clock,
             ..Header::default()
         };
+
         Self {
             directory: history.directory().to_owned(),
             header,
@@ -103,7 +101,7 @@ impl Tail {
         self.header.last
     }
 
-    /// Index of the entry before those that are only in memory.
+    /// Index of the last entry before the buffered ones.
     pub(super) fn written(&self) -> LogIndex {
         self.header.first - 1
     }
@@ -112,17 +110,15 @@ impl Tail {
         self.term
     }
 
-    /// The time of day of the last fetched entry.
     pub(super) fn time(&self) -> UnixTime {
         self.header.last_time()
     }
 
-    /// Size in bytes of the entries that are only in memory.
     pub(super) fn unwritten_len(&self) -> usize {
         self.records.len()
     }
 
-    /// Takes what the next segments need from the leader's status.
+    /// Collects revoked keys and state hashes from the leader's status.
     pub(super) fn observe(&mut self, status: &LogStatus) {
         self.header.revoked.clone_from(&status.revoked);
 
@@ -130,18 +126,18 @@ impl Tail {
             .hashes
             .back()
             .map_or(self.written(), ConfirmedHash::index);
-        if self.hashes.len() < HASHES_MAX {
-            self.hashes
-                .extend(status.hash.filter(|hash| hash.index() > newest));
+        if self.hashes.len() < HASHES_MAX
+            && let Some(hash) = status.hash
+            && hash.index() > newest
+        {
+            self.hashes.push_back(hash);
         }
     }
 
-    /// Whether `record`, the next entry, sets the time of day back.
     pub(super) fn sets_clock_back(&self, record: &StoredRecord) -> bool {
         self.clock_after(record).now() < self.time()
     }
 
-    /// Appends the next entry. `status` came with it.
     pub(super) fn push(&mut self, record: &StoredRecord, status: &LogStatus) {
         self.header.clock = self.clock_after(record);
         self.header.last += 1;
@@ -157,11 +153,12 @@ impl Tail {
         self.records.extend_from_slice(&record.body);
     }
 
-    /// Writes the entries in memory as a segment, if there are any.
+    /// Writes any buffered entries as a segment.
     pub(super) fn write(&mut self, files: &Files, signer: &dyn Signer) -> Result<(), ArchiveError> {
         if self.records.is_empty() {
             return Ok(());
         }
+
         let covered = self
             .hashes
             .partition_point(|hash| hash.index() <= self.header.last);
@@ -177,13 +174,12 @@ impl Tail {
     }
 
     fn clock_after(&self, record: &StoredRecord) -> LogClock {
-        // An entry of a later release is archived all the same.
+        // Entries from a newer release may not parse, but are archived anyway.
         let clock = self.header.clock;
         let computed =
             Entry::parse(&record.entry).map_or(clock, |entry| clock.after(&entry, &record.body));
 
-        // An estimate is too early if the clock stands still because of a correction before the
-        // base.
+        // The estimate runs early if a correction before the base has paused the clock.
         let index = self.fetched() + 1;
         match self.exact_clock {
             Some(exact) if index + 1 == self.header.exact_from && exact.now() >= computed.now() => {

@@ -1,68 +1,63 @@
-//! Merges runs, so that reads search few of them and deleted data frees its space.
+//! Size-tiered compaction, which bounds the runs a read must search and reclaims deleted data.
 //!
-//! The policy is size-tiered. Runs of similar size are merged when there are ten of them. All runs
-//! are merged when they weigh one and a half times as much as the live entries. So an entry is
-//! written about five times, and the files stay below twice the data. On a disk without space for
-//! that, they are merged earlier: when the garbage exceeds its [share of the free
-//! space](garbage_max).
+//! Ten runs of similar size are merged into one, and all runs are merged once they weigh 1.5 times
+//! the live data. Each entry is thus written about five times, and the files stay under twice the
+//! data size. If disk space is tight, a full merge starts as soon as garbage exceeds
+//! [`garbage_max`].
 //!
-//! Tombstones slow scans down long before they take much space. So the newest runs are also merged
-//! once scans have [wasted](Run::wasted) as much on their tombstones as the merge costs, as in
-//! LevelDB's seek compaction. Any merge drops the tombstones that hide nothing in an older run, so
-//! a queue never has to be merged with the large data below it.
+//! Tombstones slow down scans long before they take up much space. As in LevelDB's seek compaction,
+//! the newest runs are therefore also merged once scans have [wasted](Run::wasted) what the merge
+//! costs. Every merge drops tombstones that shadow nothing, so a queue never has to be merged with
+//! the bulk data below it.
 //!
-//! A merge goes through the keys in *steps*, like the incremental compaction of ScyllaDB. Each step
-//! writes one file, and removes the input files that it has passed. So a merge needs little space,
-//! a crash loses only one step, and a long merge does not delay short ones.
+//! Merges advance in *steps*, like ScyllaDB's incremental compaction. Each step writes one file and
+//! removes the inputs it has passed, so a merge needs little space, a crash loses only one step,
+//! and long merges don't delay short ones.
 
 use std::ops::{Bound, Range};
+use std::sync::Arc;
 
 use hovercraft_core::storage::{DiskSpace, StorageError};
 
 use super::directory::Purpose;
-use super::file::{FileWriter, SortedFile, weight};
+use super::file::{Direction, FileWriter, SortedFile};
 use super::runs::{Merged, Run, Runs};
 use super::tree::Tree;
 
-/// Minimum number of sorted runs in a merge of runs of similar size.
 const SIMILAR_RUNS_MIN: usize = 10;
-/// Threshold for size-tiered compaction. Sorted runs count as similar in size if their total size
-/// is at least this many times that of the largest one.
+/// Runs are similar in size if their total is at least this many times the largest.
 const GROWTH_MIN: u64 = 5;
-/// Limit on the number of sorted runs. At this number, runs are merged even if their sizes differ.
-/// Above it, commits wait for the compaction.
+/// At this many runs, we merge even dissimilar ones. Above it, commits wait.
 const RUNS_MAX: usize = 32;
 
-/// Thresholds for the total size of the LSM tree's sorted runs, in per cent of the size of the live
-/// entries. Above `MERGED_AT`, all runs are merged. Above `DELAYED_AT`, commits also wait for the
-/// compaction.
+/// Space amplification, in percent, above which all runs are merged.
 const MERGED_AT: u64 = 150;
+/// Space amplification above which commits also wait.
 const DELAYED_AT: u64 = 170;
-/// Bytes of overwritten or deleted entries that are too few to be worth a merge.
+/// Bytes of garbage not worth a merge.
 const GARBAGE_IGNORED: u64 = 256 << 10;
 
-/// Lower bound on the size at which a step cuts its file early, because the disk is almost full.
+/// Smallest file that a step cuts on a nearly full disk.
 const STEP_BYTES_MIN: u64 = 64 << 10;
 
-/// Maximum number of tombstones that a merge keeps unchecked after it has found a needed one.
+/// Cap on the tombstones kept without a lookup after finding a needed one.
 const UNCHECKED_MAX: u32 = 255;
 
-/// Returns the space amplification: the size of all runs, less `GARBAGE_IGNORED`, in per cent of
-/// the size of the live entries. It is 0 if the live size is unknown, or if there is at most one
-/// run.
+/// Total weight as a percentage of the live weight; 0 if that is unknown or there is nothing to
+/// merge.
 fn amplification(runs: &Runs) -> u64 {
     let all = runs.weight().saturating_sub(GARBAGE_IGNORED);
-    runs.live
-        .as_ref()
-        .filter(|_| runs.runs.len() > 1)
-        .map_or(0, |live| all * 100 / live.weight.max(1))
+    match &runs.live {
+        Some(live) if runs.runs.len() > 1 => all * 100 / live.weight.max(1),
+        _ => 0,
+    }
 }
 
-/// Returns how much garbage the disk tolerates: a third of the free space above the reserve. The
-/// rest is for the commits and the WAL that are written until a merge has freed it.
+/// Garbage may take a third of the free space above the reserve. The rest absorbs commits and WAL
+/// writes until a merge has freed it.
 fn garbage_max(space: DiskSpace) -> u64 {
     let above_reserve = space.available.saturating_sub(space.reserve());
-    // Without a little of this, every checkpoint below the reserve would rewrite all data.
+    // Without some allowance here, every checkpoint below the reserve would rewrite all data.
     let within_reserve = space
         .available
         .min(space.reserve())
@@ -74,13 +69,12 @@ fn garbage(runs: &Runs) -> u64 {
     runs.weight().saturating_sub(runs.live_weight())
 }
 
-/// Whether all runs must be merged because the disk needs the space of their garbage.
+/// Whether the disk is so full that garbage forces a full merge.
 pub(super) fn crowds_disk(runs: &Runs, space: DiskSpace) -> bool {
     runs.runs.len() > 1 && garbage(runs) > garbage_max(space)
 }
 
-/// Returns the number of compaction steps for which a commit of about `commit_bytes` must wait. The
-/// number rises with the backlog of the compaction, so writes slow down gradually.
+/// Compaction steps that a commit must wait for. Grows with the backlog, for gradual backpressure.
 pub(super) fn debt(runs: &Runs, space: DiskSpace, commit_bytes: u64) -> u64 {
     if space.available < space.reserve() {
         return u64::MAX;
@@ -88,12 +82,13 @@ pub(super) fn debt(runs: &Runs, space: DiskSpace, commit_bytes: u64) -> u64 {
 
     let mut by_space = 0;
     if crowds_disk(runs, space) {
-        // At this pace, all files are merged before the commits have added `tolerated` again.
-        // Narrowed merges need several passes, so the pace also drops as the garbage grows.
+        // At this pace, all files are merged before commits add another `tolerated` bytes. Narrowed
+        // merges take several passes, so we also scale with the garbage.
         let tolerated = garbage_max(space) as f64;
         let pace = runs.files().count() as f64 * commit_bytes as f64 / tolerated;
         by_space = (pace * garbage(runs) as f64 / tolerated) as u64;
     }
+
     let by_garbage = amplification(runs)
         .saturating_sub(DELAYED_AT)
         .div_ceil(4)
@@ -102,15 +97,18 @@ pub(super) fn debt(runs: &Runs, space: DiskSpace, commit_bytes: u64) -> u64 {
     by_space.max(by_garbage).max(by_runs)
 }
 
-/// Returns the positions of consecutive sorted runs of the LSM tree to merge, or `None` if no merge
-/// should begin now. `busy` has the ids of the runs that are pinned, or that other merges use.
+/// Picks consecutive runs to merge, avoiding the `busy` ids (pinned or already being merged).
 pub(super) fn choose(runs: &Runs, busy: &[u64], space: DiskSpace) -> Option<Range<usize>> {
     let count = runs.runs.len();
     let has_garbage = amplification(runs) > MERGED_AT || crowds_disk(runs, space);
     if has_garbage && (busy.is_empty() || count < RUNS_MAX) && !is_bottom_busy(runs, busy) {
-        // No further merge begins meanwhile, or this one would never find all runs free.
-        return busy.is_empty().then_some(0..count);
+        // Start nothing else meanwhile, or the runs would never all be free.
+        if !busy.is_empty() {
+            return None;
+        }
+        return Some(0..count);
     }
+
     let weights: Vec<u64> = runs.runs.iter().map(Run::weight).collect();
     let sum = |window: &Range<usize>| weights[window.clone()].iter().sum::<u64>();
     let windows = (0..count)
@@ -123,33 +121,29 @@ pub(super) fn choose(runs: &Runs, busy: &[u64], space: DiskSpace) -> Option<Rang
     let is_similar = |window: &Range<usize>| {
         weights[window.clone()]
             .iter()
-            .all(|one| one * GROWTH_MIN <= sum(window))
+            .all(|weight| weight * GROWTH_MIN <= sum(window))
     };
-    let cheapest = || {
-        windows
-            .clone()
-            .min_by_key(sum)
-            .filter(|_| count >= RUNS_MAX)
-    };
-    windows
-        .clone()
-        .filter(is_similar)
-        .max_by_key(Range::len)
-        .or_else(cheapest)
-        .or_else(|| slowing_scans(runs, busy))
+
+    if let Some(window) = windows.clone().filter(is_similar).max_by_key(Range::len) {
+        return Some(window);
+    }
+    if count >= RUNS_MAX
+        && let Some(cheapest) = windows.min_by_key(sum)
+    {
+        return Some(cheapest);
+    }
+    slowing_scans(runs, busy)
 }
 
-/// Returns the newest runs, if scans have wasted more on their tombstones than merging them costs.
+/// Picks the newest runs if scans have wasted more on their tombstones than a merge costs.
 fn slowing_scans(runs: &Runs, busy: &[u64]) -> Option<Range<usize>> {
     let mut cost = GARBAGE_IGNORED;
     let mut wasted = 0;
     let mut window = None;
-    for (at, run) in runs
-        .runs
-        .iter()
-        .enumerate()
-        .take_while(|(_, run)| !busy.contains(&run.id))
-    {
+    for (at, run) in runs.runs.iter().enumerate() {
+        if busy.contains(&run.id) {
+            break;
+        }
         cost += run.weight();
         wasted += run.wasted();
         if run.wasted() > 0 && wasted > cost {
@@ -159,8 +153,7 @@ fn slowing_scans(runs: &Runs, busy: &[u64]) -> Option<Range<usize>> {
     window
 }
 
-/// Returns the working space that all merges together may need: what is free above the reserve, but
-/// at least their half of the floor.
+/// Working space shared by all merges.
 pub(super) fn merge_budget(space: DiskSpace) -> u64 {
     space
         .available
@@ -168,8 +161,8 @@ pub(super) fn merge_budget(space: DiskSpace) -> u64 {
         .max(space.floor() / 2)
 }
 
-/// Returns the maximum extra disk space, in bytes, that a merge of the runs at `window` needs. That
-/// is the file of one step, and one of each run, because a file is deleted only after its last key.
+/// Peak extra disk space for merging `window`: one output file, plus one file per input run, since
+/// a file is deleted only after its last key.
 pub(super) fn working_space(runs: &Runs, window: Range<usize>, file_bytes: u64) -> u64 {
     let largest = runs.runs[window]
         .iter()
@@ -177,8 +170,8 @@ pub(super) fn working_space(runs: &Runs, window: Range<usize>, file_bytes: u64) 
     (file_bytes + largest.sum::<u64>()).min(runs.live_weight())
 }
 
-/// Shrinks `window` from its heavier end until its merge fits into `budget`, or has only two runs.
-/// Each such merge leaves fewer runs, so the whole window fits eventually.
+/// Trims the heavier end of `window` until it fits `budget` or is down to two runs. Each such merge
+/// reduces the run count, so the whole window fits eventually.
 pub(super) fn narrow(
     runs: &Runs,
     mut window: Range<usize>,
@@ -199,8 +192,7 @@ fn is_bottom_busy(runs: &Runs, busy: &[u64]) -> bool {
     runs.runs.last().is_some_and(|run| busy.contains(&run.id))
 }
 
-/// A merge of sorted runs that is in progress. Its output run directly follows the input runs in
-/// the list of runs, and shares no key with them.
+/// A merge in progress. Its output run sits right after the inputs and shares no keys with them.
 pub(super) struct Merge {
     inputs: Vec<u64>,
     output: u64,
@@ -209,7 +201,6 @@ pub(super) struct Merge {
 }
 
 impl Merge {
-    /// Begins to merge the runs at the positions `window` into a new run with the id `output`.
     pub(super) fn new(
         runs: &Runs,
         window: Range<usize>,
@@ -217,14 +208,11 @@ impl Merge {
         working_space: u64,
     ) -> Result<Self, StorageError> {
         let inputs = &runs.runs[window];
-        let all = |run: &Run| {
-            run.entries(
-                (Bound::Unbounded, Bound::Unbounded),
-                false,
-                SortedFile::all_entries,
-            )
+        let entries_of = |run: &Run| {
+            let all_keys = (Bound::Unbounded, Bound::Unbounded);
+            run.entries(all_keys, Direction::Forward, SortedFile::all_entries)
         };
-        let entries = Merged::new(inputs.iter().map(all).collect(), false)?;
+        let entries = Merged::new(inputs.iter().map(entries_of).collect(), Direction::Forward)?;
         Ok(Self {
             inputs: inputs.iter().map(|run| run.id).collect(),
             output,
@@ -245,14 +233,13 @@ impl Merge {
         self.inputs.iter().any(|id| runs.contains(id))
     }
 
-    /// The ids of this merge's input and output runs (sorted sequences of files), which no other
-    /// merge may use.
+    /// Ids of the input and output runs, which no other merge may use.
     pub(super) fn runs(&self) -> impl Iterator<Item = u64> {
         self.inputs.iter().copied().chain([self.output])
     }
 
-    /// Merges the next range of keys into at most one new file. Returns whether the merge is
-    /// complete. After an error, the caller must drop the merge.
+    /// Merges the next keys into at most one file, and returns whether the merge is complete. After
+    /// an error, the merge must be dropped.
     pub(super) fn step(&mut self, tree: &Tree) -> Result<bool, StorageError> {
         let live = tree.newest().live.clone();
         let file_bytes = tree.file_bytes();
@@ -260,12 +247,14 @@ impl Merge {
             .min(tree.directory().usable(Purpose::Working) / 2)
             .max(STEP_BYTES_MIN.min(file_bytes));
         let is_live = |key: &[u8]| {
-            let table = u64::from_be_bytes(*key.first_chunk().expect("each key names its table"));
+            let prefix = key.first_chunk().expect("every key starts with a table id");
+            let table = u64::from_be_bytes(*prefix);
             live.as_ref()
                 .is_none_or(|live| live.tables.binary_search(&table).is_ok())
         };
         let mut tombstones =
             Tombstones::above(tree.newest().older_than(&Vec::from_iter(self.runs())));
+
         let mut writer = None::<FileWriter>;
         let mut read = 0;
         let mut last = None;
@@ -273,55 +262,69 @@ impl Merge {
             let Some(entry) = self.entries.next()? else {
                 break true;
             };
-            (read, last) = (read + weight(&entry), Some(entry.0.clone()));
-            if is_live(&entry.0) && (entry.1.is_some() || tombstones.must_keep(&entry.0)?) {
+            read += entry.weight();
+            last = Some(entry.key.clone());
+            if is_live(&entry.key) && (entry.value.is_some() || tombstones.must_keep(&entry.key)?) {
                 let writer = match &mut writer {
                     Some(writer) => writer,
                     None => writer.insert(FileWriter::create(tree.directory(), Purpose::Working)?),
                 };
                 writer.push(entry)?;
             }
+
             if tree.is_closing() {
                 return Ok(true);
             }
-            if writer
+            let is_full = writer
                 .as_ref()
-                .is_some_and(|writer| writer.weight() >= written_max)
-                || read >= 4 * file_bytes
-            {
+                .is_some_and(|writer| writer.weight() >= written_max);
+            if is_full || read >= 4 * file_bytes {
                 break false;
             }
         };
+
         let file = writer.map(FileWriter::finish).transpose()?;
-        file.iter().for_each(|file| tree.charge(file.info().len));
+        if let Some(file) = &file {
+            tree.charge(file.info().len);
+        }
+
         tree.update(|runs| {
-            let runs = &mut runs.runs;
-            if runs.iter().all(|run| run.id != self.output) {
-                let oldest = runs.iter().rposition(|run| self.inputs.contains(&run.id));
-                let output = Run::new(self.output, Vec::new());
-                runs.insert(oldest.map_or(runs.len(), |at| at + 1), output);
-            }
-            for run in runs.iter_mut() {
-                if run.id == self.output {
-                    run.files.extend(file.clone());
-                } else if self.inputs.contains(&run.id) {
-                    if let Some(last) = last.as_ref().filter(|last| last[..] > run.moved[..]) {
-                        run.moved = last.to_vec();
-                    }
-                    run.files
-                        .retain(|file| !is_complete && file.info().keys.1 > run.moved);
+            self.add_output(&mut runs.runs, file.as_ref());
+            for run in &mut runs.runs {
+                if !self.inputs.contains(&run.id) {
+                    continue;
                 }
+                if let Some(last) = &last
+                    && last[..] > run.moved[..]
+                {
+                    run.moved = last.to_vec();
+                }
+                run.files
+                    .retain(|file| !is_complete && file.info().last_key > run.moved);
             }
-            runs.retain(|run| !run.files.is_empty());
+            runs.runs.retain(|run| !run.files.is_empty());
         })?;
         Ok(is_complete)
     }
+
+    /// Appends `file` to the output run, creating that run if needed.
+    fn add_output(&self, runs: &mut Vec<Run>, file: Option<&Arc<SortedFile>>) {
+        if let Some(output) = runs.iter_mut().find(|run| run.id == self.output) {
+            output.files.extend(file.cloned());
+            return;
+        }
+
+        let mut output = Run::new(self.output, Vec::new());
+        output.files.extend(file.cloned());
+        let oldest = runs.iter().rposition(|run| self.inputs.contains(&run.id));
+        runs.insert(oldest.map_or(runs.len(), |at| at + 1), output);
+    }
 }
 
-/// Decides which tombstones a merge must keep, because they hide a value in an older run.
+/// Decides which tombstones still shadow a value in an older run.
 ///
-/// The Bloom filters rule out most other keys, but confirming a value reads the disk. Needed
-/// tombstones come in runs, so each one doubles the number that is kept without a lookup.
+/// Confirming a Bloom filter hit costs a disk read. Needed tombstones tend to cluster, so each one
+/// doubles the number kept without a lookup.
 struct Tombstones {
     older: Runs,
     unchecked_left: u32,

@@ -1,4 +1,4 @@
-//! Schedules the steps of merges within the free disk space: [`Compactor`].
+//! Schedules merge steps within the available disk space.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Weak;
@@ -11,8 +11,7 @@ use super::compaction::{self, Merge};
 use super::runs::{Run, Runs};
 use super::tree::Tree;
 
-/// How often, and at which interval, the compactor checks whether the reads of a replaced version
-/// have ended. A version that outlasts this belongs to a view.
+/// Bounds the wait for reads of a replaced version. Anything longer-lived is a view.
 const READ_POLLS_MAX: u32 = 200;
 const READ_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -25,60 +24,54 @@ pub(super) fn run(tree: &Tree) {
         match compactor.step(tree) {
             Ok(true) => tree.count_step(),
             Ok(false) | Err(StorageError::Full(_)) => tree.rest(compactor.is_paused()),
-            Err(error) => return tree.fail(error),
+            Err(error) => {
+                tree.fail(error);
+                return;
+            }
         }
     }
 }
 
-/// The state of the compaction thread.
 #[derive(Default)]
 struct Compactor {
-    /// The unfinished merges, which take turns.
+    /// Unfinished merges, served round-robin.
     merges: VecDeque<Merge>,
-    /// Replaced versions of the tree that are still in use, and so pin their files.
+    /// Replaced versions that are still in use, and so pin their files.
     views: Vec<Weak<Runs>>,
 }
 
 impl Compactor {
-    /// Whether there may be more to merge once a pin ends.
+    /// Whether releasing a pin might unblock more work.
     fn is_paused(&self) -> bool {
         !self.merges.is_empty() || !self.views.is_empty()
     }
 
-    /// Starts a merge if one is due, and runs one step of the next merge. Returns `false` if none
-    /// can run.
+    /// Starts a merge if needed and advances the next one. Returns `false` if none can run.
     fn step(&mut self, tree: &Tree) -> Result<bool, StorageError> {
         self.find_views(tree);
         let runs = tree.newest();
         let space = tree.directory().space();
         let pinned = self.pinned_runs(&runs, space);
 
-        // Another process may have taken the space on which these merges counted. Their steps so
-        // far remain.
+        // Another process may have taken the space these merges counted on. Finished steps are
+        // kept.
         let budget = compaction::merge_budget(space);
         let inputs: usize = self.merges.iter().map(Merge::input_count).sum();
         if space.available < space.reserve() && self.working_space() > budget && inputs > 2 {
             self.merges.clear();
         }
 
-        let busy = Vec::from_iter(
-            self.merges
-                .iter()
-                .flat_map(Merge::runs)
-                .chain(pinned.iter().copied()),
-        );
+        let merging = self.merges.iter().flat_map(Merge::runs);
+        let busy: Vec<_> = merging.chain(pinned.iter().copied()).collect();
         if let Some(wanted) = compaction::choose(&runs, &busy, space) {
             let file_bytes = tree.file_bytes();
             let left = budget.saturating_sub(self.working_space());
             let window = compaction::narrow(&runs, wanted, file_bytes, left);
             let needed = compaction::working_space(&runs, window.clone(), file_bytes);
             if needed <= left || self.merges.is_empty() {
-                self.merges.push_front(Merge::new(
-                    &runs,
-                    window,
-                    tree.directory().new_number(),
-                    needed,
-                )?);
+                let output = tree.directory().new_number();
+                self.merges
+                    .push_front(Merge::new(&runs, window, output, needed)?);
             }
         }
         // This version would pin the files that the step replaces.
@@ -101,8 +94,8 @@ impl Compactor {
         self.merges.iter().map(Merge::working_space).sum()
     }
 
-    /// Updates `views`. If pins matter on this disk, first lets ordinary reads end, so that the
-    /// files that the last step has replaced are gone.
+    /// Updates `views`. If space is tight, first waits for ordinary reads to release the files that
+    /// the last step replaced.
     fn find_views(&mut self, tree: &Tree) {
         let replaced = tree.take_replaced();
         let is_used = |version: &Weak<Runs>| version.strong_count() > 0;
@@ -114,17 +107,19 @@ impl Compactor {
                 thread::park_timeout(READ_POLL_INTERVAL);
             }
         }
+
         self.views.extend(replaced);
         self.views.retain(is_used);
     }
 
-    /// Returns the ids of the runs that must not be merged now. Merging pinned files frees nothing
-    /// and makes a copy of them, so it waits unless that copy fits.
+    /// Ids of the runs to leave alone. Merging pinned files only duplicates them, so it has to wait
+    /// unless the copy fits.
     fn pinned_runs(&self, runs: &Runs, space: DiskSpace) -> Vec<u64> {
         let mut numbers = BTreeSet::new();
         for view in self.views.iter().filter_map(Weak::upgrade) {
             numbers.extend(view.files().map(|file| file.info().number));
         }
+
         let is_pinned = |run: &&Run| {
             run.files
                 .iter()
@@ -132,11 +127,8 @@ impl Compactor {
         };
         let pinned = runs.runs.iter().filter(is_pinned);
 
-        let copy = pinned
-            .clone()
-            .map(Run::weight)
-            .sum::<u64>()
-            .min(runs.live_weight());
+        let pinned_weight: u64 = pinned.clone().map(Run::weight).sum();
+        let copy = pinned_weight.min(runs.live_weight());
         if fits_copy(space, copy) {
             Vec::new()
         } else {
@@ -145,7 +137,7 @@ impl Compactor {
     }
 }
 
-/// Whether a copy of `bytes` stays clear of the reserve, below which the node would drop its views.
+/// Whether `bytes` more stay clear of the reserve, below which the node drops its views.
 fn fits_copy(space: DiskSpace, bytes: u64) -> bool {
     space.available >= space.reserve() + space.floor() + bytes
 }

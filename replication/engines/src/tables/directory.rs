@@ -1,4 +1,4 @@
-//! The directory of one LSM tree, with the lock and the caches that its files share.
+//! An LSM tree's directory, with its lock and shared caches.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -15,51 +15,44 @@ use hovercraft_core::storage::{DiskSpace, StorageError, io_error, io_error_at};
 use hovercraft_runtime::storage::{Activity, files};
 use lsm_tree::{Cache, DescriptorTable};
 
-/// File name of the LSM tree's manifest, which lists its sorted files. While a new manifest is
-/// being written, it has the temporary name `NEXT_MANIFEST`.
 pub(super) const MANIFEST: &str = "manifest";
 const NEXT_MANIFEST: &str = "manifest.part";
-/// End of the name of a sorted file. Its number precedes it.
 const SUFFIX: &str = ".sst";
 
-/// Maximum number of files that stay open for reads. Many systems permit a process only 1024.
+/// Many systems limit a process to 1,024 descriptors.
 const OPEN_FILES_MAX: usize = 400;
 
-/// Number of attempts to lock the directory, and the pause between them. A worker thread of a node
-/// that has just stopped may still hold the lock.
+/// We retry because a worker of a node that just stopped may still hold the lock.
 const LOCK_ATTEMPTS_MAX: u32 = 500;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
-/// Bytes that the tables leave to the WAL, which must write in order to free space. It is less than
-/// the ballast, so that a start on a full disk can merge.
+/// Bytes left for the WAL, which must write in order to free space. Smaller than the ballast, so
+/// that a node starting on a full disk can still merge.
 const WAL_MARGIN_MAX: u64 = 1 << 20;
 
-/// Why a file is written, which decides whether it may use the [floor](DiskSpace::floor).
+/// Determines whether a write may use the [floor](DiskSpace::floor).
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// A checkpoint or a merge. The floor is their working space.
+    /// A checkpoint or merge, which may.
     Working,
-    /// The import of a snapshot, which must stay above the floor.
+    /// A snapshot import, which may not.
     Import,
 }
 
-/// A locked directory with a manifest and sorted files.
 pub(super) struct Directory {
     path: PathBuf,
-    /// Open handle to the directory, on which the `flock` lock is held.
     handle: File,
     activity: Arc<Activity>,
     cache: Arc<Cache>,
     descriptors: Arc<DescriptorTable>,
     last_number: AtomicU64,
-    /// Bytes by which the current checkpoint and merge have grown the directory.
+    /// Bytes added by the current checkpoint and merges.
     working_space: Mutex<u64>,
 }
 
 impl Directory {
-    /// Opens and locks a directory, and creates it unless `is_read_only`. A trial run of a program
-    /// opens it read-only, and still takes a lock, because it must not read the files of a running
-    /// node.
+    /// Creates and locks the directory. A read-only trial run locks it too, so that it can't read
+    /// the files of a running node.
     pub(super) fn open(
         path: &Path,
         activity: &Arc<Activity>,
@@ -67,13 +60,14 @@ impl Directory {
     ) -> Result<Self, StorageError> {
         if path.is_file() {
             return Err(StorageError::Damaged(format!(
-                "{} is no directory",
+                "{} is not a directory",
                 path.display()
             )));
         }
         if !is_read_only {
             files().create_directory(path)?;
         }
+
         let directory = Self {
             path: path.to_owned(),
             handle: File::open(path).map_err(|error| io_error_at(path, error))?,
@@ -84,10 +78,9 @@ impl Directory {
             working_space: Mutex::new(0),
         };
         directory.lock(is_read_only)?;
-        directory.last_number.store(
-            directory.numbers()?.into_iter().max().unwrap_or(0),
-            Ordering::Relaxed,
-        );
+
+        let last_number = directory.numbers()?.into_iter().max().unwrap_or(0);
+        directory.last_number.store(last_number, Ordering::Relaxed);
         Ok(directory)
     }
 
@@ -97,6 +90,7 @@ impl Directory {
         } else {
             (libc::LOCK_EX, LOCK_ATTEMPTS_MAX)
         };
+
         for _ in 0..attempts {
             // SAFETY: the call accesses no memory, and the descriptor is open.
             if unsafe { libc::flock(self.handle.as_raw_fd(), mode | libc::LOCK_NB) } == 0 {
@@ -115,9 +109,12 @@ impl Directory {
         &self.activity
     }
 
-    /// The caches of blocks and of open files.
-    pub(super) fn caches(&self) -> (Arc<Cache>, Arc<DescriptorTable>) {
-        (Arc::clone(&self.cache), Arc::clone(&self.descriptors))
+    pub(super) fn cache(&self) -> Arc<Cache> {
+        Arc::clone(&self.cache)
+    }
+
+    pub(super) fn descriptors(&self) -> &Arc<DescriptorTable> {
+        &self.descriptors
     }
 
     pub(super) fn manifest_path(&self) -> PathBuf {
@@ -128,15 +125,18 @@ impl Directory {
         self.path.join(format!("{number:010}{SUFFIX}"))
     }
 
-    /// Returns the numbers of all sorted files. Files with other names are left alone.
+    /// Lists the numbers of all sorted files, ignoring anything else.
     pub(super) fn numbers(&self) -> Result<Vec<u64>, StorageError> {
         let names = files()
             .list(&self.path)
             .map_err(|error| io_error_at(&self.path, error))?;
         let own_number = |name: &String| {
             let number: u64 = name.strip_suffix(SUFFIX)?.parse().ok()?;
-            // No tree writes that many files, and the next number must not overflow.
-            (self.file_path(number).ends_with(name) && number <= u64::MAX / 2).then_some(number)
+            // No tree gets near this limit, which keeps the next number from overflowing.
+            if !self.file_path(number).ends_with(name) || number > u64::MAX / 2 {
+                return None;
+            }
+            Some(number)
         };
         Ok(names.iter().filter_map(own_number).collect())
     }
@@ -145,7 +145,7 @@ impl Directory {
         self.last_number.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Measures the disk. One that reports no size counts as unlimited.
+    /// A disk that reports no size counts as unlimited.
     pub(super) fn space(&self) -> DiskSpace {
         #[cfg(test)]
         if let Some(space) = super::tests::space::measure(&self.path) {
@@ -157,7 +157,7 @@ impl Directory {
         })
     }
 
-    /// Returns how many more bytes may be written for `purpose`.
+    /// Bytes still writable for `purpose`.
     pub(super) fn usable(&self, purpose: Purpose) -> u64 {
         let space = self.space();
         let kept = match purpose {
@@ -167,32 +167,29 @@ impl Directory {
         space.available.saturating_sub(kept)
     }
 
-    /// Fails with [`StorageError::Full`] unless `bytes` more may be written for `purpose`.
     pub(super) fn check_space(&self, bytes: u64, purpose: Purpose) -> Result<(), StorageError> {
         if self.usable(purpose) < bytes {
             self.activity.count_full_disk();
-            return Err(StorageError::Full(
-                format!(
-                    "there is no space for the tables in {}",
-                    self.path.display()
-                )
-                .into(),
-            ));
+            let detail = format!(
+                "there is no space for the tables in {}",
+                self.path.display()
+            );
+            return Err(StorageError::Full(detail.into()));
         }
         Ok(())
     }
 
-    /// Counts `bytes` as working space, before they are written.
+    /// Counts `bytes` as working space before they are written.
     pub(super) fn claim(&self, bytes: u64) {
         self.change_working_space(|used| used + bytes);
     }
 
-    /// Accounts for `bytes` after they were deleted, or turned out not to be needed.
+    /// Returns working space that was freed or never used.
     pub(super) fn release(&self, bytes: u64) {
         self.change_working_space(|used| used.saturating_sub(bytes));
     }
 
-    /// Counts everything that was written so far as ordinary data, instead of working space.
+    /// Reclassifies all working space as ordinary data.
     pub(super) fn reset_working_space(&self) {
         self.change_working_space(|_| 0);
     }
@@ -207,7 +204,6 @@ impl Directory {
         self.activity.replace_working_space(before, *used);
     }
 
-    /// Runs `write`, which writes a file, and converts its `lsm-tree` error into a `StorageError`.
     pub(super) fn writing<T>(
         &self,
         write: impl FnOnce() -> lsm_tree::Result<T>,
@@ -220,11 +216,10 @@ impl Directory {
         })
     }
 
-    /// Replaces the manifest atomically, and syncs it.
+    /// Atomically and durably replaces the manifest.
     ///
-    /// # Errors
-    /// After [`StorageError::Full`] nothing has changed. After another error, the disk may have
-    /// either the old or the new manifest.
+    /// After [`StorageError::Full`] the old one is intact; after other errors, either may be on
+    /// disk.
     pub(super) fn put_manifest(&self, bytes: &[u8]) -> Result<(), StorageError> {
         // The old manifest stays until the new one is complete.
         let len = (bytes.len() as u64).next_multiple_of(PAGE);
@@ -240,26 +235,25 @@ impl Directory {
         self.writing(|| Ok(file.write_all(bytes)?))?;
         self.writing(|| Ok(file.sync_all()?))?;
         self.writing(|| Ok(fs::rename(&next, self.manifest_path())?))?;
+
         self.activity.count_written(bytes.len() as u64);
         self.sync()
             .map_err(|error| StorageError::Io(error.detail().into()))
     }
 
-    /// Syncs the directory, so that its file names survive a crash.
     pub(super) fn sync(&self) -> Result<(), StorageError> {
-        self.writing(|| Ok(()))
-            .and_then(|()| files().sync_directory(&self.path))
+        self.writing(|| Ok(()))?;
+        files().sync_directory(&self.path)
     }
 }
 
-/// Runs `read`, which reads a file with `lsm-tree`, and converts its errors and panics into a
-/// `StorageError`. The library panics on some contents that it cannot parse.
+/// Maps `lsm-tree` errors to [`StorageError`], including its panics on unparsable files.
 pub(super) fn guarded<T>(read: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T, StorageError> {
     let damaged = |what: &str| StorageError::Damaged(what.to_owned());
     catch_unwind(AssertUnwindSafe(read))
         .map_err(|_| damaged("it cannot be parsed"))?
         .map_err(|error| match error {
-            // These say nothing about the file, so it must not be set aside.
+            // These don't indicate corruption, so the file must not be set aside.
             lsm_tree::Error::Io(error)
                 if matches!(
                     error.raw_os_error(),

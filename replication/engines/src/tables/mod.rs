@@ -1,22 +1,20 @@
-//! The [`Engine`] of tables: a log-structured merge tree whose files are those of `lsm-tree`.
+//! The table [`Engine`]: a log-structured merge tree built on `lsm-tree`'s file format.
 //!
-//! # Contract
-//! The node's journal is the write-ahead log, and the changes in memory are the memtable. So a
-//! commit only writes its sorted changes as a new run of files, and then replaces the manifest. A
-//! thread merges runs in the background. docs/internals/architecture/tables.md says why manifest
-//! and compaction are our own.
+//! The node's WAL and in-memory changes play the roles of log and memtable, so a commit just writes
+//! a new sorted run and replaces the manifest. A background thread merges runs. See
+//! docs/internals/architecture/tables.md for why we have our own manifest and compaction.
 //!
 //! # Invariants
-//! 1. The manifest names only synced files, and a file is deleted only after a synced manifest
-//!    lacks it.
-//! 2. A file never changes, and stays as long as a [`Version`] has it. No read waits for a write.
-//! 3. After a failed write, sync or compaction that is no lack of space, nothing is written any
-//!    more.
+//! 1. The manifest lists only synced files, and a file is deleted only once a synced manifest omits
+//!    it.
+//! 2. Files are immutable and live as long as any [`Version`] uses them. Reads never wait for
+//!    writes.
+//! 3. Once a write, sync or compaction fails, other than for lack of space, all writing stops.
 //!
 //! # Working space
-//! A checkpoint and the merges that follow it may use the disk's floor. The bytes that they have
-//! added are reported to [`Activity`] until the compaction has nothing left to do, so that they do
-//! not make the node exit. Below the reserve the next checkpoint waits for that moment.
+//! A checkpoint and its merges may dip into the disk's floor. Those bytes are reported to
+//! [`Activity`] until compaction is idle, so that they don't make the node exit. Below the reserve,
+//! the next checkpoint waits until then.
 
 mod compaction;
 mod compactor;
@@ -47,20 +45,20 @@ use self::runs::Runs;
 use self::scrub::Scrub;
 use self::tree::Tree;
 
-/// Bounds on the size in bytes at which the LSM tree cuts its sorted files.
+/// Bounds on the target file size.
 pub(super) const FILE_BYTES: RangeInclusive<u64> = 4 << 20..=32 << 20;
 
-/// Number of threads that prefetch keys from the tables on disk. An SSD serves at least as many
-/// reads at once.
+/// Prefetch threads. An SSD serves at least this many reads in parallel.
 const READERS: usize = 8;
-/// Maximum number of keys that wait for the prefetch threads. Further keys are not prefetched.
+/// Capacity of the prefetch queue; further keys are dropped.
 const PREFETCHES_MAX: usize = 1024;
 
-/// A job for a prefetch thread: the version of the tree to search, and the lookup of the key.
-type Prefetch = (Arc<Runs>, Arc<Lookup>);
+struct Prefetch {
+    runs: Arc<Runs>,
+    lookup: Arc<Lookup>,
+}
 
-/// The storage engine for a service's tables: an open log-structured merge tree, with its
-/// compaction and prefetch threads.
+/// An open LSM tree with its compaction and prefetch threads.
 pub(super) struct Lsm {
     tree: Arc<Tree>,
     compactor: Option<JoinHandle<()>>,
@@ -69,8 +67,6 @@ pub(super) struct Lsm {
 }
 
 impl Lsm {
-    /// Opens the LSM tree in the directory `path`, or creates an empty one. With `is_read_only`, no
-    /// file is changed. `file_bytes` bounds the size at which the tree cuts its sorted files.
     pub(super) fn open(
         path: &Path,
         activity: &Arc<Activity>,
@@ -79,28 +75,26 @@ impl Lsm {
     ) -> Result<Self, StorageError> {
         let directory = Arc::new(Directory::open(path, activity, is_read_only)?);
         let loaded = Runs::load(&directory)?;
-        if let Some(runs) = loaded.as_ref().filter(|_| !is_read_only) {
-            // A killed process may have replaced the manifest without syncing its name.
+        if let Some(runs) = &loaded
+            && !is_read_only
+        {
+            // A killed process may have replaced the manifest without syncing the directory.
             directory.sync()?;
-            let named = BTreeSet::from_iter(runs.files().map(|file| file.info().number));
-            for number in directory
-                .numbers()?
-                .into_iter()
-                .filter(|number| !named.contains(number))
-            {
-                let path = directory.file_path(number);
-                fs::remove_file(&path).map_err(|error| io_error_at(&path, error))?;
-            }
+            remove_unlisted_files(&directory, runs)?;
         }
+
         let runs = loaded.unwrap_or_else(|| Runs::empty(&directory));
         let tree = Arc::new(Tree::new(directory, runs, file_bytes, is_read_only));
-        let own = Arc::clone(&tree);
-        let spawn = || {
-            thread::Builder::new()
+        let compactor = if is_read_only {
+            None
+        } else {
+            let tree = Arc::clone(&tree);
+            let thread = thread::Builder::new()
                 .name("compaction".to_owned())
-                .spawn(move || compactor::run(&own))
+                .spawn(move || compactor::run(&tree))
+                .map_err(io_error)?;
+            Some(thread)
         };
-        let compactor = (!is_read_only).then(spawn).transpose().map_err(io_error)?;
         Ok(Self {
             tree,
             compactor,
@@ -133,7 +127,7 @@ impl Engine for Lsm {
     }
 
     fn reclaim(&self) {
-        // Merging a large tree takes long, so the node starts as soon as its WAL has space to grow.
+        // Merging a large tree is slow, so wait only until the WAL has space to grow.
         self.tree.await_compaction(|_| {
             let space = self.tree.directory().space();
             space.missing_for(space.floor() / 2) == 0
@@ -153,26 +147,13 @@ impl Engine for Lsm {
     }
 
     fn prefetch(&self, table: TableId, key: &[u8]) {
-        let readers = self.readers.get_or_init(|| {
-            let (readers, keys) = bounded::<Prefetch>(PREFETCHES_MAX);
-            for keys in std::iter::repeat_n(keys, READERS) {
-                // The read that needs the key reports an error, and does the work of a missing
-                // thread.
-                let read = move || {
-                    keys.iter()
-                        .for_each(|(runs, lookup)| _ = runs.look_up(&lookup))
-                };
-                _ = thread::Builder::new()
-                    .name("prefetch".to_owned())
-                    .spawn(read);
-            }
-            readers
-        });
+        let readers = self.readers.get_or_init(spawn_readers);
         let runs = self.tree.newest();
         let Some(lookup) = runs.announce(table, key) else {
             return;
         };
-        let is_queued = readers.try_send((runs, lookup)).is_ok();
+
+        let is_queued = readers.try_send(Prefetch { runs, lookup }).is_ok();
         self.tree.directory().activity().count_prefetch(is_queued);
     }
 }
@@ -180,7 +161,9 @@ impl Engine for Lsm {
 impl Drop for Lsm {
     fn drop(&mut self) {
         self.tree.close();
-        _ = self.compactor.take().map(JoinHandle::join);
+        if let Some(compactor) = self.compactor.take() {
+            _ = compactor.join();
+        }
         self.tree.directory().reset_working_space();
     }
 }
@@ -189,4 +172,31 @@ impl fmt::Debug for Lsm {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Lsm").finish_non_exhaustive()
     }
+}
+
+fn remove_unlisted_files(directory: &Directory, runs: &Runs) -> Result<(), StorageError> {
+    let listed = BTreeSet::from_iter(runs.files().map(|file| file.info().number));
+    for number in directory.numbers()? {
+        if !listed.contains(&number) {
+            let path = directory.file_path(number);
+            fs::remove_file(&path).map_err(|error| io_error_at(&path, error))?;
+        }
+    }
+    Ok(())
+}
+
+/// Spawns the prefetch threads. They ignore errors, because the real read repeats the lookup.
+fn spawn_readers() -> Sender<Prefetch> {
+    let (sender, receiver) = bounded::<Prefetch>(PREFETCHES_MAX);
+    for receiver in std::iter::repeat_n(receiver, READERS) {
+        let read = move || {
+            for Prefetch { runs, lookup } in receiver {
+                _ = runs.look_up(&lookup);
+            }
+        };
+        _ = thread::Builder::new()
+            .name("prefetch".to_owned())
+            .spawn(read);
+    }
+    sender
 }

@@ -1,38 +1,31 @@
-//! The results of prefetching keys from the tables: [`Prefetched`].
+//! A cache of prefetched keys.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use lsm_tree::Slice;
 
-/// Number of prefetch results that are kept. A key replaces an earlier key whose hash selects the
-/// same slot.
+/// The cache is direct-mapped, so a colliding key evicts the previous one.
 const SLOTS: usize = 2048;
-/// Length in bytes of the longest value that is kept as a prefetch result. A longer value stays
-/// only in the block cache.
+/// Larger values stay only in the block cache.
 const VALUE_LEN_MAX: usize = 2048;
 
-/// Recent key lookups, finished or still running, in one version of the LSM tree.
+/// Recent and in-flight lookups in one version of the tree.
 ///
-/// A thread that needs a key takes the result from the prefetching thread, or waits for that
-/// result. So each key is searched for only once, and no two threads ask the disk for the same
-/// block.
+/// A reader waits for an in-flight prefetch instead of repeating the search and its disk reads.
 #[derive(Default)]
 pub(super) struct Prefetched(OnceLock<Box<[Slot]>>);
 
 type Slot = Mutex<Option<Arc<Lookup>>>;
 
-/// The lookup of one key.
 pub(super) struct Lookup {
     key: Slice,
     hash: u64,
-    /// The value of the key. The outer `None` means that the read has failed, or that the value is
-    /// too long.
+    /// The outer `None` means the read failed or the value is too large.
     result: OnceLock<Option<Option<Bytes>>>,
 }
 
 impl Prefetched {
-    /// Registers and returns a lookup of `key`, which any thread may then [run](Lookup::run).
     pub(super) fn insert(&self, key: Slice, hash: u64) -> Arc<Lookup> {
         let slots = self
             .0
@@ -53,8 +46,7 @@ impl Prefetched {
     }
 }
 
-/// Cloning yields an empty cache. The clone is for another version of the LSM tree, for which the
-/// prefetched results may be outdated.
+/// A clone starts empty, because it belongs to a new version where our results may be stale.
 impl Clone for Prefetched {
     fn clone(&self) -> Self {
         Self::default()
@@ -68,19 +60,18 @@ fn slot(slots: &[Slot], hash: u64) -> MutexGuard<'_, Option<Arc<Lookup>>> {
 }
 
 impl Lookup {
-    /// Calls `find` unless another thread has done so, and returns the value of the key. The outer
-    /// `None` means that the read has failed, or that the value is too long to keep.
+    /// Calls `find` at most once across threads, and returns the shared result.
     pub(super) fn run<E>(
         &self,
         find: impl FnOnce(&[u8], u64) -> Result<Option<Bytes>, E>,
     ) -> Option<Option<Bytes>> {
-        let is_short = |value: &Option<Bytes>| {
+        let is_small = |value: &Option<Bytes>| {
             value
                 .as_ref()
                 .is_none_or(|value| value.len() <= VALUE_LEN_MAX)
         };
         self.result
-            .get_or_init(|| find(&self.key, self.hash).ok().filter(is_short))
+            .get_or_init(|| find(&self.key, self.hash).ok().filter(is_small))
             .clone()
     }
 }

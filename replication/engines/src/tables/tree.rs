@@ -1,4 +1,4 @@
-//! The state that the threads of one LSM tree share: [`Tree`].
+//! State shared by commits, reads and compaction.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -11,39 +11,34 @@ use hovercraft_core::storage::StorageError;
 use hovercraft_core::table::{Batch, TableId, TableSize};
 
 use super::directory::{Directory, Purpose};
-use super::file::{ENTRY_OVERHEAD, FileWriter, SortedFile};
+use super::file::{ENTRY_OVERHEAD, Entry, FileWriter, SortedFile};
 use super::runs::{Live, PREFIX_LEN, Run, Runs, prefixed};
 
-/// Ratio of the size of all live data to the target size of one file of the LSM tree. A merge needs
-/// free disk space of one file for each of its sorted runs.
+/// Live data divided by the target file size. A merge needs free space for one file per run.
 const FILES_PER_DATA: u64 = 256;
-/// Ratio of the disk's floor to the largest file, so that two runs can always be merged in half of
-/// it.
+/// Caps the file size, so that two runs can always be merged within half the disk's floor.
 const LARGE_FILES_PER_FLOOR: u64 = 8;
-/// The same for the files of a small tree, so that a small disk usually merges all runs in one
-/// pass.
+/// The same for a small tree, so that a small disk usually merges all runs in one pass.
 const SMALL_FILES_PER_FLOOR: u64 = 32;
 
-/// Pause of the compaction when it has no work, no disk space or no write budget (credit). Work can
-/// arise without a commit, because other processes take space too.
+/// Poll interval of an idle or blocked compactor. It has to poll because other processes take disk
+/// space too.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Bytes that LSM compaction may write for each byte committed to the tables. This write budget
-/// applies while reads are waiting for the disk. It also gains `CREDIT_PER_PAUSE` bytes each time
-/// the compaction pauses. Without the budget, a large merge would occupy the disk for minutes.
+/// Bytes that compaction may write per committed byte while reads are waiting on the disk.
+/// Otherwise a large merge would hog it for minutes.
 const CREDIT_PER_BYTE: i64 = 4;
 const CREDIT_PER_PAUSE: i64 = 1 << 20;
 
-/// The state that commits, reads and the compaction share.
 pub(super) struct Tree {
     directory: Arc<Directory>,
     file_bytes: RangeInclusive<u64>,
     newest: RwLock<Arc<Runs>>,
-    /// Lock that is held while the manifest, which lists the files of the LSM tree, is replaced.
+    /// Held while replacing the manifest.
     updating: Mutex<()>,
-    /// The versions that were replaced since the compactor last asked.
+    /// Versions replaced since the compactor last checked.
     replaced: Mutex<Vec<Weak<Runs>>>,
     progress: Mutex<Progress>,
-    /// Signals a change of `progress`.
+    /// Signals changes to `progress`.
     changed: Condvar,
     failure: OnceLock<StorageError>,
     is_closing: AtomicBool,
@@ -51,33 +46,28 @@ pub(super) struct Tree {
 
 #[derive(Default)]
 struct Progress {
-    /// Number of steps of the compaction so far.
     steps: u64,
-    /// Whether the compaction may have work, and has the disk space for it.
+    /// Compaction may have work, and the space for it.
     is_compacting: bool,
-    /// Whether a commit has come since the compaction has last looked for work.
-    has_news: bool,
-    /// Bytes that the compaction may still write while reads wait for the disk, see
-    /// [`CREDIT_PER_BYTE`]. One compaction step may overdraw it, which makes it negative.
+    /// Compaction was requested since it last looked for work.
+    is_requested: bool,
+    /// Write budget in bytes; see [`CREDIT_PER_BYTE`]. A step may overdraw it.
     credit: i64,
-    /// Whether a commit or a start waits for the compaction.
+    /// A commit or startup is waiting for compaction.
     is_awaited: bool,
-    /// Whether a commit is writing its files.
     is_committing: bool,
-    /// Size of the last commit in bytes, which is the estimate for the next one.
+    /// Size of the last commit, as an estimate for the next.
     commit_bytes: u64,
 }
 
 impl Progress {
     fn request_compaction(&mut self) {
-        self.has_news = true;
+        self.is_requested = true;
         self.is_compacting = true;
     }
 }
 
 impl Tree {
-    /// Creates the state of a tree that has these `runs`. `file_bytes` bounds the size of its
-    /// files.
     pub(super) fn new(
         directory: Arc<Directory>,
         runs: Runs,
@@ -112,7 +102,7 @@ impl Tree {
         self.is_closing.load(Ordering::Relaxed)
     }
 
-    /// Returns the total size of entries, in bytes, at which a new file is full.
+    /// The weight at which a new file is full.
     pub(super) fn file_bytes(&self) -> u64 {
         let floor = self.directory.space().floor();
         let smallest = (floor / SMALL_FILES_PER_FLOOR).min(*self.file_bytes.start());
@@ -120,26 +110,27 @@ impl Tree {
         (self.newest().live_weight() / FILES_PER_DATA).clamp(smallest, largest)
     }
 
-    /// Returns the size of the last commit in bytes.
     pub(super) fn commit_bytes(&self) -> u64 {
         self.progress().commit_bytes
     }
 
-    /// Writes the changes of a commit, and gives the compaction the write budget for them.
+    /// Writes a new run, and credits compaction for it.
     pub(super) fn commit(
         &self,
         write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         self.check()?;
 
-        self.note(|progress| {
+        self.update_progress(|progress| {
             progress.is_committing = true;
-            // Under constant load the compaction is never idle, and new data must not pass as
-            // working space.
+            // Under constant load compaction never idles, and new data mustn't pass for working
+            // space.
             self.directory.reset_working_space();
         });
+
         let written = self.add_run(write);
-        self.note(|progress| {
+
+        self.update_progress(|progress| {
             progress.is_committing = false;
             progress.request_compaction();
             if let Ok(bytes) = written {
@@ -150,7 +141,7 @@ impl Tree {
         written.map(drop)
     }
 
-    /// Writes the changes of a commit as a new run, and returns its size in bytes.
+    /// Returns the size of the new run in bytes.
     fn add_run(
         &self,
         write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>,
@@ -162,7 +153,9 @@ impl Tree {
             writer: None,
             live: None,
         };
+
         write(&mut batch)?;
+
         let NewRun {
             mut files,
             writer,
@@ -175,13 +168,13 @@ impl Tree {
         self.update(|runs| {
             match (&mut runs.runs[..], files.first()) {
                 (_, None) => {}
-                // A snapshot arrives in the order of its keys, and so needs no merge.
+                // A snapshot arrives in key order, so it can extend a single run.
                 ([only], Some(first))
                     if runs.live.is_none()
                         && only
                             .files
                             .iter()
-                            .all(|file| file.info().keys.1 < first.info().keys.0) =>
+                            .all(|file| file.info().last_key < first.info().first_key) =>
                 {
                     only.files.extend(files);
                 }
@@ -199,30 +192,42 @@ impl Tree {
     }
 
     pub(super) fn check(&self) -> Result<(), StorageError> {
-        self.failure
-            .get()
-            .map_or(Ok(()), |error| Err(error.clone()))
+        match self.failure.get() {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
-    /// Applies `change` to the sorted runs, and returns once the new manifest is durable.
+    /// Applies `change`, returning once the new manifest is durable.
     pub(super) fn update(&self, change: impl FnOnce(&mut Runs)) -> Result<(), StorageError> {
         let _updating = self.updating.lock().unwrap_or_else(PoisonError::into_inner);
         self.check()?;
+
         let before = self.newest();
         let mut after = Runs::clone(&self.newest());
         change(&mut after);
+
         let written = self.directory.put_manifest(&after.manifest());
         if let Err(StorageError::Full(_)) = written {
             return written;
         }
-        // After a failure either manifest may count, so the files of both stay.
-        after.files().for_each(|file| file.set_obsolete(false));
-        written.inspect_err(|error| _ = self.failure.set(error.clone()))?;
-        let named = BTreeSet::from_iter(after.files().map(|file| file.info().number));
-        before
-            .files()
-            .filter(|file| !named.contains(&file.info().number))
-            .for_each(|file| file.set_obsolete(true));
+
+        // After a failure either manifest may be on disk, so keep the files of both.
+        for file in after.files() {
+            file.set_obsolete(false);
+        }
+        if let Err(error) = written {
+            _ = self.failure.set(error.clone());
+            return Err(error);
+        }
+
+        let listed = BTreeSet::from_iter(after.files().map(|file| file.info().number));
+        for file in before.files() {
+            if !listed.contains(&file.info().number) {
+                file.set_obsolete(true);
+            }
+        }
+
         *self.newest.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(after);
         self.replaced
             .lock()
@@ -231,35 +236,34 @@ impl Tree {
         Ok(())
     }
 
-    /// Calls `check` with the bytes that the manifest on the disk should have. No thread can
-    /// replace the manifest during the call.
+    /// Calls `check` with the expected manifest bytes, blocking updates meanwhile.
     pub(super) fn with_manifest(
         &self,
         check: fn(&Self, &[u8]) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         let _updating = self.updating.lock().unwrap_or_else(PoisonError::into_inner);
-        self.check()
-            .and_then(|()| check(self, &self.newest().manifest()))
+        self.check()?;
+        check(self, &self.newest().manifest())
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn note(&self, change: impl FnOnce(&mut Progress)) {
+    fn update_progress(&self, change: impl FnOnce(&mut Progress)) {
         change(&mut self.progress());
         self.changed.notify_all();
     }
 
-    /// Waits until `is_enough`, which gets the number of steps since this call, but only while the
-    /// compaction makes progress.
+    /// Waits until `is_enough` accepts the number of steps since this call, or compaction stalls.
     pub(super) fn await_compaction(&self, is_enough: impl Fn(u64) -> bool) {
         let mut progress = self.progress();
-        // A pin or a lack of space that has paused the compaction may be gone by now.
+        // The pin or space shortage that paused compaction may be gone by now.
         progress.request_compaction();
         let first = progress.steps;
         progress.is_awaited = true;
         self.changed.notify_all();
+
         while progress.is_compacting
             && self.failure.get().is_none()
             && !is_enough(progress.steps - first)
@@ -272,47 +276,42 @@ impl Tree {
         progress.is_awaited = false;
     }
 
-    /// Notes that the compaction is looking for work.
     pub(super) fn begin_step(&self) {
-        self.note(|progress| {
-            progress.has_news = false;
+        self.update_progress(|progress| {
+            progress.is_requested = false;
             progress.is_compacting = true;
         });
     }
 
-    /// Notes that the compaction has completed a step.
     pub(super) fn count_step(&self) {
-        self.note(|progress| progress.steps += 1);
+        self.update_progress(|progress| progress.steps += 1);
     }
 
-    /// Notes that the compaction cannot run a step, and waits until it should try again. It keeps
-    /// its working space while it `is_paused`.
+    /// Idles until there may be work again. A paused compactor keeps its working space.
     pub(super) fn rest(&self, is_paused: bool) {
-        self.note(|progress| {
-            progress.is_compacting = progress.has_news;
-            if !progress.has_news && !progress.is_committing && !is_paused {
+        self.update_progress(|progress| {
+            progress.is_compacting = progress.is_requested;
+            if !progress.is_requested && !progress.is_committing && !is_paused {
                 self.directory.reset_working_space();
             }
         });
-        let is_idle = |progress: &mut Progress| !progress.has_news && !self.is_closing();
+
+        let is_idle = |progress: &mut Progress| !progress.is_requested && !self.is_closing();
         drop(
             self.changed
                 .wait_timeout_while(self.progress(), PAUSE, is_idle),
         );
     }
 
-    /// Records that the compaction has failed, so that nothing is written any more.
     pub(super) fn fail(&self, error: StorageError) {
-        self.note(|_| _ = self.failure.set(error));
+        self.update_progress(|_| _ = self.failure.set(error));
     }
 
-    /// Tells the compaction to end.
     pub(super) fn close(&self) {
-        self.note(|_| self.is_closing.store(true, Ordering::Relaxed));
+        self.update_progress(|_| self.is_closing.store(true, Ordering::Relaxed));
     }
 
-    /// Throttles the compaction: while reads are waiting for the disk, blocks until its write
-    /// budget permits the next step. It does not block while a commit or the disk needs the merge.
+    /// Throttles compaction while reads are waiting on the disk, unless the merge is urgent.
     pub(super) fn await_credit(&self, crowds_disk: impl Fn() -> bool) {
         let mut progress = self.progress();
         while progress.credit < 0
@@ -330,20 +329,19 @@ impl Tree {
         }
     }
 
-    /// Deducts a written file of `len` bytes from the compaction's write budget.
+    /// Deducts `len` bytes from the write budget.
     pub(super) fn charge(&self, len: u64) {
         let mut progress = self.progress();
-        // The steps of an idle time leave no debt.
+        // Debt from unthrottled steps doesn't accumulate.
         progress.credit = progress.credit.max(0) - len as i64;
     }
 
-    /// Returns the number of steps of the compaction so far.
     #[cfg(test)]
     pub(super) fn steps(&self) -> u64 {
         self.progress().steps
     }
 
-    /// Waits for at most `timeout` while `is_pending`, without asking the compaction for work.
+    /// Waits while `is_pending`, without requesting compaction.
     #[cfg(test)]
     pub(super) fn observe(&self, timeout: Duration, is_pending: impl Fn() -> bool) {
         drop(
@@ -353,7 +351,6 @@ impl Tree {
     }
 }
 
-/// The sorted run that a commit is writing, with its files so far.
 struct NewRun<'a> {
     tree: &'a Tree,
     file_bytes: u64,
@@ -363,8 +360,7 @@ struct NewRun<'a> {
 }
 
 impl NewRun<'_> {
-    /// Tells a checkpoint from an import, as
-    /// [`Engine::commit`](hovercraft_core::table::Engine::commit) describes.
+    /// See [`Engine::commit`](hovercraft_core::table::Engine::commit).
     fn purpose(&self) -> Purpose {
         let runs = self.tree.newest();
         let is_first_checkpoint = self.live.is_some() && runs.runs.is_empty();
@@ -383,11 +379,14 @@ impl Batch for NewRun<'_> {
         changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>,
     ) -> Result<(), StorageError> {
         for (key, value) in changes {
-            let mut writer = self.writer.take().map_or_else(
-                || FileWriter::create(&self.tree.directory, self.purpose()),
-                Ok,
-            )?;
-            writer.push((prefixed(table, &key), value.map(|value| value[..].into())))?;
+            let mut writer = match self.writer.take() {
+                Some(writer) => writer,
+                None => FileWriter::create(&self.tree.directory, self.purpose())?,
+            };
+            writer.push(Entry {
+                key: prefixed(table, &key),
+                value: value.map(|value| value[..].into()),
+            })?;
             if writer.weight() < self.file_bytes {
                 self.writer = Some(writer);
             } else {

@@ -1,20 +1,19 @@
-//! Format of a snapshot file. All numbers are big-endian.
+//! The snapshot file format. Integers are big-endian.
 //!
-//! | bytes | contents |
+//! | Bytes | Contents |
 //! |---|---|
 //! | 8, 2, 2, 4 | `hcraftsn`, version, 0, [`CHUNK_LEN`] |
 //! | 8, 8 | index, term |
-//! | 8 | checksum of the header |
-//! | [`CHUNK_LEN`] and 8 each | chunks with their checksums; the last chunk may be shorter |
-//! | 32, 8 | name ([`SnapshotInfo::emit`]) and its checksum |
+//! | 8 | header checksum |
+//! | [`CHUNK_LEN`], 8 each | chunk and checksum; the last chunk may be shorter |
+//! | 32, 8 | [`SnapshotInfo::emit`] and checksum |
 //!
-//! The position of a chunk follows from its number, so received chunks are written in place in any
-//! order.
+//! Chunks have fixed offsets, so they can be received in any order.
 
 use std::io;
 use std::path::Path;
 
-use bytes::{BufMut, Bytes};
+use bytes::{Buf, BufMut, Bytes};
 use hovercraft_core::file_system::{Access, File, Files};
 use hovercraft_core::id::{LogIndex, Term};
 use hovercraft_core::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo};
@@ -23,18 +22,17 @@ use hovercraft_core::storage::{StorageError, io_error};
 use crate::codec::checksum;
 
 const MAGIC: &[u8; 8] = b"hcraftsn";
-/// Version of the format that this program writes.
 pub(crate) const VERSION: u16 = 1;
 
 pub(super) const HEADER_LEN: usize = 40;
 const TRAILER_LEN: usize = SnapshotInfo::LEN + 8;
-/// Length of a full chunk with its checksum.
+/// A full chunk plus its checksum.
 pub(super) const SLOT_LEN: u64 = CHUNK_LEN as u64 + 8;
 
-/// End of the name of a snapshot file.
+/// The extension of snapshot files.
 pub const SUFFIX: &str = ".snapshot";
 
-/// Name of the file of a snapshot.
+/// A snapshot's file name.
 pub fn file_name(info: &SnapshotInfo) -> String {
     format!("{:020}-{:016x}{SUFFIX}", info.index, info.id)
 }
@@ -47,6 +45,7 @@ pub(super) fn header(index: LogIndex, term: Term) -> Vec<u8> {
     to.put_u32(CHUNK_LEN as u32);
     to.put_u64(index);
     to.put_u64(term);
+
     let sum = checksum(&to);
     to.put_u64(sum);
     verify!(
@@ -64,7 +63,7 @@ pub(super) fn trailer(info: &SnapshotInfo) -> [u8; TRAILER_LEN] {
     bytes
 }
 
-/// Identifies the snapshot in a file by its header, trailer and length. Does not check the chunks.
+/// Verifies the header, trailer and length, but not the chunks.
 pub(super) fn identify(files: &Files, path: &Path) -> Result<SnapshotInfo, StorageError> {
     let damaged =
         |what: &str| StorageError::Damaged(format!("the snapshot {} {what}", path.display()));
@@ -73,17 +72,12 @@ pub(super) fn identify(files: &Files, path: &Path) -> Result<SnapshotInfo, Stora
     if len < (HEADER_LEN + TRAILER_LEN) as u64 {
         return Err(damaged("is too short"));
     }
+
     let mut head = [0; HEADER_LEN];
     let unreadable = |error: io::Error| damaged(&format!("cannot be read: {error}"));
     file.read_exact_at(&mut head, 0).map_err(unreadable)?;
-    let u64_at = |bytes: &[u8], at: usize| {
-        bytes[at..at + 8]
-            .iter()
-            .fold(0, |word, byte| word << 8 | u64::from(*byte))
-    };
-    if !head.starts_with(MAGIC)
-        || u64_at(&head, HEADER_LEN - 8) != checksum(&head[..HEADER_LEN - 8])
-    {
+    let (fields, mut sum) = head.split_at(HEADER_LEN - 8);
+    if !head.starts_with(MAGIC) || sum.get_u64() != checksum(fields) {
         guard!("snapshot-file-header-damaged");
         return Err(damaged("has an invalid header"));
     }
@@ -94,38 +88,39 @@ pub(super) fn identify(files: &Files, path: &Path) -> Result<SnapshotInfo, Stora
             known: VERSION,
         });
     }
+
     let mut tail = [0; TRAILER_LEN];
     file.read_exact_at(&mut tail, len - TRAILER_LEN as u64)
         .map_err(unreadable)?;
-    let (name, rest) = tail
+    let (name, mut sum) = tail
         .split_first_chunk::<{ SnapshotInfo::LEN }>()
         .ok_or_else(|| damaged("is too short"))?;
-    if u64_at(rest, 0) != checksum(name) {
+    if sum.get_u64() != checksum(name) {
         guard!("snapshot-file-trailer-damaged");
         return Err(damaged("has an invalid trailer"));
     }
+
     let info = SnapshotInfo::parse(name);
     if header(info.index, info.term) != head {
-        return Err(damaged("has a header and a trailer of different snapshots"));
+        return Err(damaged("has a header and trailer from different snapshots"));
     }
     let expected = info
         .len
         .checked_add(8 * info.chunks())
-        .and_then(|len| len.checked_add(TRAILER_LEN as u64));
-    if expected.and_then(|expected| expected.checked_add(HEADER_LEN as u64)) != Some(len) {
+        .and_then(|len| len.checked_add((HEADER_LEN + TRAILER_LEN) as u64));
+    if expected != Some(len) {
         return Err(damaged("does not have the length that its trailer states"));
     }
     Ok(info)
 }
 
-/// Reads a chunk and its checksum, without comparing them.
+/// Doesn't verify the checksum.
 pub(super) fn read_chunk(file: &dyn File, info: &SnapshotInfo, number: u64) -> io::Result<Chunk> {
     let len = info.chunk_len(number);
     let mut bytes = vec![0; len + 8];
     file.read_exact_at(&mut bytes, HEADER_LEN as u64 + number * SLOT_LEN)?;
-    let checksum = bytes[len..]
-        .iter()
-        .fold(0, |word, byte| word << 8 | u64::from(*byte));
+
+    let checksum = (&bytes[len..]).get_u64();
     bytes.truncate(len);
     Ok(Chunk {
         number,
@@ -134,8 +129,7 @@ pub(super) fn read_chunk(file: &dyn File, info: &SnapshotInfo, number: u64) -> i
     })
 }
 
-/// Converts an error from reading a snapshot. Missing or invalid data means that the file is
-/// damaged.
+/// Treats missing or invalid data as corruption.
 pub(super) fn read_error(info: &SnapshotInfo, error: io::Error) -> StorageError {
     match error.kind() {
         io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {

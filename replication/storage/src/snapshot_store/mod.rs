@@ -1,8 +1,7 @@
-//! Snapshots in files, one per snapshot, in a directory of their own.
+//! A directory with one file per snapshot.
 //!
-//! A file is written under a name that ends in `.part` and then synced. Only then does it get its
-//! final name, which consists of index and id, and the directory is synced after that. Opening a
-//! snapshot store removes such unfinished files.
+//! Files are written as `*.part`, synced, and then renamed. Opening the store removes unfinished
+//! ones.
 
 pub(crate) mod format;
 #[cfg(test)]
@@ -35,26 +34,30 @@ use crate::directory::{create_directory, is_of_volume, lock, names_in, parent};
 use crate::space::{check_growth, check_reserve};
 
 const TAKING: &str = "taking.part";
-/// Name of a partly received snapshot.
+/// File name of a partly received snapshot.
 pub const RECEIVING: &str = "receiving.part";
 
-/// A snapshot store in a directory. See the [module](self).
+/// A file-backed [`SnapshotStore`].
 #[derive(Debug)]
 pub struct FileSnapshotStore {
     files: Files,
     path: PathBuf,
     safety: Safety,
-    /// The complete snapshots, ordered by index.
+    /// Complete snapshots, ordered by index.
     kept: Vec<SnapshotInfo>,
-    /// Names of snapshot files with a damaged name, header or trailer. They are removed once the
-    /// node has another state: when it stores a snapshot, or starts from a saved state.
+    /// Files with a bad name, header or trailer. Kept until the node has another state to rely on.
     damaged: Vec<String>,
-    /// The snapshot that was read last, with its open file.
-    reading: Option<(SnapshotInfo, Box<dyn File>)>,
+    /// The file read last.
+    reading: Option<Reading>,
     receiving: Option<Receiving>,
-    /// Whether a partly received snapshot stays on the disk, so that another process can continue
-    /// it.
-    keeps_part: bool,
+    /// Keep a partial download on disk, so that another process can resume it.
+    keeps_partial: bool,
+}
+
+#[derive(Debug)]
+struct Reading {
+    info: SnapshotInfo,
+    file: Box<dyn File>,
 }
 
 #[derive(Debug)]
@@ -65,20 +68,19 @@ struct Receiving {
 }
 
 impl FileSnapshotStore {
-    /// Opens the snapshot store in `path`, or creates one. The caller ensures that no other process
-    /// uses it. A file with a damaged name, header or trailer is logged and left out, until the
-    /// next snapshot or [`remove_before`](SnapshotStore::remove_before) removes it. Chunks are
-    /// checked only when they are read.
+    /// Opens or creates a store, which no other process may be using.
+    ///
+    /// Files with a bad name, header or trailer are logged and skipped, until the next snapshot or
+    /// [`remove_before`](SnapshotStore::remove_before) deletes them. Chunks are verified only when
+    /// read.
     ///
     /// # Errors
-    /// [`StorageError::Version`] if a newer version has written a snapshot, otherwise the error
-    /// from the operating system.
+    /// [`StorageError::Version`] if a snapshot is from a newer release, or an I/O error.
     pub fn open(files: &Files, path: &Path, safety: Safety) -> Result<Self, StorageError> {
-        Self::open_without(&[TAKING, RECEIVING], files, path, safety)
+        Self::open_removing(&[TAKING, RECEIVING], files, path, safety)
     }
 
-    /// Opens a snapshot store, and removes the `unfinished` files.
-    fn open_without(
+    fn open_removing(
         unfinished: &[&str],
         files: &Files,
         path: &Path,
@@ -86,6 +88,7 @@ impl FileSnapshotStore {
     ) -> Result<Self, StorageError> {
         create_directory(files, path, safety)?;
         files.check_trusted(path)?;
+
         let mut kept = Vec::new();
         let mut damaged = Vec::new();
         for name in files.list(path).map_err(io_error)? {
@@ -102,61 +105,57 @@ impl FileSnapshotStore {
                 }
             }
         }
+
         let snapshot_store = Self {
             damaged,
             ..Self::new(files, path, safety, kept)
         };
-        // A killed process may have renamed a snapshot without syncing the directory. From now on
-        // the node relies on that snapshot, and removes the entries in it from its journal.
+        // A killed process may have renamed a snapshot without syncing the directory, and we are
+        // about to rely on it when compacting the WAL.
         snapshot_store.sync_directory()?;
         Ok(snapshot_store)
     }
 
-    /// Locks a directory of backups until the result is dropped, and creates it if necessary. Two
-    /// processes that receive into one directory would mix their chunks.
-    ///
-    /// # Errors
-    /// [`StorageError::InUse`] if another process holds the lock, and as for [`open`](Self::open).
+    /// Creates and locks a backup directory, because two concurrent downloads would mix their
+    /// chunks. Fails with [`StorageError::InUse`] if it is already locked.
     pub fn lock_backups(files: &Files, path: &Path) -> Result<Box<dyn Debug + Send>, StorageError> {
         create_directory(files, path, Safety::Synced)?;
         lock(files, path)
     }
 
-    /// Opens a directory of backups, or creates one. The files in it belong to the operator, so
-    /// damaged files are not removed as they are after [`open`](Self::open).
-    ///
-    /// With `resumes`, the snapshot store continues to receive the snapshot of an interrupted
-    /// process.
-    ///
-    /// # Errors
-    /// As for [`open`](Self::open).
+    /// Like [`open`](Self::open), but never deletes damaged files, since they are the operator's.
+    /// With `resumes`, continues an interrupted download.
     pub fn open_backups(files: &Files, path: &Path, resumes: bool) -> Result<Self, StorageError> {
         let unfinished: &[&str] = if resumes {
             &[TAKING]
         } else {
             &[TAKING, RECEIVING]
         };
-        let snapshot_store = Self::open_without(unfinished, files, path, Safety::Synced)?;
+        let snapshot_store = Self::open_removing(unfinished, files, path, Safety::Synced)?;
+
         Ok(Self {
             damaged: Vec::new(),
-            receiving: snapshot_store.find_part(),
-            keeps_part: true,
+            receiving: snapshot_store.find_partial(),
+            keeps_partial: true,
             ..snapshot_store
         })
     }
 
-    /// Finds the intact chunks of a partly received snapshot; `None` if there is no such file.
-    fn find_part(&self) -> Option<Receiving> {
+    /// Recovers the intact chunks of a partial download.
+    fn find_partial(&self) -> Option<Receiving> {
         let path = self.path.join(RECEIVING);
         let info = identify(&self.files, &path).ok()?;
         let file = self.files.open(&path, Access::Write).ok()?;
+
         let mut reception = Reception::new(info);
-        for chunk in (0..info.chunks()).filter_map(|number| read_chunk(&*file, &info, number).ok())
-        {
-            if reception.judge(&chunk) == Received::New {
+        for number in 0..info.chunks() {
+            if let Ok(chunk) = read_chunk(&*file, &info, number)
+                && reception.judge(&chunk) == Received::New
+            {
                 reception.insert(chunk.number);
             }
         }
+
         Some(Receiving {
             reception,
             file,
@@ -164,21 +163,17 @@ impl FileSnapshotStore {
         })
     }
 
-    /// Opens the snapshot in the file `path`, or all in the directory `path`, for reading. Changes
-    /// no file, so another process may use the directory meanwhile.
-    ///
-    /// # Errors
-    /// As for [`open`](Self::open), and [`StorageError::Damaged`] for a file that it would leave
-    /// out.
+    /// Opens a snapshot file or a directory of them read-only, so another process may be using it.
+    /// Unlike [`open`](Self::open), fails on a damaged file.
     pub fn inspect(files: &Files, path: &Path) -> Result<Self, StorageError> {
         files.check_trusted(path)?;
-        let (directory, names) = match path
-            .file_name()
-            .filter(|_| files.kind(path) == Some(Kind::File))
-        {
-            Some(name) => (parent(path), vec![name.to_string_lossy().into_owned()]),
-            None => (path, names_in(files, path)?),
+        let (directory, names) = match path.file_name() {
+            Some(name) if files.kind(path) == Some(Kind::File) => {
+                (parent(path), vec![name.to_string_lossy().into_owned()])
+            }
+            _ => (path, names_in(files, path)?),
         };
+
         let names = names.iter().filter(|name| name.ends_with(SUFFIX));
         let kept = names
             .map(|name| identify_named(files, &directory.join(name)))
@@ -196,11 +191,11 @@ impl FileSnapshotStore {
             damaged: Vec::new(),
             reading: None,
             receiving: None,
-            keeps_part: false,
+            keeps_partial: false,
         }
     }
 
-    /// Path of the file of a snapshot.
+    /// Path of a snapshot's file.
     pub fn path_of(&self, info: &SnapshotInfo) -> PathBuf {
         self.path.join(file_name(info))
     }
@@ -221,13 +216,13 @@ impl FileSnapshotStore {
         })?;
         to.put(&trailer(&info))?;
         to.flush()?;
+
         let file = to.file;
         self.keep(&path, &*file, info)?;
         Ok(info)
     }
 
-    /// Moves a complete file to its final name. It replaces an earlier copy of that snapshot, which
-    /// may be damaged.
+    /// Renames a complete file into place, replacing any earlier, possibly damaged, copy.
     fn keep(
         &mut self,
         path: &Path,
@@ -237,6 +232,7 @@ impl FileSnapshotStore {
         if self.safety == Safety::Synced && !mutated!(SnapshotRenamedUnsynced) {
             file.sync_all().map_err(io_error)?;
         }
+
         self.files
             .rename(path, &self.path_of(&info))
             .map_err(io_error)?;
@@ -244,9 +240,11 @@ impl FileSnapshotStore {
             self.close(&info);
             return self.sync_directory();
         }
-        self.sync_directory().inspect_err(|_| {
+
+        if let Err(error) = self.sync_directory() {
             _ = self.discard(&file_name(&info));
-        })?;
+            return Err(error);
+        }
         self.damaged
             .retain(|name| !guard!("snapshot-file-replaces-damaged", *name == file_name(&info)));
         self.remove_damaged();
@@ -257,7 +255,7 @@ impl FileSnapshotStore {
 
     fn remove_damaged(&mut self) {
         for name in std::mem::take(&mut self.damaged) {
-            // After a failure, the next process tries again.
+            // If this fails, the next startup retries.
             _ = self.discard(&name);
         }
     }
@@ -270,7 +268,6 @@ impl FileSnapshotStore {
         }
     }
 
-    /// Creates an empty file that only this user can access.
     fn create(&self, name: &str) -> Result<Box<dyn File>, StorageError> {
         self.files
             .open(&self.path.join(name), Access::Replace)
@@ -281,9 +278,8 @@ impl FileSnapshotStore {
         self.kept.iter().copied().find(|info| info.id == id)
     }
 
-    /// Closes the file of a snapshot if it is open for reading.
     fn close(&mut self, info: &SnapshotInfo) {
-        self.reading.take_if(|(read, _)| read == info);
+        self.reading.take_if(|reading| reading.info == *info);
     }
 
     fn remove_kept(&mut self, info: SnapshotInfo) -> Result<(), StorageError> {
@@ -305,10 +301,10 @@ impl FileSnapshotStore {
             })
     }
 
-    /// Reads a received snapshot back from its file. Returns whether its contents match its id.
-    fn is_as_announced(receiving: &Receiving) -> Result<bool, StorageError> {
+    /// Rereads a received snapshot and checks that it hashes to its id.
+    fn matches_id(receiving: &Receiving) -> Result<bool, StorageError> {
         let info = receiving.reception.info();
-        let mut identity = SnapshotHasher::new(info.index, info.term);
+        let mut hasher = SnapshotHasher::new(info.index, info.term);
         for number in 0..info.chunks() {
             let chunk = read_chunk(&*receiving.file, &info, number).map_err(io_error)?;
             if guard!(
@@ -319,9 +315,9 @@ impl FileSnapshotStore {
                     "chunk {number} of a received snapshot does not match its checksum"
                 )));
             }
-            identity.add(chunk.checksum);
+            hasher.add(chunk.checksum);
         }
-        Ok(identity.finish(info.len) == info.id)
+        Ok(hasher.finish(info.len) == info.id)
     }
 
     fn receive_into(receiving: &mut Receiving, chunk: &Chunk) -> Result<(), StorageError> {
@@ -333,6 +329,7 @@ impl FileSnapshotStore {
             .file
             .write_all_at(&bytes, offset)
             .map_err(io_error)?;
+
         receiving.unsynced += bytes.len();
         if receiving.unsynced >= SYNC_EVERY {
             receiving.unsynced = 0;
@@ -342,11 +339,12 @@ impl FileSnapshotStore {
     }
 
     fn seal_file(&mut self, receiving: &Receiving) -> Result<Sealed, StorageError> {
-        if !Self::is_as_announced(receiving)? {
+        if !Self::matches_id(receiving)? {
             guard!("snapshot-file-not-as-announced");
             self.discard(RECEIVING)?;
             return Ok(Sealed::Another);
         }
+
         let info = receiving.reception.info();
         write_trailer(&*receiving.file, &info).map_err(io_error)?;
         self.keep(&self.path.join(RECEIVING), &*receiving.file, info)?;
@@ -368,26 +366,24 @@ fn write_trailer(file: &dyn File, info: &SnapshotInfo) -> io::Result<()> {
     file.write_all_at(&trailer(info), end)
 }
 
-/// Reads which snapshot `file` contains. Returns an error if the file's name does not match that
-/// snapshot.
+/// Like `identify`, but also checks the file name.
 fn identify_named(files: &Files, file: &Path) -> Result<SnapshotInfo, StorageError> {
     let info = identify(files, file)?;
-    if file.ends_with(file_name(&info)) {
-        Ok(info)
-    } else {
-        Err(StorageError::Damaged(format!(
-            "{} contains another snapshot than its name says",
+    if !file.ends_with(file_name(&info)) {
+        return Err(StorageError::Damaged(format!(
+            "{} contains a snapshot that does not match its name",
             file.display()
-        )))
+        )));
     }
+    Ok(info)
 }
 
-/// Reads a chunk and compares it with its checksum.
 fn checked_chunk(file: &dyn File, info: &SnapshotInfo, number: u64) -> Result<Chunk, StorageError> {
     let chunk = read_chunk(file, info, number).map_err(|error| read_error(info, error))?;
     if chunk_checksum(number, &chunk.bytes) == chunk.checksum || mutated!(ChunkUnchecked) {
         return Ok(chunk);
     }
+
     guard!("snapshot-file-chunk-damaged");
     let name = file_name(info);
     Err(StorageError::Damaged(format!(
@@ -404,8 +400,7 @@ impl SnapshotStore for FileSnapshotStore {
         state: Box<dyn SnapshotView>,
     ) -> Result<SnapshotInfo, StorageError> {
         self.write_file(index, term, meta, state).inspect_err(|_| {
-            // The result is an error in any case. If this fails too, the next process that opens
-            // the snapshot store removes the file.
+            // Best effort: the next `open` removes it otherwise.
             _ = self.discard(TAKING);
         })
     }
@@ -418,12 +413,13 @@ impl SnapshotStore for FileSnapshotStore {
         let Some(info) = self.find(id).filter(|info| number < info.chunks()) else {
             return Ok(None);
         };
-        let file = match self.reading.take().filter(|(read, _)| *read == info) {
-            Some((_, file)) => file,
+
+        let file = match self.reading.take().filter(|reading| reading.info == info) {
+            Some(reading) => reading.file,
             None => self.file(&info)?,
         };
         let chunk = checked_chunk(&*file, &info, number)?;
-        self.reading = Some((info, file));
+        self.reading = Some(Reading { info, file });
         Ok(Some(chunk))
     }
 
@@ -431,16 +427,21 @@ impl SnapshotStore for FileSnapshotStore {
         let Some(info) = self.find(id) else {
             return Ok(());
         };
-        // A file that is still open would hide that its name is gone.
+
+        // Reopen, because a cached handle would hide that the file was unlinked.
         let file = self.file(&info)?;
         let first_read = first.min(info.chunks());
         let end = first.saturating_add(count).min(info.chunks());
-        // One slot more covers the pages that the chunks share with the header and the trailer.
+        // The extra slot covers the pages shared with the header and trailer.
         file.bypass_cache(first_read * SLOT_LEN..(end + 1) * SLOT_LEN);
+
         if first == 0 {
             identify_named(&self.files, &self.path_of(&info))?;
         }
-        (first_read..end).try_for_each(|number| checked_chunk(&*file, &info, number).map(drop))
+        for number in first_read..end {
+            checked_chunk(&*file, &info, number)?;
+        }
+        Ok(())
     }
 
     fn open(&mut self, id: u64) -> Result<Option<Opened>, StorageError> {
@@ -462,20 +463,18 @@ impl SnapshotStore for FileSnapshotStore {
             return Ok(());
         }
         self.abandon()?;
-        if self.keeps_part {
+        if self.keeps_partial {
             self.discard(RECEIVING)?;
             check_reserve(&self.files, &self.path, info.len)?;
         }
+
         let file = self.create(RECEIVING)?;
-        let begun = file.write_all_at(&header(info.index, info.term), 0);
-        // The trailer tells a later process which snapshot this is.
-        if let Err(error) = begun.and_then(|()| {
-            if self.keeps_part {
-                write_trailer(&*file, &info)
-            } else {
-                Ok(())
-            }
-        }) {
+        let mut written = file.write_all_at(&header(info.index, info.term), 0);
+        if written.is_ok() && self.keeps_partial {
+            // The trailer tells a later process which snapshot this is.
+            written = write_trailer(&*file, &info);
+        }
+        if let Err(error) = written {
             _ = self.discard(RECEIVING);
             return Err(io_error(error));
         }
@@ -524,13 +523,14 @@ impl SnapshotStore for FileSnapshotStore {
             self.receiving = Some(receiving);
             return Ok(Sealed::Missing(missing));
         }
+
         self.seal_file(&receiving).inspect_err(|_| {
             _ = self.discard(RECEIVING);
         })
     }
 
     fn abandon(&mut self) -> Result<(), StorageError> {
-        if self.receiving.is_some() && !self.keeps_part {
+        if self.receiving.is_some() && !self.keeps_partial {
             self.discard(RECEIVING)?;
         }
         self.receiving = None;

@@ -1,4 +1,4 @@
-//! Writing of long files without delaying other writes to the same disk.
+//! Writes large files without stalling other writers on the same disk.
 
 use std::path::Path;
 
@@ -9,22 +9,16 @@ use hovercraft_core::storage::{StorageError, io_error};
 use super::format::SLOT_LEN;
 use crate::space::check_growth;
 
-/// Number of bytes after which a snapshot file is synced while it is written, whatever the
-/// durability policy.
-///
-/// File systems write all pending data, of any file, before they report a sync as done. Without
-/// these syncs, the log on the same disk would wait for a whole snapshot.
+/// Bytes between syncs, regardless of the sync policy. A sync waits for all dirty data on the file
+/// system, so the WAL would otherwise stall behind a whole snapshot.
 pub(super) const SYNC_EVERY: usize = 256 << 10;
-/// Number of bytes that are collected before they are written.
 const BUFFER_LEN: usize = 64 << 10;
 
-/// Writes to a file in large pieces and syncs it every [`SYNC_EVERY`] bytes.
 pub(super) struct GradualWriter<'a> {
     files: &'a Files,
     directory: &'a Path,
     pub(super) file: Box<dyn File>,
     buffer: Vec<u8>,
-    /// Length of the file.
     written: u64,
     unsynced: usize,
 }
@@ -44,26 +38,27 @@ impl<'a> GradualWriter<'a> {
     pub(super) fn put(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
         self.buffer.put_slice(bytes);
         if self.buffer.len() >= BUFFER_LEN {
-            self.flush()
-        } else {
-            Ok(())
+            self.flush()?;
         }
+        Ok(())
     }
 
     pub(super) fn flush(&mut self) -> Result<(), StorageError> {
-        // The margin is for the WAL, which keeps growing while a file that does not fit is removed.
+        // Leave a margin for the WAL, which keeps growing while we remove a file that didn't fit.
         let margin = self.written / 16;
         check_growth(
             self.files,
             self.directory,
             self.buffer.len() as u64 + margin,
         )?;
+
         self.file
             .write_all_at(&self.buffer, self.written)
             .map_err(io_error)?;
         self.written += self.buffer.len() as u64;
         self.unsynced += self.buffer.len();
         self.buffer.clear();
+
         if self.unsynced >= SYNC_EVERY {
             self.unsynced = 0;
             self.file.sync_data().map_err(io_error)?;

@@ -1,5 +1,4 @@
-//! The trials of the engine on real files: it gives the replies of its model, or an error. The core
-//! tests the tables above it.
+//! Checks on real files that the engine either agrees with a model or returns an error.
 
 pub(super) mod space;
 
@@ -18,15 +17,14 @@ use prerequisites::sample;
 
 use super::*;
 
-/// Files so small that a few commits need many steps of the compaction.
+/// Small enough that a few commits take many compaction steps.
 const SMALL_FILES: RangeInclusive<u64> = 48 << 10..=48 << 10;
 const KEYS: u64 = 150;
 
-/// For each directory with a fault: the number of writes and syncs that succeed first, and the
-/// error.
+/// Per directory: how many writes and syncs still succeed, and the `errno` after that.
 static FAULTS: Mutex<BTreeMap<PathBuf, (u32, i32)>> = Mutex::new(BTreeMap::new());
 
-/// Fails if the fault of this directory is due. It strikes once.
+/// Injects this directory's fault once it is due.
 pub(super) fn fault(path: &Path) -> io::Result<()> {
     let mut faults = FAULTS.lock().unwrap();
     match faults.get_mut(path) {
@@ -39,7 +37,6 @@ pub(super) fn fault(path: &Path) -> io::Result<()> {
     }
 }
 
-/// A directory that is removed when this value is dropped.
 struct Place(PathBuf);
 
 impl Place {
@@ -51,7 +48,6 @@ impl Place {
         Lsm::open(&self.0, &Arc::default(), is_read_only, SMALL_FILES)
     }
 
-    /// All files with their contents.
     fn files(&self) -> BTreeMap<PathBuf, Vec<u8>> {
         let paths = fs::read_dir(&self.0)
             .unwrap()
@@ -76,11 +72,12 @@ fn mix(a: u64, b: u64) -> u64 {
     (a.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ b).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 20
 }
 
-/// Keys are empty, short, or longer than the format permits. The long ones differ only at their
-/// ends.
+/// Keys are empty, short, or too long for the file format. Long ones differ only at the end.
 fn key(number: u64) -> Vec<u8> {
-    let len = [0, 1, 0, 0, 1014, 0, 1015, 0, 1016, 0][number as usize % 10]
-        + if number == 77 { 70_000 } else { 0 };
+    let mut len = [0, 1, 0, 0, 1014, 0, 1015, 0, 1016, 0][number as usize % 10];
+    if number == 77 {
+        len += 70_000;
+    }
     if number == 0 {
         Vec::new()
     } else {
@@ -96,35 +93,39 @@ fn change(batch: &mut dyn Batch, round: u64) -> Result<(), StorageError> {
         len: KEYS,
         bytes: 120_000,
     }));
-    tables.into_iter().try_for_each(|table| {
-        let value = |draw: u64| {
-            (!draw.is_multiple_of(5))
-                .then(|| vec![round as u8; (draw / 5 % 6).pow(4) as usize].into())
+
+    for table in tables {
+        let value = |random: u64| {
+            if random.is_multiple_of(5) {
+                return None;
+            }
+            Some(vec![round as u8; (random / 5 % 6).pow(4) as usize].into())
         };
         let keys = (0..KEYS).filter(|number| mix(round, *number).is_multiple_of(3));
         let changes = BTreeMap::from_iter(
             keys.map(|number| (key(number), value(mix(number + table, round)))),
         );
-        batch.write(table, &mut changes.into_iter())
-    })
+        batch.write(table, &mut changes.into_iter())?;
+    }
+    Ok(())
 }
 
-/// The contents after so many rounds.
+/// The expected contents after `rounds` rounds.
 fn model(rounds: u64) -> MemoryVersion {
     let mut model = MemoryVersion::default();
-    (0..rounds).for_each(|round| change(&mut model, round).unwrap());
+    for round in 0..rounds {
+        change(&mut model, round).unwrap();
+    }
     model
 }
 
-/// Reads the tables that exist after so many rounds in all ways.
+/// Reads the tables that exist after `rounds` rounds, with gets and all kinds of scans.
 fn contents(version: &dyn Version, rounds: u64) -> Result<Vec<Option<Bytes>>, StorageError> {
     let mut found = Vec::new();
     for table in [1, 2 + rounds.saturating_sub(1) / 9] {
-        (0..KEYS).try_for_each(|number| {
-            version
-                .get(table, &key(number))
-                .map(|value| found.push(value))
-        })?;
+        for number in 0..KEYS {
+            found.push(version.get(table, &key(number))?);
+        }
         for draw in 0..6 {
             let mut ends = [1, 2].map(|end| key(mix(draw, rounds + end) % KEYS));
             ends.sort();
@@ -134,17 +135,14 @@ fn contents(version: &dyn Version, rounds: u64) -> Result<Vec<Option<Bytes>>, St
                 _ if ends[0] == ends[1] => Bound::Unbounded,
                 _ => Bound::Excluded(&ends[at][..]),
             });
-            version.scan(
-                table,
-                Scan {
-                    keys: (low, high),
-                    is_reversed: draw % 2 == 1,
-                },
-                &mut |key, value| {
-                    found.extend(value.map(|value| Some([key, value].concat().into())));
-                    true
-                },
-            )?;
+            let scan = Scan {
+                keys: (low, high),
+                is_reversed: draw % 2 == 1,
+            };
+            version.scan(table, scan, &mut |key, value| {
+                found.extend(value.map(|value| Some([key, value].concat().into())));
+                true
+            })?;
         }
     }
     Ok(found)
@@ -169,11 +167,14 @@ fn the_engine_agrees_with_its_model_and_old_versions_stay() {
     let engine = place.open(false).unwrap();
     let mut earlier = Vec::new();
     for round in 0..40 {
-        earlier.extend((round % 4 == 0).then(|| (engine.version(), round)));
+        if round % 4 == 0 {
+            earlier.push((engine.version(), round));
+        }
         commit(&engine, round).unwrap();
-        // These meet the compaction between its steps.
+        // These reads race with compaction.
         assert!(has_rounds(&*engine.version(), round + 1), "round {round}");
     }
+
     let failure = StorageError::Damaged("a read has failed".to_owned());
     assert_eq!(
         engine.commit(&mut |batch| change(batch, 40).and(Err(failure.clone()))),
@@ -198,7 +199,9 @@ fn files_that_the_engine_has_not_written_are_left_alone() {
     let place = filled(1);
     let strays =
         ["999999.sst", "+000000007.sst", "18446744073709551615.sst"].map(|name| place.0.join(name));
-    strays.iter().for_each(|path| fs::write(path, b"").unwrap());
+    for path in &strays {
+        fs::write(path, b"").unwrap();
+    }
     commit(&place.open(false).unwrap(), 0).unwrap();
     assert!(strays.iter().all(|path| path.exists()));
 }
@@ -292,9 +295,12 @@ fn a_process_that_is_killed_keeps_each_commit_that_has_returned() {
         .and_then(|it| it.split_once(' '))
     {
         let engine = Lsm::open(Path::new(path), &Arc::default(), false, SMALL_FILES).unwrap();
-        return (first.parse().unwrap()..u64::MAX)
-            .for_each(|round| println!("committed {:?}", commit(&engine, round).unwrap()));
+        for round in first.parse().unwrap()..u64::MAX {
+            println!("committed {:?}", commit(&engine, round).unwrap());
+        }
+        return;
     }
+
     let place = Place::new();
     let mut rounds = 0;
     for kill in sample(0..20, 4) {
@@ -311,7 +317,9 @@ fn a_process_that_is_killed_keeps_each_commit_that_has_returned() {
         rounds += commits.count() as u64;
 
         let engine = place.open(false).unwrap();
-        rounds += u64::from(!has_rounds(&*engine.version(), rounds));
+        if !has_rounds(&*engine.version(), rounds) {
+            rounds += 1;
+        }
         assert!(
             has_rounds(&*engine.version(), rounds) && scrub(&engine).is_ok(),
             "kill {kill}"
@@ -328,7 +336,7 @@ fn a_failed_write_or_sync_loses_no_commit_and_a_full_disk_only_delays_one() {
         let place = Place::new();
         let mut engine = place.open(false).unwrap();
         let mut rounds = 0;
-        // Some faults meet the first commit, up to its manifest, and the others the compaction too.
+        // Some faults hit the first commit, up to its manifest; the rest also hit compaction.
         let writes = (0..KEYS)
             .filter(|number| mix(0, *number).is_multiple_of(3))
             .count() as u32
@@ -338,26 +346,32 @@ fn a_failed_write_or_sync_loses_no_commit_and_a_full_disk_only_delays_one() {
         } else {
             writes * passing / 2 + passing
         };
+
         FAULTS
             .lock()
             .unwrap()
             .insert(place.0.clone(), (passing, error));
+
         while FAULTS.lock().unwrap().contains_key(&place.0) || rounds < 2 {
             match commit(&engine, rounds) {
                 Ok(()) => rounds += 1,
                 Err(StorageError::Full(_)) => assert_eq!(error, libc::ENOSPC),
-                // The node stops, and its next start finds this commit or not.
+                // The node stops, and may or may not find this commit on restart.
                 Err(_) => {
                     drop(engine);
                     engine = place.open(false).unwrap();
-                    rounds += u64::from(!has_rounds(&*engine.version(), rounds));
+                    if !has_rounds(&*engine.version(), rounds) {
+                        rounds += 1;
+                    }
                 }
             }
         }
+
         assert!(
             has_rounds(&*engine.version(), rounds),
             "error {error} after {passing} writes"
         );
+
         drop(engine);
         assert!(
             has_rounds(&*place.open(false).unwrap().version(), rounds),
@@ -372,14 +386,16 @@ fn a_key_that_was_read_ahead_has_the_value_of_the_version_that_is_asked() {
     let engine = place.open(false).unwrap();
     for round in 0..6 {
         let before = engine.version();
-        (0..KEYS).for_each(|number| engine.prefetch(1, &key(number)));
+        for number in 0..KEYS {
+            engine.prefetch(1, &key(number));
+        }
         assert!(has_rounds(&*before, round));
         commit(&engine, round).unwrap();
         assert!(has_rounds(&*engine.version(), round + 1) && has_rounds(&*before, round));
     }
 }
 
-/// Returns a closed tree with two runs, whose values are all `byte`.
+/// Returns a closed tree with two runs, whose values derive from `byte`.
 fn filled(byte: u8) -> Place {
     let place = Place::new();
     let engine = place.open(false).unwrap();
@@ -393,8 +409,7 @@ fn filled(byte: u8) -> Place {
     place
 }
 
-/// Writes each of the `damages` of a file over it in turn, and returns how many gave a read an
-/// error.
+/// Applies each of the `damages` in turn, and counts those that made a read fail.
 fn count_errors(place: &Place, damages: impl Fn(&Path, &[u8]) -> Vec<(usize, Vec<u8>)>) -> usize {
     let expected = contents(&*place.open(true).unwrap().version(), 0).unwrap();
     let mut errors = 0;

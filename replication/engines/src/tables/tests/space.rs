@@ -1,10 +1,10 @@
-//! The engine on a disk with little free space. The disk is simulated by adding up the real files.
+//! The engine on a nearly full disk, simulated by summing up the real files.
 
 use hovercraft_core::storage::DiskSpace;
 
 use super::*;
 
-/// A quarter of the minimum disk. All limits scale with it, so the tests write less.
+/// A quarter of the minimum size. All limits scale with it, so the tests write less.
 const DISK: DiskSpace = DiskSpace {
     available: 0,
     size: DiskSpace::SIZE_MIN / 4,
@@ -14,13 +14,13 @@ static DISKS: Mutex<BTreeMap<PathBuf, Disk>> = Mutex::new(BTreeMap::new());
 
 struct Disk {
     activity: Arc<Activity>,
-    /// Bytes that other processes leave to the tables.
+    /// Bytes not taken by other processes.
     usable: u64,
-    /// The lowest free space that the node core would have been told.
+    /// The least free space that would have been reported to the core.
     lowest: u64,
 }
 
-/// Measures the simulated disk of `path`, if it has one. The engine does so before each write.
+/// Measures the simulated disk at `path`, if any. The engine calls this before each write.
 pub(in crate::tables) fn measure(path: &Path) -> Option<DiskSpace> {
     let mut disks = DISKS.lock().unwrap();
     let disk = disks.get_mut(path)?;
@@ -42,13 +42,13 @@ fn used(path: &Path) -> u64 {
         .sum()
 }
 
-/// One table whose keys are numbers, and whose values have the same length.
+/// A table with numeric keys and fixed-size values.
 struct Table {
     engine: Lsm,
     place: Place,
     value: Bytes,
     keys: BTreeSet<u64>,
-    /// Number of rows at the start, and of the changes so far.
+    /// The initial row count.
     rows: u64,
     changes: u64,
 }
@@ -66,6 +66,7 @@ impl Table {
                 lowest: u64::MAX,
             },
         );
+
         let rows = bytes / (value_len as u64 + 32);
         let mut table = Self {
             engine,
@@ -82,7 +83,7 @@ impl Table {
         table
     }
 
-    /// Sets or deletes `count` rows, which are spread over the whole table.
+    /// Sets or deletes `count` rows spread across the table.
     fn checkpoint(&mut self, count: u64, value: Option<Bytes>) {
         let keys = BTreeSet::from_iter(
             (self.changes..self.changes + count).map(|change| change * 7919 % self.rows),
@@ -92,6 +93,7 @@ impl Table {
             Some(_) => self.keys.extend(&keys),
             None => self.keys.retain(|key| !keys.contains(key)),
         }
+
         let len = self.keys.len() as u64;
         let mut write = |batch: &mut dyn Batch| {
             batch.retain(&[TableSize {
@@ -109,7 +111,7 @@ impl Table {
         self.engine.commit(&mut write).unwrap();
     }
 
-    /// Overwrites rows in so many checkpoints of the largest usual size.
+    /// Overwrites rows in checkpoints of the largest usual size.
     fn overwrite(&mut self, checkpoints: u64) {
         let rows = 4 * DISK.checkpoint_bytes_max() / (self.value.len() as u64 + 32);
         for _ in 0..checkpoints {
@@ -117,7 +119,7 @@ impl Table {
         }
     }
 
-    /// Lets another process take all but `available` bytes.
+    /// Simulates another process taking all but `available` bytes.
     fn leave(&self, available: u64) {
         DISKS.lock().unwrap().get_mut(&self.place.0).unwrap().usable =
             used(&self.place.0) + available;
@@ -127,7 +129,7 @@ impl Table {
         self.engine.tree.await_compaction(|_| false);
     }
 
-    /// Waits until the compaction has freed space by itself.
+    /// Waits for compaction to free space unprompted.
     fn await_available(&self, bytes: u64) {
         let tree = &self.engine.tree;
         let guard = Duration::from_secs(120);
@@ -165,7 +167,7 @@ fn overwriting_data_that_takes_most_of_the_disk_keeps_the_reserve() {
     }
 }
 
-/// If commits outran the merges that are narrowed to fit, none would ever reach the oldest run.
+/// If commits outran the narrowed merges, none would ever reach the oldest run.
 #[test]
 #[ignore = "second tier"]
 fn overwriting_many_runs_keeps_the_reserve() {
@@ -185,7 +187,7 @@ fn overwriting_many_runs_keeps_the_reserve() {
 fn overwrites_and_deletes_need_no_more_than_the_floor() {
     for value_len in [60_000, 100] {
         let mut table = Table::with_data(2 * DISK.floor(), value_len);
-        // Half a checkpoint. The first merge needs some of it, because it cuts the data into more
+        // Spare half a checkpoint: the first merge needs some of it to split the data into more
         // files.
         table.leave(DISK.floor() + DISK.floor() / 8);
         table.overwrite(5);

@@ -10,7 +10,7 @@ use super::super::*;
 use super::{TestSnapshotStore, content, state};
 use crate::codec::checksum;
 
-/// Reads all snapshots in a directory: their indexes and contents.
+/// The index and state of every snapshot in `directory`.
 fn read_all(directory: &TestSnapshotStore) -> Result<Vec<(LogIndex, Vec<u8>)>, StorageError> {
     let mut snapshot_store = directory.try_open()?;
     if let Some(name) = snapshot_store.damaged.first() {
@@ -54,14 +54,15 @@ fn an_interrupted_backup_continues_only_if_that_is_wanted() {
 #[test]
 fn every_flipped_bit_is_detected() {
     let directory = TestSnapshotStore::new();
-    // The state has two chunks, and the second one is shorter.
+    // Two chunks, the second one short.
     let info = directory
         .open()
         .put(7, 3, b"meta", Box::new(state(CHUNK_LEN + 20)))
         .unwrap();
     let file = directory.file(&info);
     let good = file.read();
-    // Flips bits everywhere except in most of the first chunk, where every 61st byte is enough.
+
+    // Within the first chunk, every 61st byte is enough.
     let first = HEADER_LEN + 9..HEADER_LEN + CHUNK_LEN;
     for at in (0..good.len()).filter(|at| !first.contains(at) || at % 61 == 0) {
         let mut bytes = good.clone();
@@ -73,6 +74,7 @@ fn every_flipped_bit_is_detected() {
             "byte {at}: {found:?}"
         );
     }
+
     for len in [0, HEADER_LEN, good.len() / 2, good.len() - 1] {
         file.write(&good[..len]);
         assert!(
@@ -85,20 +87,17 @@ fn every_flipped_bit_is_detected() {
         read_all(&directory),
         Err(StorageError::Damaged(_))
     ));
+
     file.write(&good);
     assert_eq!(read_all(&directory), Ok(vec![(7, state(CHUNK_LEN + 20))]));
-    directory
-        .0
-        .files()
-        .rename(
-            &file.1,
-            &directory.file(&SnapshotInfo { index: 8, ..info }).1,
-        )
-        .unwrap();
+
+    let misnamed = directory.file(&SnapshotInfo { index: 8, ..info });
+    directory.0.files().rename(&file.1, &misnamed.1).unwrap();
     assert!(
         matches!(read_all(&directory), Err(StorageError::Damaged(_))),
         "a file with the name of another snapshot"
     );
+
     directory
         .open()
         .put(9, 3, b"meta", Box::new(state(1)))
@@ -243,8 +242,8 @@ fn the_file_format_does_not_change() {
     assert_eq!(directory.file(&info).read(), VERSION_1);
 }
 
-/// An operation on a snapshot store that has a snapshot of index 1, and the indexes that the
-/// snapshot store may have if the process dies at any point of it.
+/// A name, an operation on a store that holds snapshot 1, and the indexes that may survive a crash
+/// during it.
 type Operation = (
     &'static str,
     fn(&mut FileSnapshotStore) -> Result<(), StorageError>,
@@ -297,8 +296,7 @@ fn receive(snapshot_store: &mut FileSnapshotStore) -> Result<(), StorageError> {
     snapshot_store.seal().map(|_| ())
 }
 
-/// Lets each change of each operation fail, and calls `check` with the snapshot store and the
-/// operation after each failure.
+/// Fails each change of each operation in turn, calling `check` afterwards.
 fn fail_everywhere(trap: Trap, check: fn(&TestSnapshotStore, FileSnapshotStore, Operation)) {
     for operation @ (name, run, _) in OPERATIONS.iter().copied() {
         let mut failed = 0;
@@ -387,6 +385,7 @@ fn a_full_disk_is_reported_as_an_event() {
         SnapshotStoreWork::Begin(info),
     );
     assert_eq!(begun, Ok(Some(SnapshotStoreEvent::NotReceived(info))));
+
     snapshot_store.begin(info).unwrap();
     directory.0.set_trap(Some((Trap::NoSpace, 0)));
     let received = carry_out(
@@ -403,7 +402,8 @@ fn a_full_disk_is_reported_as_an_event() {
 const VERSION_1: &[u8] = b"\
     hcraftsn\0\x01\0\0\0\0\x20\0\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x03w\xbbSvg)\xd5\xbc\
     \0\0\0\x04metastateU\xf3+\xfd\xdcYqj\
-    \x87\xb8\x1d\xc3\xd4\x91\xfdK\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x0d\x0e\xa33(t<\xc1\xbc";
+    \x87\xb8\x1d\xc3\xd4\x91\xfdK\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x03\
+    \0\0\0\0\0\0\0\x0d\x0e\xa33(t<\xc1\xbc";
 
 #[test]
 fn a_scrub_finds_damage_and_an_equal_snapshot_repairs_it() {
@@ -417,6 +417,7 @@ fn a_scrub_finds_damage_and_an_equal_snapshot_repairs_it() {
     let info = put(&mut snapshot_store);
     let file = directory.file(&info);
     let good = file.read();
+
     for at in [3, HEADER_LEN + CHUNK_LEN + 10, good.len() - 1] {
         let mut bytes = good.clone();
         bytes[at] ^= 1;
@@ -439,12 +440,14 @@ fn a_scrub_finds_damage_and_an_equal_snapshot_repairs_it() {
         );
         assert!(snapshot_store.read(info.id, 1).is_ok());
     }
+
     assert_eq!(snapshot_store.scrub(info.id, 5, 9), Ok(()));
     file.remove();
     assert!(matches!(
         snapshot_store.scrub(info.id, 1, 1),
         Err(StorageError::Damaged(_))
     ));
+
     put(&mut snapshot_store);
     snapshot_store.remove(info.id).unwrap();
     assert_eq!(

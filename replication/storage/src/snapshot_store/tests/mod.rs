@@ -1,4 +1,4 @@
-//! Tests of both implementations of [`SnapshotStore`]: in files and in memory.
+//! Tests that run against both the file-backed and in-memory [`SnapshotStore`].
 
 mod file;
 
@@ -43,14 +43,13 @@ impl TestSnapshotStore {
     }
 }
 
-/// Returns a state of `len` bytes that differ from their neighbours.
+/// `len` bytes, each different from its neighbors.
 pub(super) fn state(len: usize) -> Vec<u8> {
     (0..len as u32)
         .map(|at| (at.wrapping_mul(0x9e37_79b9) >> 24) as u8)
         .collect()
 }
 
-/// Reads the metadata and the whole state of a snapshot.
 pub(super) fn content(
     snapshot_store: &mut dyn SnapshotStore,
     id: u64,
@@ -110,6 +109,7 @@ fn snapshots_stay_until_they_are_removed() {
             [1, 1, 1, 2, 6]
         );
         assert_eq!(snapshot_store.list(), infos);
+
         for (info, len) in infos.iter().zip(lens) {
             assert_eq!(info.len, 8 + len as u64);
             assert_eq!(
@@ -118,12 +118,14 @@ fn snapshots_stay_until_they_are_removed() {
             );
             assert_eq!(snapshot_store.read(info.id, info.chunks()), Ok(None));
         }
+
         assert_eq!(
             snapshot_store.put(2, 9, b"meta", Box::new(state(1))),
             Ok(infos[1]),
             "an identical snapshot is not stored twice"
         );
         assert_eq!(snapshot_store.list(), infos);
+
         let ids = [
             infos[1].id,
             snapshot_store
@@ -132,6 +134,7 @@ fn snapshots_stay_until_they_are_removed() {
                 .id,
         ];
         assert_ne!(ids[0], ids[1], "a snapshot of another term has another id");
+
         let mut opened = snapshot_store.open(infos[0].id).unwrap().unwrap();
         snapshot_store.remove_before(3).unwrap();
         assert_eq!(snapshot_store.list(), infos[2..]);
@@ -160,8 +163,10 @@ proptest! {
             let mut source = MemorySnapshotStore::new();
             let info = source.put(7, 3, &[5; 40], Box::new(state(len))).unwrap();
             let chunks = all_chunks(&mut source, &info);
-            prop_assert_eq!(snapshot_store.receive(&chunks[0]), Ok(Received::Refused(Refusal::NothingBegun)));
+            let refused = Received::Refused(Refusal::NothingBegun);
+            prop_assert_eq!(snapshot_store.receive(&chunks[0]), Ok(refused));
             prop_assert_eq!(snapshot_store.seal(), Ok(Sealed::NothingBegun));
+
             snapshot_store.begin(info).unwrap();
             let mut received_numbers = BTreeMap::new();
             for (which, what) in &order {
@@ -169,9 +174,10 @@ proptest! {
                 let expected = match what {
                     0 => {
                         chunk.checksum ^= 1 << 40;
-                        match received_numbers.contains_key(&chunk.number) {
-                            true => Received::Known,
-                            false => Received::Refused(Refusal::Checksum),
+                        if received_numbers.contains_key(&chunk.number) {
+                            Received::Known
+                        } else {
+                            Received::Refused(Refusal::Checksum)
                         }
                     }
                     1 => {
@@ -187,18 +193,23 @@ proptest! {
                     _ => Received::New,
                 };
                 prop_assert_eq!(snapshot_store.receive(&chunk), Ok(expected));
-                let missing = (0..info.chunks()).find(|number| !received_numbers.contains_key(number));
+                let missing = (0..info.chunks()).find(|n| !received_numbers.contains_key(n));
                 prop_assert_eq!(snapshot_store.missing(0), missing);
                 prop_assert!(snapshot_store.list().is_empty());
             }
+
             while let Some(number) = snapshot_store.missing(0) {
                 prop_assert_eq!(snapshot_store.seal(), Ok(Sealed::Missing(number)));
-                prop_assert_eq!(snapshot_store.receive(&chunks[number as usize]), Ok(Received::New));
+                let chunk = &chunks[number as usize];
+                prop_assert_eq!(snapshot_store.receive(chunk), Ok(Received::New));
             }
+
             prop_assert_eq!(snapshot_store.receiving(), Some(info));
             prop_assert_eq!(snapshot_store.seal(), Ok(Sealed::Whole(info)));
-            prop_assert_eq!((snapshot_store.receiving(), snapshot_store.list()), (None, vec![info]));
-            prop_assert_eq!(content(&mut *snapshot_store, info.id), Ok((Bytes::from_static(&[5; 40]), state(len))));
+            prop_assert_eq!(snapshot_store.receiving(), None);
+            prop_assert_eq!(snapshot_store.list(), vec![info]);
+            let expected = (Bytes::from_static(&[5; 40]), state(len));
+            prop_assert_eq!(content(&mut *snapshot_store, info.id), Ok(expected));
             prop_assert_eq!(all_chunks(&mut *snapshot_store, &info), chunks);
         }
     }
@@ -233,6 +244,7 @@ fn chunks_of_another_snapshot_are_detected_at_the_end() {
         let mut other = state(3 * CHUNK_LEN);
         other[2 * CHUNK_LEN] ^= 1;
         let wrong = source.put(7, 3, b"", Box::new(other)).unwrap();
+
         snapshot_store.begin(right).unwrap();
         for chunk in all_chunks(&mut source, &wrong) {
             assert_eq!(snapshot_store.receive(&chunk), Ok(Received::New));
@@ -242,7 +254,8 @@ fn chunks_of_another_snapshot_are_detected_at_the_end() {
             (snapshot_store.receiving(), snapshot_store.list()),
             (None, vec![])
         );
-        // Chunks of one snapshot are not kept for another one.
+
+        // Chunks of one snapshot aren't reused for another.
         snapshot_store.begin(wrong).unwrap();
         let chunks = all_chunks(&mut source, &right);
         snapshot_store.receive(&chunks[1]).unwrap();
@@ -289,6 +302,7 @@ fn work_is_carried_out_and_answered_with_events() {
         work(&mut snapshot_store, SnapshotStoreWork::Begin(info)),
         None
     );
+
     for number in 0..info.chunks() {
         let Some(SnapshotStoreEvent::Read {
             to: Reader::Peer(NodeId(2)),
@@ -315,6 +329,7 @@ fn work_is_carried_out_and_answered_with_events() {
             })
         );
     }
+
     let not_here = SnapshotStoreEvent::NotHere {
         to: Reader::Peer(to),
         id: info.id,
@@ -331,6 +346,7 @@ fn work_is_carried_out_and_answered_with_events() {
         ),
         Some(not_here)
     );
+
     let sealed = SnapshotStoreEvent::Sealed {
         sealed: Sealed::Whole(info),
         meta: Some(Bytes::from_static(b"meta")),
@@ -347,6 +363,7 @@ fn work_is_carried_out_and_answered_with_events() {
         work(&mut snapshot_store, SnapshotStoreWork::Seal),
         Some(sealed)
     );
+
     work(&mut snapshot_store, SnapshotStoreWork::Begin(info));
     work(&mut snapshot_store, SnapshotStoreWork::Abandon);
     assert_eq!(snapshot_store.receiving(), None);

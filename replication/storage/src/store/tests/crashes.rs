@@ -1,4 +1,4 @@
-//! Tests of what a crash of the process or machine leaves behind.
+//! Process crashes and power losses.
 
 use hovercraft_core::file_system::PAGE;
 
@@ -12,14 +12,15 @@ fn a_partly_created_store_is_created_again() {
     assert_eq!(directory.copy().try_load(), Ok(Contents::default()));
     directory.segment(1).write("half");
     assert_eq!(directory.copy().try_load(), Ok(Contents::default()));
+
     let whole = TestStore::new();
     drop(whole.open().unwrap());
     directory.segment(1).write(whole.segment(1).read());
     assert_eq!(directory.try_load(), Ok(Contents::default()));
 }
 
-/// Without syncs, a power loss may keep what was written to a new segment, and undo both its name
-/// and its entry in the manifest.
+/// Without syncs, a power loss may keep a new segment's contents but undo its name and manifest
+/// entry.
 #[test]
 fn batches_in_the_spare_file_never_return() {
     let directory = TestStore::new();
@@ -27,6 +28,7 @@ fn batches_in_the_spare_file_never_return() {
     drop(three_segments(&other_life));
     drop(directory.load());
     directory.file("spare").write(other_life.segment(2).read());
+
     let (mut store, _) = directory.load();
     write_synced(&mut store, 1, &[1], 3000);
     directory.0.run_background();
@@ -62,7 +64,7 @@ fn a_crash_at_any_moment_leaves_a_prefix_of_the_written_batches() {
             ..compaction(20, 4)
         },
         batch(21, &[4], 1500),
-        // Compacts an entry of another term than the one in the log.
+        // Compacts to an entry whose term differs from the log's.
         Persist {
             compacted: Some((21, 5)),
             ..batch(22, &[5], 1500)
@@ -77,7 +79,7 @@ fn a_crash_at_any_moment_leaves_a_prefix_of_the_written_batches() {
     assert!(changes > 80, "{changes}");
 }
 
-/// In a group that was being written, a later part may be there without an earlier one.
+/// A later part of an in-flight group may reach the disk without an earlier one.
 #[test]
 fn an_incomplete_group_never_reappears() {
     let directory = TestStore::new();
@@ -85,8 +87,8 @@ fn an_incomplete_group_never_reappears() {
     write_synced(&mut store, 1, &[1], 100);
     resize(&mut store, u64::MAX);
     let begin = store.current_mut().len();
-    // The batch ends at a page boundary, so writing another one of the same length does not add
-    // zeros behind it.
+
+    // End the batch on a page boundary, so that rewriting it adds no padding.
     let mut empty = Vec::new();
     record::put(
         &mut empty,
@@ -101,15 +103,17 @@ fn an_incomplete_group_never_reappears() {
     let end = store.current_mut().len();
     assert_eq!(end % PAGE, 0);
     write_synced(&mut store, 3, &[3], 100);
+
     let copy = directory.copy();
     drop(store);
     change_file(&copy.segment(1), |bytes| {
         bytes[begin as usize..end as usize].fill(0)
     });
+
     let (mut store, stored) = copy.load();
     assert_eq!(terms(&stored), [1]);
-    // The new batch is as long as the missing one. The record behind it must not become valid
-    // again.
+
+    // The new batch fills the gap exactly, but must not revive the record after it.
     write_synced(&mut store, 2, &[4], len);
     assert_eq!(store.current_mut().len(), end);
     let copy = copy.copy();
@@ -117,7 +121,7 @@ fn an_incomplete_group_never_reappears() {
     assert_eq!(terms(&copy.load().1), [1, 4]);
 }
 
-/// The batches of two processes may have a sector in common, and each write may be torn.
+/// Batches of two processes may share a sector, and either write may be torn.
 #[test]
 fn a_torn_write_does_not_complete_a_dropped_batch() {
     for lacks_salt in [false, true] {
@@ -130,6 +134,7 @@ fn a_torn_write_does_not_complete_a_dropped_batch() {
         let end = store.current_mut().len() as usize;
         let copy = directory.copy();
         drop(store);
+
         let lost = if lacks_salt {
             begin..begin + 8
         } else {
@@ -141,6 +146,7 @@ fn a_torn_write_does_not_complete_a_dropped_batch() {
             bytes[lost.clone()].fill(0);
             bytes[end..].fill(0);
         });
+
         let (_store, stored) = copy.load();
         assert_eq!(terms(&stored), [1]);
         let copy = copy.copy();
@@ -151,13 +157,14 @@ fn a_torn_write_does_not_complete_a_dropped_batch() {
     }
 }
 
-/// No batch of the dropped group is complete, and the first one has not even left its header.
+/// No batch of the dropped group is complete, and the first has even lost its header.
 #[test]
 fn a_torn_write_does_not_complete_a_later_batch_of_a_dropped_group() {
     let directory = TestStore::new();
     let (mut store, _) = directory.load();
     write_synced(&mut store, 1, &[1], 100);
     resize(&mut store, u64::MAX);
+
     // The header of the group's second batch spans two pages.
     let first = store.current_mut().len() as usize;
     let second = PAGE as usize - 8;
@@ -178,14 +185,17 @@ fn a_torn_write_does_not_complete_a_later_batch_of_a_dropped_group() {
     let end = store.current_mut().len() as usize;
     let copy = directory.copy();
     drop(store);
+
     let whole = copy.segment(1).read();
     let lost = [first..second, 2 * PAGE as usize..end];
     for offsets in lost.clone() {
         change_file(&copy.segment(1), |bytes| bytes[offsets].fill(0));
     }
+
     let (_store, stored) = copy.load();
     assert_eq!(terms(&stored), [1]);
-    // The next process writes the first batch again, and the bytes that the second one lacks.
+
+    // The next process rewrites the first batch, and the bytes missing from the second.
     let copy = copy.copy();
     for offsets in lost {
         change_file(&copy.segment(1), |bytes| {
@@ -195,7 +205,7 @@ fn a_torn_write_does_not_complete_a_later_batch_of_a_dropped_group() {
     assert_eq!(terms(&copy.load().1), [1, 2]);
 }
 
-/// The manifest must not state that batches are safe which only the system's memory has.
+/// The manifest must not claim batches that are only in the page cache.
 #[test]
 fn a_start_without_syncs_does_not_turn_a_power_loss_into_damage() {
     let directory = TestStore::new();
@@ -203,15 +213,17 @@ fn a_start_without_syncs_does_not_turn_a_power_loss_into_damage() {
     store.load().unwrap();
     directory.0.write_back();
     write_synced(&mut store, 1, &[1], 100);
+
     let killed = directory.copy();
     let mut restarted = killed.open_as(Safety::Written).unwrap();
     assert_eq!(restarted.load().unwrap().log.last(), 1);
+
     let without_power = killed.copy();
     without_power.0.lose_power(Loss::Everything);
     assert_eq!(without_power.try_load().err(), None);
 }
 
-/// The system may show the batches of a failed sync to the next process, and never write them.
+/// The OS may show the next process batches from a failed sync that it will never write.
 #[test]
 fn a_restart_after_a_failed_sync_loads_only_what_the_disk_has() {
     for seed in 0..16 {
@@ -222,6 +234,7 @@ fn a_restart_after_a_failed_sync_loads_only_what_the_disk_has() {
         directory.0.set_trap(Some((Trap::FailedSync, 0)));
         assert!(store.sync().is_err());
         drop(store);
+
         let (_store, stored) = directory.load();
         directory.0.lose_power(Loss::Everything);
         assert_eq!(directory.try_load(), Ok(stored), "seed {seed}");

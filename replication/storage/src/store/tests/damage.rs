@@ -1,8 +1,8 @@
-//! Tests that damage to the files is detected, and repaired where only records are lost.
+//! Corruption is detected, and repaired if only records were lost.
 
 use super::*;
 
-/// Asserts that loading fails with a report of damage that contains `expected`.
+/// Asserts that loading reports corruption mentioning `expected`.
 #[track_caller]
 fn assert_damaged(directory: &TestStore, expected: &str) {
     let found = directory.try_load();
@@ -41,6 +41,7 @@ fn any_changed_byte_costs_at_most_the_records_of_one_batch() {
         (expected.log.base(), terms(&expected)),
         ((1, 1), vec![1, 1, 2, 2, 3, 3])
     );
+
     for number in 1..=3 {
         let path = directory.segment(number);
         let end = *records_in(&path).1.last().unwrap();
@@ -57,6 +58,7 @@ fn any_changed_byte_costs_at_most_the_records_of_one_batch() {
             );
         }
     }
+
     let database = directory.database();
     for key in ["first", "identity", "last", "safe", "secret"] {
         let good = database.get(key).unwrap().unwrap();
@@ -74,6 +76,7 @@ fn any_changed_byte_costs_at_most_the_records_of_one_batch() {
             );
         }
         database.put(&[(key, good)]).unwrap();
+
         let copy = directory.copy();
         copy.file("registers/db").remove();
         for other in ["first", "identity", "last", "safe", "secret"]
@@ -109,7 +112,7 @@ fn a_missing_segment_is_repaired_unless_it_is_the_last() {
     }
 }
 
-/// The node must not start with an older vote. A summary at a distance states the new one.
+/// The node must not start with an older vote, but a later summary can supply the new one.
 #[test]
 fn a_damaged_vote_fails_the_load_until_a_summary_follows() {
     for (appended, is_known) in [(2, false), (40, true)] {
@@ -138,6 +141,7 @@ fn a_damaged_vote_fails_the_load_until_a_summary_follows() {
             store.write(&plain(first)).unwrap();
             store.sync().unwrap();
         }
+
         let copy = directory.copy();
         change_file(&copy.segment(1), |bytes| bytes[at + 50] ^= 1);
         assert_eq!(
@@ -147,14 +151,17 @@ fn a_damaged_vote_fails_the_load_until_a_summary_follows() {
     }
 }
 
-/// The first page also has the header of the segment, with its salt.
+/// The first page also holds the segment header with its salt.
 #[test]
 fn a_zeroed_or_unreadable_page_costs_only_its_batches() {
     let directory = TestStore::new();
     let (mut store, _) = directory.load();
     resize(&mut store, u64::MAX);
-    (1..=12).for_each(|first| store.write(&batch(first, &[1], 1800)).unwrap());
+    for first in 1..=12 {
+        store.write(&batch(first, &[1], 1800)).unwrap();
+    }
     drop(store);
+
     let expected = directory.load().1;
     let end = *records_in(&directory.segment(1)).1.last().unwrap();
     for at in (0..end).step_by(PAGE as usize) {
@@ -174,7 +181,7 @@ fn a_zeroed_or_unreadable_page_costs_only_its_batches() {
     }
 }
 
-/// The vote and the mark behind it are in one page.
+/// The vote and the marker after it share a page.
 #[test]
 fn an_idle_store_keeps_its_vote_without_its_last_page() {
     let directory = TestStore::new();
@@ -192,13 +199,13 @@ fn an_idle_store_keeps_its_vote_without_its_last_page() {
         })
         .unwrap();
     store.sync().and_then(|()| store.rest()).unwrap();
+
     let copy = directory.copy();
     change_file(&copy.segment(1), |bytes| bytes[at..].fill(0));
     assert_eq!(copy.load().1.hard_state, vote);
 }
 
-/// Only the safety marker has the damaged vote, and the first write of the next process replaces
-/// it.
+/// Only the safety marker still holds the vote, and the next process's first write overwrites it.
 #[test]
 fn a_vote_that_a_start_has_recovered_survives_a_power_loss_without_syncs() {
     let directory = TestStore::new();
@@ -218,11 +225,13 @@ fn a_vote_that_a_start_has_recovered_survives_a_power_loss_without_syncs() {
         .unwrap();
     store.sync().and_then(|()| store.mark_safe()).unwrap();
     let marker = store.current_mut().len() as usize;
+
     let damaged = directory.copy();
     damaged.0.write_back();
     change_file(&damaged.segment(1), |bytes| bytes[at + 50] ^= 1);
     let mut restarted = damaged.open_as(Safety::Written).unwrap();
     assert_eq!(restarted.load().unwrap().hard_state, vote);
+
     let torn = damaged.copy();
     torn.0.lose_power(Loss::Everything);
     // A torn write leaves neither the marker nor the next batch.
@@ -248,7 +257,7 @@ fn entries_that_are_given_up_stay_away() {
     assert_eq!(terms(&directory.load().1), [1, 1, 4]);
 }
 
-/// Only the manifest still states the end of a closed store.
+/// Only the manifest still records where the WAL ended.
 #[test]
 fn a_closed_store_knows_the_entries_of_a_lost_end() {
     let directory = TestStore::new();
@@ -260,8 +269,7 @@ fn a_closed_store_knows_the_entries_of_a_lost_end() {
     assert_eq!(expected.repair(&directory), Ok(vec![7]));
 }
 
-/// A store creates the directory of its manifest before its first segment, so no crash leaves this
-/// state.
+/// The manifest directory is created before the first segment, so no crash leaves this state.
 #[test]
 fn an_unused_segment_without_a_manifest_is_damage() {
     let directory = TestStore::new();
@@ -276,7 +284,9 @@ fn a_missing_manifest_is_damage() {
         let directory = TestStore::new();
         three_segments(&directory);
         if segments == 1 {
-            (2..=3).for_each(|number| directory.segment(number).remove());
+            for number in 2..=3 {
+                directory.segment(number).remove();
+            }
         }
         directory.file("registers").remove();
         assert!(matches!(
@@ -294,7 +304,7 @@ fn a_missing_manifest_is_damage() {
     }
 }
 
-/// An incomplete group may be dropped, but this batch was complete and safe.
+/// An incomplete group may be dropped, but this batch was persisted.
 #[test]
 fn a_missing_batch_is_damage_if_a_later_one_states_that_it_was_safe() {
     for synced in [false, true] {
@@ -308,6 +318,7 @@ fn a_missing_batch_is_damage_if_a_later_one_states_that_it_was_safe() {
         write_synced(&mut store, 3, &[3], 100);
         let copy = directory.copy();
         drop(store);
+
         let (_, starts) = records_in(&copy.segment(1));
         let [.., first, second, _, _] = starts[..] else {
             panic!("{starts:?}")
@@ -322,7 +333,7 @@ fn a_missing_batch_is_damage_if_a_later_one_states_that_it_was_safe() {
     }
 }
 
-/// The replaced entry is still there, and only its term shows that it is the wrong one.
+/// The replaced entry is still on disk, and only its term gives it away.
 #[test]
 fn a_lost_batch_does_not_bring_back_the_entry_that_it_has_replaced() {
     let directory = TestStore::new();
@@ -332,6 +343,7 @@ fn a_lost_batch_does_not_bring_back_the_entry_that_it_has_replaced() {
     store.write(&batch(3, &[2], 10)).unwrap();
     assert_eq!(store.number, 2);
     drop(store);
+
     let expected = directory.load().1;
     assert_eq!(terms(&expected), [1, 2, 2]);
     let [.., last, end] = records_in(&directory.segment(1)).1[..] else {
@@ -341,7 +353,7 @@ fn a_lost_batch_does_not_bring_back_the_entry_that_it_has_replaced() {
     assert_eq!(expected.repair(&directory), Ok(vec![2]));
 }
 
-/// Checks both a closed store, whose end is in a register, and one that was not closed.
+/// Covers both a closed store, whose end is in the manifest, and an unclosed one.
 #[test]
 fn a_segment_with_batches_that_is_not_in_the_manifest_is_damage() {
     let directory = TestStore::new();
@@ -361,7 +373,7 @@ fn a_segment_with_batches_that_is_not_in_the_manifest_is_damage() {
     }
 }
 
-/// The only record behind the batch is the safety marker.
+/// The safety marker is the only record after the batch.
 #[test]
 fn a_damaged_last_batch_is_repaired_if_it_is_marked() {
     for (is_marked, expected) in [(false, vec![]), (true, vec![1])] {
@@ -374,6 +386,7 @@ fn a_damaged_last_batch_is_repaired_if_it_is_marked() {
         let copy = directory.copy();
         assert_eq!(terms(&copy.copy().load().1), [1]);
         drop(store);
+
         let last = records_in(&copy.segment(1)).1[1];
         change_file(&copy.segment(1), |bytes| bytes[last + 99] ^= 1);
         let log = DiskStorage::inspect(&copy.files(), data(), GroupId(1), N1.node())
@@ -385,7 +398,7 @@ fn a_damaged_last_batch_is_repaired_if_it_is_marked() {
     }
 }
 
-/// The truncation takes the safety marker too, and the batch is no revision.
+/// The truncation takes the safety marker too, and the batch isn't a revision.
 #[test]
 fn an_idle_store_knows_the_entries_of_a_truncated_end() {
     let directory = TestStore::new();
@@ -404,6 +417,7 @@ fn an_idle_store_knows_the_entries_of_a_truncated_end() {
         })
         .unwrap();
     store.sync().and_then(|()| store.rest()).unwrap();
+
     let copy = directory.copy();
     let expected = directory.copy().load().1;
     change_file(&copy.segment(1), |bytes| bytes.truncate(at + 40));
@@ -428,31 +442,31 @@ fn a_later_copy_of_a_batch_does_not_bring_back_a_replaced_entry() {
     let (mut store, _) = directory.load();
     write_synced(&mut store, 1, &[1], 10);
     write_synced(&mut store, 1, &[2], 10);
-    store.begin_next().unwrap();
+    store.roll_segment().unwrap();
     drop(store);
 
     append_record(&directory, 1, &batch(1, &[1], 10));
     assert_eq!(terms(&directory.load().1), [2]);
 }
 
-/// Only the header of the second segment still shows that the batch with the vote was safe.
+/// Only the second segment's header still proves that the vote was persisted.
 #[test]
 fn a_lost_vote_is_damage_if_the_summary_of_the_next_segment_is_lost_too() {
     let directory = TestStore::new();
     let (mut store, _) = directory.load();
     let at = store.current_mut().len() as usize;
     write_synced(&mut store, 1, &[2], 10);
-    store.begin_next().unwrap();
+    store.roll_segment().unwrap();
 
     let copy = directory.copy();
     change_file(&copy.segment(1), |bytes| bytes[at..].fill(0));
     change_file(&copy.segment(2), |bytes| {
         bytes[SEGMENT_HEADER_LEN..].fill(0)
     });
-    assert_damaged(&copy, "batch 1 of the journal is missing");
+    assert_damaged(&copy, "batch 1 of the WAL is missing");
 }
 
-/// The store was not closed, so nothing else shows that the segment had a safe batch.
+/// The store wasn't closed, so nothing else proves that the segment held a persisted batch.
 #[test]
 fn a_blank_last_segment_is_damage() {
     let directory = TestStore::new();

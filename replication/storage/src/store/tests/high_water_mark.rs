@@ -1,4 +1,4 @@
-//! Tests that an outdated high-water mark does not hide the safety marker after a damaged batch.
+//! A stale high-water mark must not hide the safety marker after a corrupt batch.
 
 use super::*;
 
@@ -19,8 +19,7 @@ fn marked() -> TestStore {
     directory
 }
 
-/// Writes the entry `index` and a safety marker. Returns a copy of the disk in which that batch is
-/// damaged.
+/// Writes entry `index` and a safety marker, and returns a copy with that batch corrupted.
 fn write_damaged(
     directory: &TestStore,
     store: &mut DiskStorage,

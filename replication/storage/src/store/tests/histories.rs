@@ -21,7 +21,9 @@ fn histories() -> impl Strategy<Value = Vec<(Persist, bool)>> {
             let batch = if kind < 8 {
                 let first = (last + 1).saturating_sub(back).max(stored.log.base().0 + 1);
                 // Index and term identify an entry.
-                term += u64::from(first <= last);
+                if first <= last {
+                    term += 1;
+                }
                 let terms: Vec<u64> = rises
                     .iter()
                     .map(|rise| {
@@ -60,8 +62,8 @@ fn histories() -> impl Strategy<Value = Vec<(Persist, bool)>> {
     })
 }
 
-/// Writes a history. Returns the contents after each step, the positions that are safe now and that
-/// were safe before the last group, and a copy of the store that was not closed.
+/// Writes a history. Returns the state after each step, the persisted positions after and before
+/// the last group, and an unclosed copy of the store.
 fn play(
     directory: &TestStore,
     history: &[(Persist, bool)],
@@ -69,7 +71,6 @@ fn play(
     let batches: Vec<Persist> = history.iter().map(|(batch, _)| batch.clone()).collect();
     let (states, after) = model(&batches);
     let (mut store, _) = directory.load();
-    // Positions that are safe now and that were safe before the last group.
     let mut safe = 0;
     let mut before = 0;
     let mut journal = store.journal();
@@ -77,7 +78,8 @@ fn play(
         store.write(batch).unwrap();
         if *sync {
             store.sync().unwrap();
-            (safe, before) = (after[n + 1], safe);
+            before = safe;
+            safe = after[n + 1];
             let mut expected = states[safe].journal.clone();
             for first in 1..=expected.terms().last() + 1 {
                 assert_eq!(
@@ -96,7 +98,7 @@ fn play(
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
 
-    /// Damage to the files of a closed store loses only records, which can be stored again.
+    /// Corrupting a closed store loses only records, which can be rewritten.
     #[test]
     fn a_closed_store_can_be_repaired(
         history in histories(),
@@ -110,15 +112,18 @@ proptest! {
         let path = directory.segment(*segment.get(&segments));
         change_file(&path, |bytes| {
             let at = at.index(bytes.len().max(1));
-            if cut { bytes.truncate(at) } else { bytes.get_mut(at).into_iter().for_each(|byte| *byte ^= 0x10) }
+            if cut {
+                bytes.truncate(at);
+            } else if let Some(byte) = bytes.get_mut(at) {
+                *byte ^= 0x10;
+            }
         });
         if let Err(error) = states.last().unwrap().repair(&directory) {
             prop_assert!(cut && error.detail().contains("the last one, is missing"), "{}", error);
         }
     }
 
-    /// If the store was not closed, only its last group may be lost, because nothing states that it
-    /// was safe.
+    /// Only the last group may be lost, because nothing records it as persisted.
     #[test]
     fn an_unclosed_store_loses_at_most_its_last_group_or_is_reported_as_damaged(
         history in histories(),
@@ -131,7 +136,9 @@ proptest! {
         change_file(&copy.segment(*segment.get(&segments)), |bytes| {
             // A prepared segment may be empty.
             let at = at.index(bytes.len().max(1));
-            bytes.get_mut(at).into_iter().for_each(|byte| *byte ^= 0x10);
+            if let Some(byte) = bytes.get_mut(at) {
+                *byte ^= 0x10;
+            }
         });
         match copy.try_load() {
             Ok(stored) => prop_assert!(states[before..].contains(&stored), "{:?}", stored),
@@ -139,7 +146,7 @@ proptest! {
         }
     }
 
-    /// The machine fails while a group is being written, so any of its pages may be missing.
+    /// Power fails while a group is being written, so any of its pages may be missing.
     #[test]
     fn a_crash_of_the_machine_preserves_safe_batches(
         history in histories(),
@@ -148,15 +155,16 @@ proptest! {
     ) {
         let directory = TestStore::new();
         let (states, ..) = play(&directory, &history);
-        // The store was closed and opened again, so everything is safe.
+        // The store was closed and reopened, so everything is persisted.
         let (mut store, stored) = directory.load();
         prop_assert_eq!(&stored, states.last().unwrap());
         resize(&mut store, u64::MAX);
         store.write(&Persist { boot_ids: vec![(N1, 1000)], ..batch(1, &[], 0) }).unwrap();
         store.sync().unwrap();
         let before = directory.segment(store.number).read();
-        // Writes the safety marker now. It is not synced by itself.
+        // The safety marker isn't synced on its own.
         store.mark_safe().unwrap();
+
         let mut model = stored;
         model.boot_ids.push((N1, 1000));
         model.number = 7;
@@ -172,9 +180,11 @@ proptest! {
             may.push(model.clone());
         }
         store.sync().unwrap();
+
         let copy = directory.copy();
         change_file(&copy.segment(store.number), |bytes| {
-            for (page, n) in bytes.chunks_mut(512).zip(0..).filter(|(_, n)| lost >> (n % 32) & 1 == 1) {
+            let sectors = bytes.chunks_mut(512).zip(0..);
+            for (page, n) in sectors.filter(|(_, n)| lost >> (n % 32) & 1 == 1) {
                 let there = before.get(n * 512..).unwrap_or_default();
                 let len = there.len().min(page.len());
                 page[..len].copy_from_slice(&there[..len]);

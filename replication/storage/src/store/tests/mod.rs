@@ -40,9 +40,9 @@ impl Contents {
         let mut journal = MemoryJournal::default();
         journal.put_compacted(stored.log.base());
         while let records @ [_, ..] = &reader.read(journal.terms().last() + 1, 4000)?[..] {
-            records
-                .iter()
-                .for_each(|record| journal.put_record(journal.terms().last() + 1, record.clone()));
+            for record in records {
+                journal.put_record(journal.terms().last() + 1, record.clone());
+            }
         }
         if journal.terms() != &stored.log {
             return Err(StorageError::Damaged("entries are missing".to_owned()));
@@ -50,11 +50,12 @@ impl Contents {
         Ok(Self { stored, journal })
     }
 
-    /// Loads a store that must have had these contents, and stores the records again that it has
-    /// lost. Returns their indexes.
+    /// Loads a store that should have these contents, rewrites its lost records, and returns their
+    /// indexes.
     fn repair(&self, directory: &TestStore) -> Result<Vec<LogIndex>, StorageError> {
         let mut store = directory.open()?;
         assert_eq!(store.load()?, self.stored);
+
         let mut reader = store.journal();
         let mut lost = Vec::new();
         for (record, first) in self.records().into_iter().zip(self.log.base().0 + 1..) {
@@ -72,6 +73,7 @@ impl Contents {
                 lost.push(first);
             }
         }
+
         for (record, first) in self.records().into_iter().zip(self.log.base().0 + 1..) {
             assert_eq!(
                 reader.read(first, 1),
@@ -79,6 +81,7 @@ impl Contents {
                 "entry {first} after the repair of {lost:?}"
             );
         }
+
         assert_eq!(
             directory.copy().try_load().as_ref(),
             Ok(self),
@@ -119,7 +122,6 @@ impl std::ops::DerefMut for Contents {
     }
 }
 
-/// The directory of every store.
 fn data() -> &'static Path {
     Path::new("/data")
 }
@@ -173,7 +175,6 @@ impl TestStore {
         (store, stored)
     }
 
-    /// Opens and loads the store, or returns the error.
     fn try_load(&self) -> Result<Contents, StorageError> {
         self.open().and_then(|mut store| Contents::load(&mut store))
     }
@@ -190,7 +191,7 @@ impl TestStore {
         self.files().open_database(&manifest_path(data())).unwrap()
     }
 
-    /// Copies the disk as it is now, as if the process had died.
+    /// Copies the disk as if the process had just died.
     fn copy(&self) -> Self {
         let seed = self.1.fetch_add(1 << 16, Ordering::Relaxed);
         Self(self.0.copy(seed), AtomicU64::new(seed + 1))
@@ -201,7 +202,6 @@ impl TestStore {
     }
 }
 
-/// Sets the size of a store's segments.
 fn resize(store: &mut DiskStorage, segment_bytes: u64) {
     store.config = store.config.clone().with_segment_bytes(segment_bytes);
 }
@@ -256,7 +256,7 @@ fn batch(first: u64, terms: &[u64], len: usize) -> Persist {
     }
 }
 
-/// Writes a [`batch`] and makes it safe.
+/// Writes a [`batch`] and persists it.
 #[track_caller]
 fn write_synced(store: &mut DiskStorage, first: u64, terms: &[u64], len: usize) {
     store.write(&batch(first, terms, len)).unwrap();
@@ -282,7 +282,7 @@ fn change_file(path: &TestFile, change: impl FnOnce(&mut Vec<u8>)) {
     path.write(bytes);
 }
 
-/// Returns the salt of a segment, and the offsets of its records and of their end.
+/// A segment's salt, and the offsets of its records followed by their end.
 fn records_in(path: &TestFile) -> (u64, Vec<usize>) {
     let bytes = path.read();
     let number = u64::from_be_bytes(bytes[12..20].try_into().unwrap());
@@ -310,6 +310,7 @@ fn synced_batches_are_there_after_reopening() {
     }
     store.sync().unwrap();
     drop(store);
+
     let (mut store, stored) = directory.load();
     assert_eq!(
         (terms(&stored), store.identity().boot_id),
@@ -324,6 +325,7 @@ fn synced_batches_are_there_after_reopening() {
     );
     assert_eq!(stored.records()[1].body.len(), 30_000);
     assert_eq!(stored.boot_ids, [(N1, 1), (N1, 2), (N1, 4)]);
+
     write_synced(&mut store, 5, &[3], 0);
     drop(store);
     assert_eq!(terms(&directory.load().1), [1, 2, 2, 2, 3]);
@@ -351,6 +353,7 @@ fn a_store_in_use_and_foreign_files_are_refused() {
     let store = directory.open().unwrap();
     assert!(matches!(directory.open(), Err(StorageError::InUse(_))));
     drop(store);
+
     let other = DiskStorage::open(
         data(),
         GroupId(1),
@@ -371,13 +374,14 @@ fn a_store_in_use_and_foreign_files_are_refused() {
         )
         .is_err()
     );
+
     let somewhere = TestStore::new();
     somewhere.files().create_directory(data()).unwrap();
     somewhere.file("letter").write("dear");
     assert!(matches!(somewhere.open(), Err(StorageError::NotAStore(_))));
 }
 
-/// Creates a store of three segments whose batches have all possible contents.
+/// A three-segment store that covers every kind of batch.
 fn three_segments(directory: &TestStore) -> DiskStorage {
     let (mut store, _) = directory.load();
     store.write(&batch(1, &[1, 1, 1], 2000)).unwrap();
@@ -403,15 +407,15 @@ fn an_endless_log_needs_limited_disk_space() {
         directory.0.run_background();
         most = most.max(directory.names().len());
         if n % 20 == 0 {
-            // The store reuses files of removed segments together with their contents.
+            // Removed segments are recycled with their old contents.
             drop(store);
             let stored;
             (store, stored) = directory.load();
             assert_eq!((stored.log.base().0, stored.records().len()), (n - 5, 5));
         }
     }
-    // Segments with the remaining entries, the current segment, a prepared one, a spare file and
-    // the manifest.
+
+    // Segments with live entries, plus the current, prepared and spare ones and the manifest.
     assert!(most <= 11, "{most} files");
     assert!(store.number > 20);
     drop(store);
@@ -420,7 +424,7 @@ fn an_endless_log_needs_limited_disk_space() {
     assert_eq!(stored.boot_ids.len(), 199);
 }
 
-/// Each segment repeats the hashes, so an old segment must not bring back those of a snapshot.
+/// Every segment repeats the hashes, so an old one must not bring back compacted ones.
 #[test]
 fn the_hashes_behind_the_snapshot_survive_new_segments_and_restarts() {
     let directory = TestStore::new();
@@ -430,6 +434,7 @@ fn the_hashes_behind_the_snapshot_survive_new_segments_and_restarts() {
         replies: !index,
         ..Default::default()
     };
+
     for n in 1..60_u64 {
         let hashes = (1..n).map(hash).next_back().into_iter().collect();
         let compacted = (n == 50).then_some((40, 1));
@@ -446,12 +451,13 @@ fn the_hashes_behind_the_snapshot_survive_new_segments_and_restarts() {
             store = directory.load().0;
         }
     }
+
     drop(store);
     assert!(!directory.segment(FIRST_SEGMENT).exists());
     assert_eq!(directory.load().1.hashes, (41..59).map(hash).collect());
 }
 
-/// Only the first batch of a process has the starts, and its segment is removed one day.
+/// Only a process's first batch carries the starts, and its segment is eventually removed.
 #[test]
 fn the_starts_outlive_their_segment() {
     let directory = TestStore::new();
@@ -485,13 +491,13 @@ fn the_starts_outlive_their_segment() {
             store = directory.load().0;
         }
     }
+
     drop(store);
     assert!(!directory.segment(FIRST_SEGMENT).exists());
     assert_eq!(directory.load().1.starts, starts);
 }
 
-/// With `os`, a sync does not wait for the disk. With `sync`, nothing is safe before the disk has
-/// it.
+/// With `os`, a sync doesn't wait for the disk; with `sync`, it must.
 #[test]
 fn a_sync_reaches_the_disk_only_if_the_policy_requires_it() {
     for safety in [Safety::Written, Safety::Synced] {
@@ -532,8 +538,8 @@ fn syncs_do_not_change_the_length_of_files() {
     assert!(number > 10);
 }
 
-/// Returns the valid contents of a store after each part of each batch, and the position in that
-/// list after each whole batch.
+/// The valid states after each part of each batch, and the position in that list after each whole
+/// batch.
 fn model(batches: &[Persist]) -> (Vec<Contents>, Vec<usize>) {
     let mut states = vec![Contents::default()];
     let mut after = vec![0];
@@ -563,9 +569,8 @@ fn model(batches: &[Persist]) -> (Vec<Contents>, Vec<usize>) {
     (states, after)
 }
 
-/// Lets a process die at each of its changes while it creates a store and `write`s the batches.
-/// With syncs the power fails too: at once, or after the next process has loaded the store. Returns
-/// the number of changes.
+/// Crashes at every change while creating a store and writing `batches`. With syncs, power also
+/// fails, either immediately or after the next load. Returns the number of changes.
 fn crash_everywhere(
     safety: Safety,
     batches: &[Persist],
@@ -577,6 +582,7 @@ fn crash_everywhere(
             .open_as(safety)
             .and_then(|mut store| Ok((Contents::load(&mut store)?, store)))
     };
+
     for changes in 0.. {
         for variant in sample(0..8, 2) {
             let directory = TestStore::with_seed(u64::from(changes) << 8 | variant);
@@ -591,6 +597,7 @@ fn crash_everywhere(
                 assert_eq!(done, batches.len());
                 return changes;
             }
+
             let lose_power = |loss| {
                 if safety == Safety::Synced {
                     directory.0.lose_power(loss)
@@ -603,12 +610,14 @@ fn crash_everywhere(
                 2 => lose_power(Loss::Everything),
                 _ => lose_power(Loss::Random),
             }
+
             let context = format!("variant {variant} after {changes} changes and {done} batches");
             let (stored, store) = load(&directory).expect(&context);
             assert!(
                 states[after[done]..=after[batches.len().min(done + 1)]].contains(&stored),
                 "{context}: {stored:?}"
             );
+
             lose_power(if variant == 0 {
                 Loss::Everything
             } else {

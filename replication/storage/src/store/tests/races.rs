@@ -1,4 +1,4 @@
-//! Tests of a reader whose store changes in the middle of a read.
+//! Store changes in the middle of a read.
 
 use std::io;
 use std::sync::Mutex;
@@ -23,8 +23,7 @@ fn a_segment_that_is_removed_during_a_read_is_not_damage() {
     assert!(!directory.segment(1).exists());
 }
 
-/// A reader's file system, which compacts the log after the reader has consulted the index and
-/// before it opens the segment. A reader needs no other operation.
+/// Compacts the log between a reader's index lookup and its `open`, the only call that it makes.
 #[derive(Debug)]
 struct CompactsBeforeOpen {
     store: Mutex<DiskStorage>,

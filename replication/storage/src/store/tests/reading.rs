@@ -1,4 +1,4 @@
-//! The reader of the journal.
+//! Reading and scrubbing the WAL, bookmarks, and starting on a full disk.
 
 use hovercraft_core::snapshot::{MemorySnapshotStore, SnapshotInfo};
 use hovercraft_core::storage::journal::SCRUB_STEP_BYTES;
@@ -8,7 +8,9 @@ use super::*;
 use crate::tables::TableFiles;
 
 fn write(store: &mut DiskStorage, batches: &[Persist]) {
-    batches.iter().for_each(|batch| store.write(batch).unwrap());
+    for batch in batches {
+        store.write(batch).unwrap();
+    }
     store.sync().unwrap();
     await_removal(store.removing.take()).unwrap();
 }
@@ -65,6 +67,7 @@ fn long_and_short_batches_are_read_in_pieces_of_any_length() {
         first += count - n % 7 / 6;
     }
     write(&mut store, &batches);
+
     let mut expected = model(&batches).0.pop().unwrap().journal;
     let mut journal = store.journal();
     for bytes_max in [0, 5000, 100_000, 1 << 20] {
@@ -86,6 +89,7 @@ fn damage_ends_a_read_early_and_fails_only_the_read_that_begins_there() {
     let directory = TestStore::new();
     let mut store = three_segments(&directory);
     store.sync().unwrap();
+
     let [.., last, _] = records_in(&directory.segment(2)).1[..] else {
         panic!("the segment has records")
     };
@@ -116,6 +120,7 @@ fn a_scrub_finds_damage_anywhere_in_the_safe_part() {
             );
             put(good[at]);
         }
+
         path.write(&good[..end - 8]);
         assert!(pass(&mut journal).is_err());
         path.remove();
@@ -125,7 +130,7 @@ fn a_scrub_finds_damage_anywhere_in_the_safe_part() {
     }
 }
 
-/// The damaged segment has replaced entries behind the end of the log, which nothing compacts.
+/// The damaged segment holds replaced entries past the end of the log, which nothing compacts.
 #[test]
 fn a_damaged_segment_is_gone_after_a_fresh_start_and_a_compaction() {
     let directory = TestStore::new();
@@ -172,8 +177,7 @@ fn a_start_reads_nothing_before_its_bookmark_and_a_reader_skips_damage_there() {
     whole.file("bookmark").remove();
     assert_eq!(whole.try_load().as_ref(), Ok(&contents));
 
-    // Without its bookmark, this store could not learn that the lost batch has changed nothing
-    // else.
+    // Without its bookmark, this store couldn't tell that the lost batch changed nothing else.
     let unreadable = directory.copy();
     unreadable.segment(1).remove();
     assert_eq!(
@@ -219,7 +223,9 @@ fn a_compaction_at_the_start_removes_all_covered_segments_and_keeps_the_batch_nu
     for covered in [5, 6] {
         let directory = TestStore::new();
         let (mut store, _) = directory.load();
-        (1..=6).for_each(|index| write_synced(&mut store, index, &[1], 1000));
+        for index in 1..=6 {
+            write_synced(&mut store, index, &[1], 1000);
+        }
         let current = store.number;
         drop(store);
 

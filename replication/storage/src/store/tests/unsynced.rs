@@ -1,17 +1,16 @@
-//! Tests of durability `os`, where batches are written but not synced.
+//! Durability `os`, where batches are written but not synced.
 
 use prerequisites::sample;
 
 use super::*;
 
-/// Opens or creates the store of a node with durability `os`, and loads it.
 fn load(directory: &TestStore) -> Result<(DiskStorage, Contents), StorageError> {
     let mut store = directory.open_as(Safety::Written)?;
     let stored = Contents::load(&mut store)?;
     Ok((store, stored))
 }
 
-/// Writes a batch like the disk thread.
+/// Writes a batch as the disk thread would.
 fn write(store: &mut DiskStorage, batch: &Persist) {
     store.write(batch).unwrap();
     store.sync().unwrap();
@@ -39,7 +38,7 @@ fn a_crash_at_any_moment_preserves_written_batches() {
     });
 }
 
-/// The safety marker behind the batch states that it was safe.
+/// The safety marker after the batch proves that it was persisted.
 #[test]
 fn a_damaged_last_batch_is_detected() {
     let directory = TestStore::new();
@@ -56,8 +55,8 @@ fn a_damaged_last_batch_is_detected() {
     assert!(matches!(load(&copy), Err(StorageError::Damaged(_))));
 }
 
-/// Creates a store with two batches, and does not close it. Returns its segment before and after
-/// the second batch, and the offsets of that batch.
+/// An unclosed store with two batches, its segment before and after the second, and that batch's
+/// offsets.
 fn second_batch() -> (TestStore, [Vec<u8>; 2], usize, usize) {
     let directory = TestStore::new();
     let (mut store, _) = load(&directory).unwrap();
@@ -88,8 +87,8 @@ fn a_truncated_batch_never_reappears() {
     }
 }
 
-/// The machine fails after the disk has received the page with the safety marker, but not the page
-/// in which the batch begins. The older safety marker in that page must not be taken for the batch.
+/// Power fails after the page with the new safety marker is written, but not the one where the
+/// batch starts. The older marker there must not be mistaken for the batch.
 #[test]
 fn a_missing_safe_batch_is_damage() {
     let (directory, [before, after], begin, end) = second_batch();

@@ -1,4 +1,4 @@
-//! Tests with stores of other versions.
+//! Stores in other format versions.
 
 use super::*;
 
@@ -12,6 +12,7 @@ fn a_newer_format_is_refused() {
             "{found:?}"
         );
     };
+
     for key in ["identity", "first", "last", "safe"] {
         let copy = directory.copy();
         let db = copy.database();
@@ -23,6 +24,7 @@ fn a_newer_format_is_refused() {
         db.put(&[(key, value)]).unwrap();
         refused(copy.try_load());
     }
+
     change_file(&directory.segment(1), |bytes| {
         bytes[9] = 99;
         let sum = crc32fast::hash(&bytes[..SEGMENT_HEADER_LEN - 4]);
