@@ -1,19 +1,18 @@
-//! A hash map with request identities as keys, without randomness.
+//! A deterministic hash map keyed by request identity.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 
 use r2p2::Digest;
 
-/// Hash map with request identities as keys. It is never iterated, because its order depends on its
-/// history.
+/// Never iterate over this map: its order depends on its history.
 pub(crate) type DigestMap<V> = HashMap<Digest, V, BuildHasherDefault<DigestHasher>>;
 
 pub(crate) fn digest_map<V>() -> DigestMap<V> {
     DigestMap::default()
 }
 
-/// A hasher that returns part of the digest, which is a hash already.
+/// Passes through the low 64 bits of the digest, which is already a hash.
 #[derive(Default)]
 pub(crate) struct DigestHasher(u64);
 

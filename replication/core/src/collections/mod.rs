@@ -1,4 +1,4 @@
-//! Containers that know nothing of the protocol.
+//! Protocol-independent containers.
 
 pub(crate) mod digest_map;
 pub(crate) mod fair_queue;

@@ -1,4 +1,4 @@
-//! The time of day of log entries, computed without executing them: [`LogClock`].
+//! Tracks the time of day along the log without executing its entries.
 
 use r2p2::Instant;
 
@@ -45,10 +45,13 @@ impl LogClock {
         self.agreed().at(self.log_time())
     }
 
-    /// Like [`now`](Self::now), but `None` before the cluster's first request, which sets its
-    /// clock.
+    /// Like [`now`](Self::now), but `None` until the cluster's first request has set the clock.
     pub fn time_of_day(&self) -> Option<UnixTime> {
-        Some(self.now()).filter(|_| self.agreed().is_set())
+        if self.agreed().is_set() {
+            Some(self.now())
+        } else {
+            None
+        }
     }
 
     /// Returns the clock after the next entry, including any correction that the entry makes.
@@ -67,6 +70,7 @@ impl LogClock {
         {
             clock.correct(log_time, zero, goes_back);
         }
+
         Self::new(clock, log_time)
     }
 }

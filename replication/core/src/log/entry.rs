@@ -1,5 +1,4 @@
-//! Log entries: [`Entry`], a record of 80 bytes without the request's body
-//! (docs/reference/glossary.md "entry").
+//! Log entries and their 80-byte encoding, which excludes the request body.
 
 use bytes::Bytes;
 use r2p2::wire::{BUNDLE_MAX, ClientKey, Extensions, Items, Mark, Session};
@@ -15,119 +14,98 @@ pub use crate::storage::ENTRY_LEN;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum EntryKind {
-    /// The empty first entry of a term. When it commits, the entries of earlier terms before it are
-    /// committed too.
+    /// The empty first entry of a term. Committing it also commits all earlier entries.
     TermStart = 0,
     /// A client's request. The body travels separately.
     Request = 1,
-    /// Opens a client session, whose id is the index of this entry. The body is the client's
-    /// handshake message (ClientHello), and may be empty. Like the body of a request, it is sent
-    /// separately from the entry.
+    /// Opens a session, whose id is this entry's index. The body is the client's handshake
+    /// (ClientHello), if any, and travels separately.
     SessionOpen = 2,
-    /// Sets the membership from this entry on. The body, a [`crate::Membership`], travels and is
-    /// stored with the entry.
+    /// Changes the membership. The body is a [`crate::Membership`] and travels with the entry.
     Membership = 3,
-    /// Sets the cluster's settings, such as session and size limits, from this entry on. The body,
-    /// a [`crate::Settings`], travels and is stored with the entry.
+    /// Changes the settings. The body is a [`crate::Settings`] and travels with the entry.
     Settings = 4,
-    /// Advances time and maintains sessions: it fires due timers, expires or keeps alive sessions,
-    /// acknowledges messages and sets the time of day. The body, a
-    /// [`crate::log::tick_entry::TickEntry`], travels and is stored with the entry.
+    /// Advances time, which fires timers, and maintains sessions and the time of day. The body is a
+    /// [`crate::log::tick_entry::TickEntry`] and travels with the entry.
     Tick = 5,
 }
 
-/// One record of the log: the request's metadata (not its body), the node that replies to it, and
-/// the leader's timestamp.
+/// A log entry: request metadata, the replier and the leader's timestamp.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Entry {
     /// Purpose of the entry.
     pub kind: EntryKind,
-    /// Whether the request is a read. The leader decides this with
-    /// [`crate::StateMachine::classify`]
-    /// (docs/internals/protocol/invariants.md#the-service-classifies-requests). A bundle (a request
-    /// with several operations) is a read if all its operations are reads.
+    /// Whether the leader [classified](crate::StateMachine::classify) all the request's operations
+    /// as reads. See docs/internals/protocol/invariants.md#the-service-classifies-requests.
     pub read_only: bool,
-    /// Congestion signal: the persistent queueing delay that the request met at the leader. The
-    /// node that answers the request passes it on to the client. It never influences replicated
-    /// state (docs/internals/protocol/flow-control.md).
+    /// The standing queue delay that the request met at the leader. The replier relays it to the
+    /// client; it never affects replicated state.
     pub mark: Mark,
-    /// The one node that answers the client. It never changes
-    /// (docs/internals/protocol/invariants.md#the-replier-never-changes).
+    /// The node that answers the client. See
+    /// docs/internals/protocol/invariants.md#the-replier-never-changes.
     pub replier: NodeId,
     /// The request without its body.
     pub request: RequestHead,
-    /// Log time: the leader's monotonic time, which never decreases along the log
-    /// (docs/internals/protocol/sessions.md).
+    /// Log time, which never decreases along the log.
     pub time: Instant,
 }
 
-/// Everything about a request except its body: its identifiers, and where the reply goes.
+/// A request's metadata: everything but the body.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RequestHead {
-    /// Address of the client, to which the reply is sent.
+    /// Where to send the reply.
     pub client: Address,
-    /// The client's request id, repeated in the reply.
+    /// The request id, echoed in the reply.
     pub rid: u16,
-    /// The client's session and the operation's sequence number, if the client has a session.
-    /// `client == 0` asks to open a session.
+    /// The session and sequence number, if any. `client == 0` requests a new session.
     pub session: Option<Session>,
-    /// Nonce of a request without a session, which every reply echoes; 0 if the request has none.
+    /// Nonce of a sessionless request, echoed in every reply, or 0.
     pub nonce: u64,
-    /// Identity of the request: a keyed hash over the body and the fields listed at [`identity`].
-    /// It is 0 for a write in mode `unreplicated`, where nothing refers to it.
+    /// The request's [`identity`]. Writes in `unreplicated` mode don't need one and use 0.
     pub identity: Digest,
     /// Length of the body in bytes.
     pub body_len: u32,
-    /// Number of the key with which the client has authenticated, or 0 without a key. The client's
-    /// sessions belong to this key, and the reply is encrypted for it.
+    /// The client key, or 0 if unauthenticated. It owns the client's sessions and seals the reply.
     pub key: u32,
-    /// Whether the client's credential (key) permits only reads. The log entry stores this flag so
-    /// that the check can wait until execution. Only the service version that is active at that
-    /// entry can decide whether the request is a write.
+    /// Whether the client key is read-only. This is enforced on execution, because only the service
+    /// version active at that entry can tell whether the request is a write.
     pub only_reads: bool,
-    /// Whether the client's key has operator rights. A service may base decisions on this.
+    /// Whether the client key has operator permission, which services may check.
     pub operates: bool,
-    /// Whether the leader has decided that every replica refuses this operation, because of the
-    /// quota or because the service panicked while classifying it
-    /// (docs/internals/protocol/divergence.md#panics). The flag is set only in log entries. A
-    /// request that contains several operations does not use this flag, but has a separate bit for
-    /// each operation.
+    /// Whether the leader has told all replicas to refuse this operation, either for the quota or
+    /// because `classify` panicked (docs/internals/protocol/divergence.md#panics).
+    ///
+    /// Only set in log entries. Bundles use a per-operation mask instead.
     pub is_refused: bool,
-    /// Whether the quota is the reason for the refused operations of this entry
-    /// (docs/internals/protocol/upgrades.md#quota).
+    /// Whether the refusals in this entry are due to the quota.
     pub is_over_quota: bool,
-    /// Whether the request is a single operation, a bundle of several operations, or an operation
-    /// taken from a bundle.
+    /// Whether the request is a bundle, or part of one.
     pub bundling: Bundling,
 }
 
-/// The relation of a request to a bundle, which is one request that carries several operations of a
-/// session (docs/internals/protocol/bundles.md).
+/// How a request relates to a bundle. See docs/internals/protocol/bundles.md.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bundling {
-    /// The request is a single operation that did not arrive in a bundle.
+    /// A single, unbundled operation.
     Alone,
-    /// The request's body contains several operations. The request id and the sequence number in
-    /// the request's metadata are those of the first operation.
+    /// Several operations in one body. The head carries the first one's `rid` and sequence number.
     Bundle {
-        /// Number of client operations that are batched in this request.
+        /// Number of operations.
         count: u8,
-        /// Bit mask that says which of the request's operations are reads, lowest bit first. It is
-        /// set only in log entries. The leader classifies the operations for all replicas, because
-        /// during an upgrade their programs might disagree.
+        /// Bit mask of the reads, lowest bit first; only set in log entries. The leader classifies
+        /// for all replicas because their builds might disagree during an upgrade.
         reads: u32,
-        /// Bit mask of the operations that [are refused](RequestHead::is_refused); set only in log
-        /// entries. A refused operation does not count as a read.
+        /// Bit mask of the [refused](RequestHead::is_refused) operations, which never count as
+        /// reads; only set in log entries.
         refused: u32,
     },
-    /// The request is one operation unpacked from a bundle (a request with several operations). Its
-    /// reply may therefore share a packet with other replies. This variant never appears in a
-    /// message or a log record.
+    /// An operation unpacked from a bundle, whose reply may share a packet with others. Never
+    /// appears on the wire or in the log.
     Member,
 }
 
 impl RequestHead {
-    /// Placeholder for the request metadata of a log entry that has no client request.
+    /// Placeholder for entries that have no client request.
     pub const NONE: Self = Self {
         client: Address::NONE,
         rid: 0,
@@ -143,28 +121,28 @@ impl RequestHead {
         bundling: Bundling::Alone,
     };
 
-    /// Returns the head of a request from `client` with the given header extensions. The fields
-    /// `identity` and `body_len` are 0.
+    /// Builds a head from a request's header extensions, leaving `identity` and `body_len` at 0.
     #[inline]
     pub fn new(client: Address, rid: u16, extensions: &Extensions) -> Self {
         let session = extensions.session;
-        let nonce = extensions
-            .entry_index
-            .filter(|_| session.is_none())
-            .unwrap_or(0);
-        let (key, only_reads) = extensions
-            .key
-            .map_or((0, false), |key| (key.number, !key.may(ClientKey::WRITE)));
-        let operates = extensions
-            .key
-            .is_some_and(|key| key.may(ClientKey::OPERATE));
-        let bundling = extensions
-            .bundle
-            .map_or(Bundling::Alone, |count| Bundling::Bundle {
+        let nonce = match session {
+            Some(_) => 0,
+            None => extensions.entry_index.unwrap_or(0),
+        };
+
+        let client_key = extensions.key;
+        let key = client_key.map_or(0, |key| key.number);
+        let only_reads = client_key.is_some_and(|key| !key.may(ClientKey::WRITE));
+        let operates = client_key.is_some_and(|key| key.may(ClientKey::OPERATE));
+
+        let bundling = match extensions.bundle {
+            Some(count) => Bundling::Bundle {
                 count,
                 reads: 0,
                 refused: 0,
-            });
+            },
+            None => Bundling::Alone,
+        };
         Self {
             client,
             rid,
@@ -188,50 +166,49 @@ impl RequestHead {
         }
     }
 
-    /// Returns the operations in `body` if the request is a bundle (carries several operations),
-    /// and `None` otherwise.
+    /// Returns the operations in `body` if the request is a bundle.
     ///
-    /// Nodes accept only valid bundles from clients. Any other body counts as one operation, on all
-    /// replicas alike.
+    /// Nodes reject malformed bundles from clients. Should one get this far, every replica treats
+    /// it as a single operation.
     #[inline]
     pub fn items<'a>(&self, body: &'a [u8]) -> Option<Items<'a>> {
         let Bundling::Bundle { count, .. } = self.bundling else {
             return None;
         };
-        Items::parse(body, self.rid, count).filter(|_| self.session.is_some())
+        self.session?;
+        Items::parse(body, self.rid, count)
     }
 
-    /// Calls `each` with the head and the body of every operation in the request, in order.
+    /// Calls `each` with the head and body of every operation, in order.
     #[inline]
     pub fn for_each_operation(&self, body: Bytes, mut each: impl FnMut(Self, Bytes)) {
         let Some(items) = self.items(&body) else {
-            return each(*self, body);
+            each(*self, body);
+            return;
         };
         for item in items {
             let session = self.session.map(|first| Session {
                 seq: first.seq.wrapping_add(item.offset.into()),
                 ..first
             });
-            let rid = item.rid;
-            let body_len = item.body.len() as u32;
-            each(
-                Self {
-                    rid,
-                    session,
-                    body_len,
-                    bundling: Bundling::Member,
-                    ..*self
-                },
-                body.slice(item.body),
-            );
+            let head = Self {
+                rid: item.rid,
+                session,
+                body_len: item.body.len() as u32,
+                bundling: Bundling::Member,
+                ..*self
+            };
+            each(head, body.slice(item.body));
         }
     }
 
-    /// Returns the header extensions that identify this request in its reply
-    /// (docs/internals/protocol/keys.md).
+    /// The header extensions that match a reply to this request.
     #[inline]
     pub fn name(&self) -> Extensions {
-        let entry_index = (self.nonce != 0).then_some(self.nonce);
+        let entry_index = match self.nonce {
+            0 => None,
+            nonce => Some(nonce),
+        };
         Extensions {
             session: self.session,
             entry_index,
@@ -240,8 +217,8 @@ impl RequestHead {
         }
     }
 
-    /// Returns the number that distinguishes a sessionless request from others of the same client
-    /// address: its nonce, or else its request id.
+    /// Distinguishes sessionless requests from one address: the nonce if there is one, otherwise
+    /// the `rid`.
     pub fn number(&self) -> u64 {
         if self.nonce == 0 {
             self.rid.into()
@@ -255,25 +232,22 @@ impl RequestHead {
         self.session.is_some_and(|session| session.client == 0)
     }
 
-    /// Whether the request keeps its session alive or closes it. Such requests have the sequence
-    /// number 0.
+    /// Whether this is a session keep-alive or close, which use sequence number 0.
     pub fn updates_session(&self) -> bool {
         self.session
             .is_some_and(|session| session.client != 0 && session.seq == 0)
     }
 }
 
-/// Computes the identity of a request: a keyed hash of 128 bits. Nodes use it to name the request
-/// before it has a log entry, in the log, and in Fetch messages.
+/// Computes the 128-bit keyed hash that identifies a request in the unordered set, the log and
+/// Fetch messages.
 ///
-/// With a session, the hash covers (client id, seq, body), so all retransmissions of an operation
-/// have the same identity. Without a session, it covers the client's address,
-/// [`RequestHead::number`] and the body. A request that opens a session uses its nonce in place of
-/// that number. The same bytes from two clients are thus two requests.
+/// Within a session it covers the client id, sequence number and body, so retransmissions share an
+/// identity. Otherwise it covers the client's address, [`RequestHead::number`] (the nonce, when
+/// opening a session) and the body, so identical bytes from two clients are distinct requests.
 ///
-/// The hash always covers `owner`, the id of the key with which the client has authenticated.
-/// Otherwise a client could send the next operation of another client's session, and the real
-/// operation would count as a duplicate.
+/// It always covers the client key `owner`. Otherwise a client could forge the next operation of
+/// someone else's session and have the real one dropped as a duplicate.
 pub fn identity(
     key: &DigestKey,
     client: Address,
@@ -282,21 +256,23 @@ pub fn identity(
     owner: u32,
     body: &[u8],
 ) -> Digest {
-    // With a session the first word of the hash is the session id. That is a log index, far below
-    // 2^62, so these two bits keep the three cases apart.
+    // Session ids are log indexes, far below 2^62, so these bits keep the three cases disjoint.
     const SESSIONLESS: u64 = 1 << 63;
     const OPEN: u64 = 1 << 62;
+
     let address = || match client.ipv4() {
         Some(_) => client.word(),
-        // The address does not fit. A client cannot choose one with the keyed hash of another.
+        // An IPv6 address doesn't fit, so hash it. The key stops clients from choosing a collision.
         None => r2p2::digest_of(key, [0; 3], &client.to_bytes()).0 as u64 >> 2,
     };
-    let scope = match session {
+    let (scope, number) = match session {
         None => (SESSIONLESS | address(), number),
         Some(session) if session.client == 0 => (OPEN | address(), session.seq),
         Some(session) => (session.client, session.seq),
     };
-    r2p2::digest_of(key, [1 | u64::from(owner) << 8, scope.0, scope.1], body)
+
+    let key_tag = 1 | u64::from(owner) << 8;
+    r2p2::digest_of(key, [key_tag, scope, number], body)
 }
 
 impl Entry {
@@ -312,8 +288,7 @@ impl Entry {
         }
     }
 
-    /// An entry that sets the membership. `body_len` is the length of the encoded membership in
-    /// bytes.
+    /// Creates a membership entry whose body is `body_len` bytes long.
     pub fn membership(body_len: usize, time: Instant) -> Self {
         let request = RequestHead {
             body_len: body_len as u32,
@@ -327,8 +302,7 @@ impl Entry {
         }
     }
 
-    /// Creates an entry that changes the cluster's settings. `body_len` is the length of the
-    /// encoded settings in bytes.
+    /// Creates a settings entry whose body is `body_len` bytes long.
     pub fn settings(body_len: usize, time: Instant) -> Self {
         Self {
             kind: EntryKind::Settings,
@@ -336,9 +310,8 @@ impl Entry {
         }
     }
 
-    /// Creates a tick entry, which carries time and session updates instead of a request. The node
-    /// `replier` answers the clients that sent the updates. `body_len` is the length of the encoded
-    /// contents in bytes.
+    /// Creates a tick entry whose body is `body_len` bytes long. `replier` answers its session
+    /// updates.
     pub fn tick(replier: NodeId, body_len: usize, time: Instant) -> Self {
         Self {
             kind: EntryKind::Tick,
@@ -347,9 +320,8 @@ impl Entry {
         }
     }
 
-    /// Whether this entry's body is always sent and stored together with the entry, in every
-    /// replication mode. That is the case if the body does not come from a client, as in a
-    /// membership change.
+    /// Whether the body travels with the entry in every mode, because it doesn't come from a
+    /// client.
     pub fn brings_body(&self) -> bool {
         matches!(
             self.kind,
@@ -357,8 +329,7 @@ impl Entry {
         )
     }
 
-    /// Whether `body` is well-formed for this kind of log entry. For example, the body of a
-    /// membership entry must parse as a membership, whereas a client request may have any body.
+    /// Whether `body` is well-formed for this kind of entry.
     pub fn fits_body(&self, body: &[u8]) -> bool {
         match self.kind {
             EntryKind::Membership => Membership::parse(body).is_some(),
@@ -371,7 +342,7 @@ impl Entry {
         }
     }
 
-    /// Number of reads among the operations of this entry.
+    /// Number of operations that are reads.
     pub const fn reads(&self) -> u8 {
         match self.request.bundling {
             Bundling::Bundle { reads, .. } if !self.read_only => reads.count_ones() as u8,
@@ -380,19 +351,18 @@ impl Entry {
         }
     }
 
-    /// Whether a client sent the request of this entry.
+    /// Whether the entry holds a client's request.
     pub fn is_request(&self) -> bool {
         matches!(self.kind, EntryKind::Request | EntryKind::SessionOpen)
     }
 
-    /// Whether a node must hold the request's body before it may acknowledge this entry
-    /// (docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body).
+    /// Whether a node must have the body before acknowledging this entry. See
+    /// docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body.
     pub fn needs_body(&self) -> bool {
         self.is_request() && self.request.body_len > 0
     }
 
-    /// Whether the request is a write by a client that may only read. Every replica refuses such a
-    /// request (docs/internals/protocol/keys.md).
+    /// Whether this is a write from a read-only client.
     #[inline]
     pub fn is_forbidden(&self) -> bool {
         self.request.only_reads
@@ -401,14 +371,14 @@ impl Entry {
             && !mutated!(ReadersWrite)
     }
 
-    /// Whether every replica refuses the operation: either the client may not write, or the leader
-    /// has [marked](RequestHead::is_refused) it.
+    /// Whether all replicas refuse the operation, because it is forbidden or the leader
+    /// [marked](RequestHead::is_refused) it.
     #[inline]
     pub fn is_refused(&self) -> bool {
         self.is_forbidden() || self.request.is_refused
     }
 
-    /// Encodes the entry for the network and for the disk.
+    /// Encodes the entry for the wire and the WAL.
     pub fn to_bytes(&self) -> [u8; ENTRY_LEN] {
         let mut flags = self.mark.to_bits() << MARK_SHIFT;
         if self.read_only {
@@ -417,6 +387,7 @@ impl Entry {
         if self.request.session.is_some() {
             flags |= FLAG_SESSION;
         }
+
         let mut bytes = [0; ENTRY_LEN];
         bytes[0] = self.kind as u8;
         bytes[1] = flags;
@@ -426,7 +397,7 @@ impl Entry {
         bytes
     }
 
-    /// Decodes an entry from exactly [`ENTRY_LEN`] bytes; `None` if the bytes are invalid.
+    /// Decodes exactly [`ENTRY_LEN`] bytes, or returns `None` if they are invalid.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let bytes: &[u8; ENTRY_LEN] = bytes.try_into().ok()?;
         let kind = match bytes[0] {
@@ -438,11 +409,13 @@ impl Entry {
             5 => EntryKind::Tick,
             _ => return None,
         };
+
         let flags = bytes[1];
         let request = parse_head(
             bytes[4..4 + HEAD_LEN].try_into().ok()?,
             flags & FLAG_SESSION != 0,
         );
+
         Some(Self {
             kind,
             read_only: flags & FLAG_READ_ONLY != 0,
@@ -456,42 +429,28 @@ impl Entry {
 
 const FLAG_READ_ONLY: u8 = 0x01;
 const FLAG_SESSION: u8 = 0x02;
-/// Bit offset of the congestion mark, a code for the request's queueing delay, in an entry's flags
-/// byte. The mark occupies the upper six bits.
+/// The congestion mark occupies the upper six bits of the flags byte.
 const MARK_SHIFT: u8 = 2;
 
-/// The bit of the encoded body length that stores [`RequestHead::only_reads`]. No body is long
-/// enough to need this bit.
+// Flags stored in the high bits of the encoded body length, which no body is large enough to use.
 const ONLY_READS_BIT: u32 = 1 << 31;
-
-/// The bit in an entry's encoded body length that says whether the client has operator rights
-/// ([`RequestHead::operates`]).
 const OPERATES_BIT: u32 = 1 << 29;
-
-/// The bit in an entry's encoded body length that marks a bundle, a request with several operations
-/// ([`Bundling::Bundle`]). Nodes accept only bundles below 64 KiB, so the length needs only the two
-/// low bytes. The third byte holds the number of operations.
-///
-/// A bundle also splits the 8-byte field for the client's first unacknowledged sequence number.
-/// Four bytes hold that number, as a distance from the bundle's own sequence number. The other four
-/// hold a bit mask of the operations that are reads.
-const BUNDLE_BIT: u32 = 1 << 30;
-
-/// The bit of an entry's encoded body length that stores [`RequestHead::is_refused`].
-/// In an entry with several
-/// operations (a bundle), the bit means that at least one of them is refused.
-///
-/// A bundle with this bit reuses the eight-byte field of the first unacknowledged sequence number
-/// for one number in base 3. Its low digits describe one operation each: 0 for a write, 1 for a
-/// read, 2 if refused. The higher digits hold the distance between the entry's own sequence number
-/// and the first unacknowledged one.
-const REFUSED_BIT: u32 = 1 << 28;
-
-/// The bit of an entry's encoded body length that stores [`RequestHead::is_over_quota`].
 const OVER_QUOTA_BIT: u32 = 1 << 27;
 
-/// Maximum amount by which the sequence number of a bundle (a request with several operations) may
-/// exceed the first unacknowledged sequence number of its session.
+/// Marks a bundle. Bundles are smaller than 64 KiB, so the length fits in the two low bytes and the
+/// third holds the number of operations.
+///
+/// The 8-byte `first_unacked` field is split in two: the read mask, and the distance from
+/// `first_unacked` to the bundle's sequence number.
+const BUNDLE_BIT: u32 = 1 << 30;
+
+/// Marks a refused operation, or a bundle that contains at least one.
+///
+/// For such a bundle, the `first_unacked` field holds a base-3 number instead. The low digits
+/// describe one operation each (0 = write, 1 = read, 2 = refused), and the rest hold the distance.
+const REFUSED_BIT: u32 = 1 << 28;
+
+/// Maximum distance from a session's `first_unacked` to a bundle's sequence number.
 pub(crate) const BUNDLE_DISTANCE_MAX: u64 = SEQ_WINDOW_MAX;
 
 const _: () = assert!(
@@ -500,8 +459,7 @@ const _: () = assert!(
         .is_some()
 );
 
-/// Length of an encoded [`RequestHead`] in bytes. Whether the request has a session is encoded
-/// separately, in a flag.
+/// Encoded size of a [`RequestHead`]. The caller stores the has-session flag separately.
 pub(crate) const HEAD_LEN: usize = 68;
 
 const _: () = assert!(1 + 1 + 2 + HEAD_LEN + 8 == ENTRY_LEN);
@@ -512,45 +470,48 @@ pub(crate) fn head_bytes(head: &RequestHead) -> [u8; HEAD_LEN] {
         seq: head.nonce,
         first_unacked: 0,
     });
-    let mut bytes = [0; HEAD_LEN];
-    bytes[..2].copy_from_slice(&head.rid.to_be_bytes());
-    bytes[2..4].copy_from_slice(&head.client.port().to_be_bytes());
-    bytes[4..20].copy_from_slice(&head.client.ipv6().octets());
-    let rights = if head.only_reads { ONLY_READS_BIT } else { 0 }
-        | if head.operates { OPERATES_BIT } else { 0 };
-    let (bundle, unacked) = match head.bundling {
+
+    let (mut len_flags, unacked) = match head.bundling {
         Bundling::Bundle {
             count,
             reads,
             refused: 0,
         } => {
             let distance = session.seq.wrapping_sub(session.first_unacked) as u32;
-            (
-                BUNDLE_BIT | u32::from(count) << 16,
-                u64::from(reads) << 32 | u64::from(distance),
-            )
+            let packed = u64::from(reads) << 32 | u64::from(distance);
+            (BUNDLE_BIT | u32::from(count) << 16, packed)
         }
         Bundling::Bundle {
             count,
             reads,
             refused,
         } => {
-            let digit = |at| u64::from((reads >> at & 1) + 2 * (refused >> at & 1));
+            let digit = |bit| u64::from((reads >> bit & 1) + 2 * (refused >> bit & 1));
             let distance = session.seq.wrapping_sub(session.first_unacked);
-            let number = (0..BUNDLE_MAX).rfold(distance, |number, at| number * 3 + digit(at));
-            (BUNDLE_BIT | REFUSED_BIT | u32::from(count) << 16, number)
+            let packed = (0..BUNDLE_MAX).rfold(distance, |packed, bit| packed * 3 + digit(bit));
+            (BUNDLE_BIT | REFUSED_BIT | u32::from(count) << 16, packed)
         }
-        Bundling::Alone | Bundling::Member => (
-            if head.is_refused { REFUSED_BIT } else { 0 },
-            session.first_unacked,
-        ),
+        Bundling::Alone | Bundling::Member => {
+            let refused = if head.is_refused { REFUSED_BIT } else { 0 };
+            (refused, session.first_unacked)
+        }
     };
-    let quota = if head.is_over_quota {
-        OVER_QUOTA_BIT
-    } else {
-        0
-    };
-    bytes[20..24].copy_from_slice(&(head.body_len | rights | bundle | quota).to_be_bytes());
+
+    if head.only_reads {
+        len_flags |= ONLY_READS_BIT;
+    }
+    if head.operates {
+        len_flags |= OPERATES_BIT;
+    }
+    if head.is_over_quota {
+        len_flags |= OVER_QUOTA_BIT;
+    }
+
+    let mut bytes = [0; HEAD_LEN];
+    bytes[..2].copy_from_slice(&head.rid.to_be_bytes());
+    bytes[2..4].copy_from_slice(&head.client.port().to_be_bytes());
+    bytes[4..20].copy_from_slice(&head.client.ipv6().octets());
+    bytes[20..24].copy_from_slice(&(head.body_len | len_flags).to_be_bytes());
     bytes[24..28].copy_from_slice(&head.key.to_be_bytes());
     bytes[28..36].copy_from_slice(&session.client.to_be_bytes());
     bytes[36..44].copy_from_slice(&session.seq.to_be_bytes());
@@ -559,57 +520,67 @@ pub(crate) fn head_bytes(head: &RequestHead) -> [u8; HEAD_LEN] {
     bytes
 }
 
-/// Decodes a [`RequestHead`].
 pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHead {
     let u16_at = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
     let u32_at =
         |at: usize| u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     let u64_at = |at: usize| u64::from(u32_at(at)) << 32 | u64::from(u32_at(at + 4));
 
-    let ip = u128::from(u64_at(4)) << 64 | u128::from(u64_at(12));
-    let flags = ONLY_READS_BIT | OPERATES_BIT | REFUSED_BIT | OVER_QUOTA_BIT;
-    let (body_len, bundling, first_unacked) = match u32_at(20) & !flags {
-        len if len & BUNDLE_BIT == 0 => (len, Bundling::Alone, u64_at(44)),
-        _ => {
-            let mut reads = u32_at(44);
-            let mut refused = 0;
-            let mut distance = u64::from(u32_at(48));
-            if u32_at(20) & REFUSED_BIT != 0 {
-                (reads, distance) = (0, u64_at(44));
-                for at in 0..BUNDLE_MAX {
-                    reads |= u32::from(distance % 3 == 1) << at;
-                    refused |= u32::from(distance % 3 == 2) << at;
-                    distance /= 3;
+    let len_and_flags = u32_at(20);
+    let seq = u64_at(36);
+
+    let mut body_len =
+        len_and_flags & !(ONLY_READS_BIT | OPERATES_BIT | REFUSED_BIT | OVER_QUOTA_BIT);
+    let mut bundling = Bundling::Alone;
+    let mut first_unacked = u64_at(44);
+    if len_and_flags & BUNDLE_BIT != 0 {
+        let mut reads = u32_at(44);
+        let mut refused = 0;
+        let mut distance = u64::from(u32_at(48));
+        if len_and_flags & REFUSED_BIT != 0 {
+            // Peel off one base-3 digit per operation, which leaves the distance.
+            reads = 0;
+            distance = u64_at(44);
+            for bit in 0..BUNDLE_MAX {
+                match distance % 3 {
+                    1 => reads |= 1 << bit,
+                    2 => refused |= 1 << bit,
+                    _ => {}
                 }
+                distance /= 3;
             }
-            let bundling = Bundling::Bundle {
-                count: bytes[21].clamp(2, BUNDLE_MAX),
-                reads,
-                refused,
-            };
-            (
-                u16_at(22).into(),
-                bundling,
-                u64_at(36).wrapping_sub(distance),
-            )
         }
+
+        body_len = u16_at(22).into();
+        bundling = Bundling::Bundle {
+            count: bytes[21].clamp(2, BUNDLE_MAX),
+            reads,
+            refused,
+        };
+        first_unacked = seq.wrapping_sub(distance);
+    }
+
+    let session = if has_session {
+        Some(Session {
+            client: u64_at(28),
+            seq,
+            first_unacked,
+        })
+    } else {
+        None
     };
-    let session = has_session.then(|| Session {
-        client: u64_at(28),
-        seq: u64_at(36),
-        first_unacked,
-    });
+    let ip = u128::from(u64_at(4)) << 64 | u128::from(u64_at(12));
     RequestHead {
         rid: u16_at(0),
         client: Address::v6(ip.into(), u16_at(2)),
         body_len,
         bundling,
-        only_reads: u32_at(20) & ONLY_READS_BIT != 0,
-        operates: u32_at(20) & OPERATES_BIT != 0,
-        is_refused: u32_at(20) & (REFUSED_BIT | BUNDLE_BIT) == REFUSED_BIT,
-        is_over_quota: u32_at(20) & OVER_QUOTA_BIT != 0,
+        only_reads: len_and_flags & ONLY_READS_BIT != 0,
+        operates: len_and_flags & OPERATES_BIT != 0,
+        is_refused: len_and_flags & (REFUSED_BIT | BUNDLE_BIT) == REFUSED_BIT,
+        is_over_quota: len_and_flags & OVER_QUOTA_BIT != 0,
         session,
-        nonce: if has_session { 0 } else { u64_at(36) },
+        nonce: if has_session { 0 } else { seq },
         identity: Digest(u128::from(u64_at(52)) << 64 | u128::from(u64_at(60))),
         key: u32_at(24),
     }
@@ -742,8 +713,8 @@ mod tests {
         let id = |address, rid, session: Option<Session>, body: &[u8]| {
             identity(&key, address, rid, session.as_ref(), 0, body)
         };
-        // All retransmissions of an operation have the same identity, whatever address they come
-        // from.
+
+        // Retransmissions share an identity, whichever address they come from.
         assert_eq!(
             id(client(1), 1, Some(session(5, 6, 1)), b"x"),
             id(client(2), 2, Some(session(5, 6, 6)), b"x")
@@ -756,10 +727,12 @@ mod tests {
             id(client(1), 1, Some(session(5, 6, 1)), b"x"),
             id(client(1), 1, Some(session(5, 6, 1)), b"y")
         );
+
         // Without a session the identity covers the RPC id.
         assert_ne!(id(client(1), 1, None, b"x"), id(client(2), 1, None, b"x"));
         assert_ne!(id(client(1), 1, None, b"x"), id(client(1), 2, None, b"x"));
         assert_eq!(id(client(1), 1, None, b"x"), id(client(1), 1, None, b"x"));
+
         // Two clients with the same nonce open two sessions.
         assert_ne!(
             id(client(1), 1, Some(session(0, 4, 0)), b""),

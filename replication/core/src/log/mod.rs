@@ -1,14 +1,15 @@
-//! The log: the newest entries with their bodies in memory, and the terms of the older ones that
-//! the journal still has (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
+//! The Raft log.
 //!
-//! | entries | where | access |
+//! Recent entries are held in memory with their bodies. For older entries that are still in the
+//! WAL, only the terms are. See docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
+//!
+//! | Entries | Location | Access |
 //! |---|---|---|
-//! | before [`Log::oldest`] | in a snapshot, or in the state | none |
-//! | from there to before [`Log::first`] | only in the journal; all are committed | [`Log::read`] |
-//! | from there to [`Log::last`] | in memory | [`Log::get`] or [`Log::read`] |
+//! | Before [`Log::oldest`] | Folded into a snapshot or the state | None |
+//! | From there up to, but excluding, [`Log::first`] | WAL only; all committed | [`Log::read`] |
+//! | From there through [`Log::last`] | Memory | [`Log::get`] or [`Log::read`] |
 //!
-//! [`Log`] is also the storage of the `raft` crate, which sees only the terms of the entries and
-//! not their contents.
+//! [`Log`] also serves as the `raft` crate's storage, but exposes only the entries' terms to it.
 
 pub mod clock;
 mod config_history;
@@ -37,26 +38,22 @@ use crate::membership::Membership;
 use crate::service::Descriptor;
 use crate::storage::{self, HardState, StoredRecord, Terms};
 
-/// Maximum number of entries that the `raft` crate gets at once. Before an election the crate asks
-/// for all unapplied entries, only to look for membership changes. It never finds any, because it
-/// sees no entry contents.
+/// Limits the entries returned to the `raft` crate per call. Before an election it scans all
+/// unapplied entries for membership changes, which is wasted work because we hide their contents.
 const RAFT_ENTRIES_MAX: u64 = 1024;
 
-/// Limits on the applied entries that stay in memory. Beyond either limit the oldest are removed.
+/// Limits on the in-memory log. Exceeding either maximum evicts the oldest applied entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Retention {
-    /// Maximum number of log entries that stay in memory.
+    /// Maximum number of entries.
     pub entries_max: usize,
-    /// Maximum total size in bytes of the log entries that stay in memory, including their request
-    /// bodies.
+    /// Maximum total size of the entries and their bodies, in bytes.
     pub bytes_max: usize,
-    /// Minimum number of recent requests that [`Log::find`] can look up, as long as their entries
-    /// are in memory.
+    /// Minimum number of recent requests that [`Log::find`] covers, provided they are in memory.
     ///
-    /// This is at least the number of entries that may wait for execution, so older requests have
-    /// already been executed. They can reach the leader again only as client retransmissions, which
-    /// the session table recognises as duplicates. Followers omit requests that may be this old
-    /// when they report requests without a log entry to the leader (ForwardIds messages).
+    /// This is at least the number of entries that can await execution, so anything older has been
+    /// executed. It can only reach the leader again as a client retransmission, which the session
+    /// table deduplicates; followers leave such old requests out of ForwardIds.
     pub requests_min: usize,
 }
 
@@ -70,17 +67,17 @@ impl Default for Retention {
     }
 }
 
-/// One record of the log.
+/// An entry together with its term and body.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LogRecord {
     /// Term in which the entry was proposed.
     pub term: Term,
-    /// The entry.
+    /// The entry's metadata.
     pub entry: Entry,
-    /// The request's body; empty if there is none.
+    /// The body, which may be empty.
     pub body: Bytes,
-    /// Time at which the first packet of the request arrived at this node. If another leader
-    /// replaces the entry, the request waits to be ordered again, and keeps this arrival time.
+    /// When the request's first packet arrived at this node. The request keeps this time if its
+    /// entry is overwritten and it has to be ordered again.
     pub at: Instant,
 }
 
@@ -94,42 +91,39 @@ impl From<&LogRecord> for StoredRecord {
     }
 }
 
-/// The Raft log: the newest entries with their bodies in memory, and the terms of older entries
-/// that are only on disk. See the [module](self).
+/// The Raft log. See the [module documentation](self).
 #[derive(Debug)]
 pub struct Log {
     records: VecDeque<LogRecord>,
-    /// Terms of the entries that are only in the on-disk journal. These entries directly precede
-    /// `records`.
+    /// Terms of the WAL-only entries that directly precede `records`.
     journaled: Terms,
-    /// The on-disk journal has the entries after this index; [`LogIndex::MAX`] if there is no
-    /// journal.
+    /// The WAL holds the entries after this index. [`LogIndex::MAX`] if there is no WAL.
     journal_base: LogIndex,
     read_cache: ReadCache,
-    /// Log time (the leader's timestamp) of the last entry before `records`.
+    /// Log time of the last entry before `records`.
     compacted_time: Instant,
-    /// For each of `records`, the value of `appended_bytes` before it was appended.
+    /// For each record, the value of `appended_bytes` before it was appended.
     offsets: VecDeque<u64>,
-    /// Size of all entries so far, except for truncated ones.
+    /// Total size of all entries ever appended, minus truncated ones.
     appended_bytes: u64,
-    /// Highest number of `records` so far.
     len_peak: usize,
     request_index: RequestIndex,
     memberships: ConfigHistory<Membership>,
     settings: ConfigHistory<Settings>,
-    /// Term, vote and commit index with which the `raft` crate starts.
-    initial: (HardState, LogIndex),
+    /// What `Storage::initial_state` reports to the `raft` crate.
+    initial_hard_state: HardState,
+    initial_commit: LogIndex,
 }
 
 impl Log {
-    /// Creates the empty log of a group that starts with the membership `base`.
+    /// Creates an empty log with the initial membership `base`.
     pub fn new(base: Membership) -> Self {
         Self::after((0, 0), base)
     }
 
-    /// Creates a log that starts after the entry with this index and term. `base` is the membership
-    /// at that entry.
+    /// Creates a log that starts after the entry `compacted`, where the membership is `base`.
     pub fn after(compacted: (LogIndex, Term), base: Membership) -> Self {
+        let (base_index, _) = compacted;
         Self {
             records: VecDeque::new(),
             journaled: Terms::after(compacted),
@@ -140,20 +134,20 @@ impl Log {
             appended_bytes: 0,
             len_peak: 0,
             request_index: RequestIndex::default(),
-            memberships: ConfigHistory::new(compacted.0, base),
-            settings: ConfigHistory::new(compacted.0, Settings::default()),
-            initial: (HardState::default(), compacted.0),
+            memberships: ConfigHistory::new(base_index, base),
+            settings: ConfigHistory::new(base_index, Settings::default()),
+            initial_hard_state: HardState::default(),
+            initial_commit: base_index,
         }
     }
 
-    /// Sets the term, vote and commit index with which the `raft` crate starts when it is created
-    /// again.
+    /// Sets the term, vote and commit index that the next `raft` instance starts from.
     pub fn resume_from(&mut self, hard_state: HardState, commit: LogIndex) {
-        self.initial = (hard_state, commit.max(self.journaled.last()));
+        self.initial_hard_state = hard_state;
+        self.initial_commit = commit.max(self.journaled.last());
     }
 
-    /// Sets the replicated cluster settings that apply at the start of the log, before any of its
-    /// entries changes them.
+    /// Sets the settings in effect at the start of the log.
     pub fn with_settings(self, base: Settings) -> Self {
         Self {
             settings: ConfigHistory::new(self.last(), base),
@@ -161,8 +155,7 @@ impl Log {
         }
     }
 
-    /// Sets whether all entries are also written to an on-disk journal. The log must still be
-    /// empty.
+    /// Sets whether the entries are also written to a WAL. The log must be empty.
     pub fn with_journal(self, has_journal: bool) -> Self {
         Self {
             journal_base: if has_journal {
@@ -174,14 +167,16 @@ impl Log {
         }
     }
 
-    /// Extends this empty log backwards with the older entries of the on-disk `journal`. Does
-    /// nothing unless the journal has the entry just before the log's start. Use the added entries
-    /// only for sending to other nodes: the log does not know which membership and settings applied
-    /// at their indexes.
+    /// Extends an empty log backwards with older entries from the WAL.
+    ///
+    /// This is a no-op unless `journal` contains the entry just before the start of the log. The
+    /// added entries are only good for sending to peers, because their membership and settings are
+    /// unknown.
     pub fn with_earlier(self, journal: &Terms) -> Self {
         if journal.term_at(self.last()) != Some(self.last_term()) {
             return self;
         }
+
         let mut journaled = journal.clone();
         journaled.truncate(self.last() + 1);
         Self {
@@ -191,7 +186,7 @@ impl Log {
         }
     }
 
-    /// Sets the log time (the timestamp that leaders write into entries) at the start of the log.
+    /// Sets the log time at the start of the log.
     pub fn with_time(self, compacted_time: Instant) -> Self {
         Self {
             compacted_time,
@@ -199,52 +194,49 @@ impl Log {
         }
     }
 
-    /// Returns the leader's timestamp in the entry at `index`. That entry must be in memory, or
-    /// directly precede the first one in memory. The first entry of a term has no timestamp, so the
-    /// previous one is returned.
+    /// Returns the log time at `index`, which must be at least `first() - 1`.
     ///
-    /// Entries that a later leader has overwritten must not affect the result. Their timestamps may
-    /// be far ahead, and a leader that continued from such a time would expire all leases at once.
+    /// The first entry of a term has no timestamp and inherits its predecessor's.
+    ///
+    /// Overwritten entries must not affect the result: their timestamps may be far ahead, and a
+    /// leader resuming from such a time would expire all leases at once.
     pub fn time_at(&self, index: LogIndex) -> Instant {
-        let mut times = (self.first()..=index)
+        (self.first()..=index)
             .rev()
-            .filter_map(|at| Some(self.get(at)?.entry.time));
-        times
+            .filter_map(|index| Some(self.get(index)?.entry.time))
             .find(|time| *time != Instant::ZERO)
             .unwrap_or(self.compacted_time)
     }
 
-    /// Settings set by the latest settings entry, committed or not. They are incomplete until the
-    /// log has had a settings entry.
+    /// The latest settings, committed or not. Incomplete until the first settings entry.
     pub fn settings(&self) -> &Settings {
         self.settings.latest()
     }
 
-    /// Settings at `index`. For removed entries these are the settings at the start of the log.
+    /// The settings at `index`, or at the start of the log if `index` has been compacted.
     pub fn settings_at(&self, index: LogIndex) -> &Settings {
         self.settings.at(index)
     }
 
-    /// Index of the log entry that set the cluster's current settings. If the log no longer has
-    /// such an entry, the index just before the log's oldest entry.
+    /// Index of the latest settings entry, or `oldest() - 1` if the log contains none.
     pub fn settings_since(&self) -> LogIndex {
         self.settings.since().unwrap_or(self.oldest() - 1)
     }
 
-    /// Whether no log entry up to `index` has set the version of the service yet. Until an entry
-    /// does, each node encodes the state as its own executable defines it. So these early entries
-    /// must not be replaced by a snapshot.
+    /// Whether the service version is still unset at `index`.
+    ///
+    /// Until an entry sets it, each node encodes the state as its own binary defines it, so these
+    /// early entries must not be replaced by a snapshot.
     pub fn precedes_version(&self, index: LogIndex) -> bool {
         self.settings_at(index).service_version() == 0
     }
 
-    /// The versions of the service that a node needs to execute this log, the oldest first.
+    /// The service versions needed to execute this log, oldest first.
     pub fn services(&self) -> Vec<Arc<Descriptor>> {
-        let all = self
+        let mut services: Vec<_> = self
             .settings
-            .from(0, self.oldest() - 1)
-            .map(|(_, settings)| &settings.service);
-        let mut services: Vec<_> = all
+            .iter_from(0, self.oldest() - 1)
+            .map(|(_, settings)| &settings.service)
             .filter(|service| service.version() > 0)
             .cloned()
             .collect();
@@ -252,12 +244,12 @@ impl Log {
         services
     }
 
-    /// Membership set by the latest entry, committed or not.
+    /// The latest membership, committed or not.
     pub fn membership(&self) -> &Membership {
         self.memberships.latest()
     }
 
-    /// Membership at `index`. For removed entries this is the membership at the start of the log.
+    /// The membership at `index`, or at the start of the log if `index` has been compacted.
     pub fn membership_at(&self, index: LogIndex) -> &Membership {
         self.memberships.at(index)
     }
@@ -267,41 +259,38 @@ impl Log {
         &self,
         index: LogIndex,
     ) -> impl Iterator<Item = (LogIndex, &Membership)> {
-        self.memberships.from(index, self.oldest() - 1)
+        self.memberships.iter_from(index, self.oldest() - 1)
     }
 
-    /// Index of the entry that set the current membership. If the log does not contain such an
-    /// entry, returns the index just before the log's oldest entry.
+    /// Index of the latest membership entry, or `oldest() - 1` if the log contains none.
     pub fn membership_since(&self) -> LogIndex {
         self.memberships.since().unwrap_or(self.oldest() - 1)
     }
 
-    /// Returns the index of the last settings or membership entry. If the log was created from a
-    /// snapshot that contains this entry, returns the index of the snapshot.
+    /// Index of the latest settings or membership entry, or of the snapshot that the log was
+    /// created from if that covers the entry.
     pub fn config_index(&self) -> LogIndex {
         self.memberships
             .changed_at()
             .max(self.settings.changed_at())
     }
 
-    /// Index of the first entry in the journal or in memory. If there is none, the index that the
-    /// next entry will have.
+    /// Index of the first entry in the WAL or in memory, or of the next entry if there is none.
     pub fn oldest(&self) -> LogIndex {
         self.journaled.base().0 + 1
     }
 
-    /// Index of the first entry in memory. If there is none, the index that the next entry will
-    /// have.
+    /// Index of the first entry in memory, or of the next entry if there is none.
     pub fn first(&self) -> LogIndex {
         self.journaled.last() + 1
     }
 
-    /// Index of the last entry; 0 if the log has never had one.
+    /// Index of the last entry, or 0 for a new log.
     pub fn last(&self) -> LogIndex {
         self.journaled.last() + self.records.len() as u64
     }
 
-    /// Term of the last entry; 0 if the log has never had one.
+    /// Term of the last entry, or 0 for a new log.
     pub fn last_term(&self) -> Term {
         self.records
             .back()
@@ -310,23 +299,26 @@ impl Log {
 
     /// The entry at `index`, if it is in memory.
     pub fn get(&self, index: LogIndex) -> Option<&LogRecord> {
-        let at = index.checked_sub(self.first())?;
-        self.records.get(usize::try_from(at).ok()?)
+        let offset = index.checked_sub(self.first())?;
+        self.records.get(usize::try_from(offset).ok()?)
     }
 
-    /// Returns the entry at `index`, if it is in memory or in the cache of journal reads. If only
-    /// the on-disk journal has it, requests a read and returns `None`; a later call finds the
-    /// entry.
+    /// Returns the entry at `index` from memory or the read cache.
+    ///
+    /// A cache miss queues a WAL read and returns `None`, so the caller should retry later.
     #[inline]
     pub fn read(&self, index: LogIndex) -> Option<&LogRecord> {
-        self.get(index).or_else(|| {
-            self.is_only_in_journal(index)
-                .then(|| self.read_cache.get(index))
-                .flatten()
-        })
+        if let Some(record) = self.get(index) {
+            return Some(record);
+        }
+        if !self.is_only_in_journal(index) {
+            return None;
+        }
+
+        self.read_cache.get(index)
     }
 
-    /// Like [`read`](Self::read), but never requests a read.
+    /// Like [`read`](Self::read), but never queues a WAL read.
     pub(crate) fn get_cached(&self, index: LogIndex) -> Option<&LogRecord> {
         if self.is_only_in_journal(index) {
             self.read_cache.peek(index)
@@ -335,13 +327,12 @@ impl Log {
         }
     }
 
-    /// Whether the journal has the entry at `index`, and the log in memory does not.
+    /// Whether the entry at `index` is in the WAL but not in memory.
     pub fn is_only_in_journal(&self, index: LogIndex) -> bool {
         (self.oldest()..self.first()).contains(&index)
     }
 
-    /// Term of the entry at `index`. `None` unless `index` lies between the entry before
-    /// [`Self::oldest`] and the last entry.
+    /// Term of the entry at `index`, if that is within `oldest() - 1..=last()`.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index < self.first() {
             self.journaled.term_at(index)
@@ -352,39 +343,38 @@ impl Log {
 
     /// Index of the latest entry for this request.
     ///
-    /// Only the newest requests can be found; see [`Retention::requests_min`]. A request that is
-    /// not found may still be in the log. If it is ordered again, the session table recognises it
-    /// when the entry is executed.
+    /// Only recent requests are indexed (see [`Retention::requests_min`]), so `None` doesn't prove
+    /// absence. If such a request is ordered again, the session table deduplicates it on execution.
     ///
-    /// Entries of an earlier cluster are not found. They may name a session that a recovery has
-    /// lost, and whose id another client has now (docs/internals/protocol/clusters.md#timelines).
+    /// Entries from an earlier cluster are ignored, because they may refer to a session that was
+    /// lost in a recovery and whose id has been reused. See
+    /// docs/internals/protocol/clusters.md#timelines.
     pub fn find(&self, identity: &Digest) -> Option<LogIndex> {
         let (index, _) = self.find_record(identity)?;
-        let is_own = self
-            .settings_at(index)
-            .cluster
-            .agrees_with(self.settings().cluster);
+        let cluster = self.settings_at(index).cluster;
+        let is_own = cluster.agrees_with(self.settings().cluster);
         guard!("copy-of-earlier-cluster", !is_own);
-        is_own.then_some(index)
+        if is_own { Some(index) } else { None }
     }
 
-    /// Body of this request, if one of the newest entries has it. Unlike [`Self::find`], this
-    /// includes earlier clusters, so a body stays available when a new cluster begins.
+    /// Body of a recent request. Unlike [`Self::find`], this includes earlier clusters' entries, so
+    /// bodies stay available when a new cluster starts.
     pub fn body_of(&self, identity: &Digest) -> Option<&Bytes> {
         self.find_record(identity).map(|(_, record)| &record.body)
     }
 
     fn find_record(&self, identity: &Digest) -> Option<(LogIndex, &LogRecord)> {
         let index = self.request_index.find(identity)?;
-        // The entry may have been removed, or replaced by another leader's.
-        self.get(index)
-            .filter(|record| {
-                !guard!(
-                    "found-entry-was-replaced",
-                    record.entry.request.identity != *identity
-                )
-            })
-            .map(|record| (index, record))
+        // The entry may have been evicted, or overwritten by another leader.
+        let record = self.get(index)?;
+        if guard!(
+            "found-entry-was-replaced",
+            record.entry.request.identity != *identity
+        ) {
+            return None;
+        }
+
+        Some((index, record))
     }
 
     /// Number of entries in memory.
@@ -392,7 +382,7 @@ impl Log {
         self.records.len()
     }
 
-    /// Highest number of entries that were in memory at the same time.
+    /// High-water mark of [`Self::len`].
     pub fn len_peak(&self) -> usize {
         self.len_peak
     }
@@ -407,7 +397,7 @@ impl Log {
         self.bytes_after(0)
     }
 
-    /// Size in bytes of the entries and bodies after `index` that are in memory.
+    /// Like [`Self::bytes`], but only for the entries after `index`.
     pub fn bytes_after(&self, index: LogIndex) -> usize {
         let skipped = index.saturating_sub(self.first() - 1) as usize;
         self.offsets
@@ -422,59 +412,65 @@ impl Log {
             self.request_index
                 .insert(record.entry.request.identity, index);
         }
+
         if record.entry.kind == EntryKind::Membership {
             let membership = Membership::parse(&record.body)
-                .expect("the body of a membership entry was parsed when the entry arrived");
-            self.memberships.change(index, membership);
+                .expect("membership entries are validated on arrival");
+            self.memberships.push(index, membership);
         }
         if record.entry.kind == EntryKind::Settings {
-            let settings = Settings::parse(&record.body)
-                .expect("the body of a settings entry was parsed when the entry arrived");
-            self.settings.change(index, settings);
+            let settings =
+                Settings::parse(&record.body).expect("settings entries are validated on arrival");
+            self.settings.push(index, settings);
         }
+
         self.offsets.push_back(self.appended_bytes);
         self.appended_bytes += record.bytes() as u64;
         self.records.push_back(record);
         self.len_peak = self.len_peak.max(self.records.len());
     }
 
-    /// Removes the entries from `from` on, because another leader's entries replace them. Returns
-    /// them, newest first.
+    /// Removes the entries at and after `from`, and returns them newest first.
     pub fn truncate(&mut self, from: LogIndex) -> Vec<LogRecord> {
         assert!(
             from >= self.first(),
-            "entries removed from memory are applied and never replaced"
+            "cannot truncate entries that have been applied and evicted"
         );
+
         let mut removed = Vec::new();
         while self.last() >= from {
             let index = self.last();
             let Some(record) = self.records.pop_back() else {
                 break;
             };
-            self.memberships.take_back(index);
-            self.settings.take_back(index);
+            self.memberships.roll_back(index);
+            self.settings.roll_back(index);
             self.offsets.pop_back();
             self.appended_bytes -= record.bytes() as u64;
             removed.push(record);
         }
+
         verify!(self.last() < from, "no replaced entry stays in the log");
         removed
     }
 
-    /// Whether the entries up to `applied` may be removed from memory. They must stay until a log
-    /// entry has set the initial version of the service. Until then no snapshot can be taken, so a
-    /// lagging follower could not catch up without them.
+    /// Whether applied entries may be evicted from memory.
+    ///
+    /// No snapshot can be taken until the service version is set, so until then a lagging follower
+    /// needs the entries to catch up.
     pub fn may_compact(&self, applied: LogIndex) -> bool {
         self.first() > 1 || !self.precedes_version(applied)
     }
 
-    /// Removes the oldest entries beyond the limits of `retention` from memory, but none after
-    /// `applied`. Returns how many.
+    /// Evicts the oldest entries, up to `applied`, until the log is within `retention`. Returns the
+    /// number evicted.
     ///
-    /// [`Self::find`] forgets requests only here, so its results stay valid until the next call.
+    /// Nothing else prunes the request index, so results of [`Self::find`] stay valid until the
+    /// next call.
     pub fn compact(&mut self, applied: LogIndex, retention: &Retention) -> usize {
-        self.request_index.forget_old(retention.requests_min);
-        let mut forgotten = 0;
+        self.request_index.rotate(retention.requests_min);
+
+        let mut evicted = 0;
         while self.first() <= applied
             && (self.records.len() > retention.entries_max || self.bytes() > retention.bytes_max)
         {
@@ -489,19 +485,16 @@ impl Log {
             }
             self.compacted_time = self.compacted_time.max(record.entry.time);
             self.offsets.pop_front();
-            forgotten += 1;
+            evicted += 1;
         }
         verify!(
-            forgotten == 0 || self.first() - 1 <= applied,
+            evicted == 0 || self.first() - 1 <= applied,
             "only applied entries leave the memory"
         );
-        forgotten
+        evicted
     }
 
-    /// Checks the log's invariants; the error describes the one that is violated. The cached byte
-    /// count must equal the total size of the entries in memory. The recorded indexes of membership
-    /// and settings changes must match the entries of those kinds. Every entry that the log reports
-    /// as available must still be in memory or on disk.
+    /// Checks the log's invariants.
     pub(crate) fn check(&self) -> Result<(), String> {
         let first = self.first();
         let mut bytes = 0;
@@ -519,24 +512,19 @@ impl Log {
             bytes == self.bytes(),
             "the size of the log is that of its entries"
         );
-        let are_followed = self
-            .memberships
-            .indices()
-            .filter(|index| *index >= first)
-            .eq(memberships)
-            && self
-                .settings
-                .indices()
-                .filter(|index| *index >= first)
-                .eq(settings);
+
+        let in_memory = |index: &LogIndex| *index >= first;
+        let histories_match = self.memberships.indices().filter(in_memory).eq(memberships)
+            && self.settings.indices().filter(in_memory).eq(settings);
         invariant!(
-            are_followed,
+            histories_match,
             "exactly the entries of the log set its memberships and settings"
         );
+
         let is_readable = self.oldest() == first || self.oldest() > self.journal_base;
         invariant!(
             is_readable,
-            "the log offers no entry that has left both the memory and the journal"
+            "every entry that the log offers is in memory or in the WAL"
         );
         Ok(())
     }
@@ -544,14 +532,14 @@ impl Log {
     #[inline]
     fn forget_up_to(&mut self, (index, term): (LogIndex, Term)) {
         self.journaled.compact((index, term));
-        self.memberships.forget(index);
-        self.settings.forget(index);
+        self.memberships.compact(index);
+        self.settings.compact(index);
     }
 }
 
-/// Access to entries that are only in the on-disk journal.
+/// Access to WAL-only entries.
 impl Log {
-    /// Notes that the entries up to `index` can no longer be read from the journal.
+    /// Records that the WAL no longer holds the entries up to `index`.
     pub(crate) fn forget_journal_up_to(&mut self, index: LogIndex) {
         self.journal_base = self.journal_base.max(index);
         let index = index.min(self.first() - 1);
@@ -560,25 +548,25 @@ impl Log {
         }
     }
 
-    /// Removes the oldest pending disk read from the queue, and returns the index of the log entry
-    /// to read. [`Self::read`] queues such a read when an entry is not in memory.
+    /// Dequeues the oldest WAL read that [`Self::read`] has requested.
     pub(crate) fn take_wish(&mut self) -> Option<LogIndex> {
         let readable = self.oldest()..self.first();
-        self.read_cache.take_wish(|index| readable.contains(&index))
+        self.read_cache
+            .pop_pending(|index| readable.contains(&index))
     }
 
-    /// Whether a read from the WAL is waiting for another one to complete.
+    /// Whether any WAL reads are queued.
     pub(crate) fn has_wishes(&self) -> bool {
-        self.read_cache.has_wishes()
+        self.read_cache.has_pending()
     }
 
-    /// Whether the queue of pending reads from the on-disk log is full. If so, [`Self::read`] may
-    /// have returned `None` for an entry without scheduling a disk read for it.
+    /// Whether the read queue is full, in which case [`Self::read`] may have missed without
+    /// queueing a read.
     pub(crate) fn drops_wishes(&self) -> bool {
         self.read_cache.is_full()
     }
 
-    /// Caches the `records` that were read from the journal, starting at the index `first`.
+    /// Caches `records` read from the WAL, starting at index `first`.
     ///
     /// # Errors
     /// [`storage::StorageError::Damaged`] if the records differ from those that were written.
@@ -591,40 +579,42 @@ impl Log {
         // Later records may not be committed.
         let records = (first..self.first())
             .zip(records)
-            .map(|(index, record)| LogRecord::of_stored(now, index, record));
-        let records: Vec<_> = records.collect::<Result<_, _>>()?;
-        let is_other = |(at, record): (LogIndex, &LogRecord)| self.term_at(at) != Some(record.term);
+            .map(|(index, record)| LogRecord::of_stored(now, index, record))
+            .collect::<Result<Vec<_>, _>>()?;
+
+        let has_wrong_term =
+            |(index, record): (LogIndex, &LogRecord)| self.term_at(index) != Some(record.term);
         if records.is_empty()
             || guard!(
                 "journal-read-of-other-term",
-                (first..).zip(&records).any(is_other)
+                (first..).zip(&records).any(has_wrong_term)
             )
         {
             return Err(storage::StorageError::Damaged(format!(
-                "the entries from {first} on are not those that were written"
+                "the entries read from index {first} differ from those that were written"
             )));
         }
         self.read_cache.insert(first, records);
         Ok(())
     }
 
-    /// Frees the cache of entries read from the journal, if it was not used since the last call.
-    /// `uses_before` keeps the cache's use count between calls.
+    /// Frees the read cache if it has been idle since the last call. `uses_before` carries the use
+    /// count between calls.
     pub(crate) fn drop_read_cache_if_idle(&mut self, uses_before: &mut u64) {
         self.read_cache.drop_if_idle(uses_before);
     }
 
-    /// Number of runs (sequences of consecutive entries) in the cache of journal reads.
+    /// Number of contiguous runs of entries in the read cache.
     pub(crate) fn read_cache_runs(&self) -> usize {
         self.read_cache.len()
     }
 }
 
 impl LogRecord {
-    /// Checks and decodes the stored record of the entry at `index`.
+    /// Decodes and validates the stored record at `index`.
     ///
     /// # Errors
-    /// [`storage::StorageError::Damaged`] if no node can have written the record.
+    /// [`storage::StorageError::Damaged`] if the record is malformed.
     pub fn of_stored(
         now: Instant,
         index: LogIndex,
@@ -633,6 +623,7 @@ impl LogRecord {
         let StoredRecord { term, entry, body } = record;
         let damaged = |what: &str| storage::StorageError::Damaged(format!("entry {index} {what}"));
         let entry = Entry::parse(&entry).ok_or_else(|| damaged("does not parse"))?;
+
         let has_body = entry.needs_body() || entry.brings_body();
         let body_len = if has_body {
             entry.request.body_len as usize
@@ -648,6 +639,7 @@ impl LogRecord {
         if !entry.fits_body(&body) {
             return Err(damaged("has a body that does not parse"));
         }
+
         Ok(Self {
             term,
             entry,
@@ -661,31 +653,31 @@ impl LogRecord {
     }
 }
 
-/// The voters and learners in the form of the `raft` crate.
 fn conf_state(membership: &Membership) -> ConfState {
-    let raft = |members: &mut dyn Iterator<Item = MemberId>| {
+    let raft_ids = |members: &mut dyn Iterator<Item = MemberId>| {
         members.map(MemberId::raft).collect::<Vec<u64>>()
     };
     let mut state = ConfState::from((
-        raft(&mut membership.incoming()),
-        raft(&mut membership.learners()),
+        raft_ids(&mut membership.incoming()),
+        raft_ids(&mut membership.learners()),
     ));
     if membership.is_joint() {
-        state.voters_outgoing = raft(&mut membership.outgoing());
+        state.voters_outgoing = raft_ids(&mut membership.outgoing());
     }
     state
 }
 
 impl Storage for Log {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        let (HardState { term, vote }, commit) = self.initial;
+        let HardState { term, vote } = self.initial_hard_state;
         let vote = vote.map_or(raft::INVALID_ID, MemberId::raft);
         let hard_state = RaftHardState {
             term,
             vote,
-            commit,
+            commit: self.initial_commit,
             ..RaftHardState::default()
         };
+
         Ok(RaftState {
             hard_state,
             conf_state: conf_state(self.membership()),
@@ -704,13 +696,15 @@ impl Storage for Log {
         }
         assert!(
             high <= self.last() + 1,
-            "the raft crate asks only for entries up to the last one"
+            "the raft crate requested entries past the end of the log"
         );
-        // The trait demands at least one entry.
-        let fit = max_size
+
+        // The trait requires us to return at least one entry.
+        let limit = max_size
             .into()
             .map_or(u64::MAX, |bytes| (bytes / ENTRY_LEN as u64).max(1));
-        let high = high.min(low.saturating_add(fit.min(RAFT_ENTRIES_MAX)));
+        let high = high.min(low.saturating_add(limit.min(RAFT_ENTRIES_MAX)));
+
         let entry = |index| {
             Some(RaftEntry {
                 term: self.term_at(index)?,
@@ -738,8 +732,8 @@ impl Storage for Log {
     }
 
     fn snapshot(&self, _request_index: u64, _to: u64) -> raft::Result<Snapshot> {
-        // The crate keeps probing the peer. The node core detects that the peer needs a snapshot
-        // and assigns it no replies.
+        // Raft keeps probing the peer. The node itself detects that the peer needs a snapshot, and
+        // stops assigning replies to it.
         Err(StorageError::SnapshotTemporarilyUnavailable.into())
     }
 }
@@ -756,6 +750,7 @@ mod tests {
         assert_eq!(log.find(&Digest(10)), Some(3));
         assert_eq!(log.find(&Digest(11)), Some(2));
         assert_eq!(log.find(&Digest(12)), None);
+
         let removed = log.truncate(2);
         assert_eq!(
             removed
@@ -777,6 +772,7 @@ mod tests {
         };
         let mut log = log_of(&[1, 2, 3]);
         assert_eq!(log.compact(3, &keep), 0);
+
         let mut log = log_of(&[1, 2, 3, 4]);
         assert_eq!(log.compact(0, &keep), 0, "not applied yet");
         assert_eq!(log.compact(4, &keep), 1);
@@ -802,6 +798,7 @@ mod tests {
             body: record.body.clone(),
         };
         let records: Vec<_> = log.records.iter().map(stored).collect();
+
         log.compact(
             4,
             &Retention {
@@ -815,6 +812,7 @@ mod tests {
             (1, 3, Some(7), None)
         );
         assert_eq!(log.take_wish(), Some(1));
+
         for wrong in [
             vec![],
             vec![StoredRecord {
@@ -824,13 +822,16 @@ mod tests {
         ] {
             assert!(log.put_in_read_cache(Instant::ZERO, 1, wrong).is_err());
         }
+
         log.put_in_read_cache(Instant::ZERO, 1, records).unwrap();
         assert_eq!(
             log.read(2).map(|record| record.entry.request.identity),
             Some(Digest(2))
         );
+
         log.forget_journal_up_to(3);
         assert_eq!((log.oldest(), log.read(2)), (3, None));
+
         log.compact(
             4,
             &Retention {
@@ -847,28 +848,14 @@ mod tests {
         let one = ENTRY_LEN + 4;
         let mut log = log_of(&[1, 2, 3]);
         assert_eq!(log.bytes(), 3 * one);
-        assert_eq!(
-            log.compact(
-                3,
-                &Retention {
-                    entries_max: 9,
-                    bytes_max: 3 * one,
-                    ..Retention::default()
-                }
-            ),
-            0
-        );
-        assert_eq!(
-            log.compact(
-                3,
-                &Retention {
-                    entries_max: 9,
-                    bytes_max: 3 * one - 1,
-                    ..Retention::default()
-                }
-            ),
-            1
-        );
+        let keep = |bytes_max| Retention {
+            entries_max: 9,
+            bytes_max,
+            ..Retention::default()
+        };
+
+        assert_eq!(log.compact(3, &keep(3 * one)), 0);
+        assert_eq!(log.compact(3, &keep(3 * one - 1)), 1);
         assert_eq!(log.bytes(), 2 * one);
     }
 
@@ -883,12 +870,14 @@ mod tests {
                 ..Retention::default()
             },
         );
+
         let context = || GetEntriesContext::empty(false);
         assert!(matches!(
             log.entries(2, 4, None, context()),
             Err(raft::Error::Store(StorageError::Compacted))
         ));
         assert_eq!(log.entries(3, 4, 0, context()).unwrap().len(), 1);
+
         assert!(matches!(
             log.term(1),
             Err(raft::Error::Store(StorageError::Compacted))

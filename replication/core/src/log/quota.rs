@@ -1,21 +1,21 @@
-//! [`Quota`]: the cluster setting that limits the size of the tables (docs/internals/protocol/upgrades.md#quota).
+//! The limit on the size of the tables. See docs/internals/protocol/upgrades.md#quota.
 
 use crate::storage::DiskSpace;
 
 /// The size of the tables above which the leader refuses writes, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Quota {
-    /// The value that an operator has set, which takes precedence.
+    /// The operator's value, which takes precedence.
     pub explicit: Option<u64>,
-    /// The default that a leader has derived from the disks of the voters.
+    /// The default, derived from the voters' disk sizes.
     pub derived: Option<u64>,
 }
 
 impl Quota {
-    /// The default of a cluster without disks.
+    /// The default for a cluster without disks.
     pub const WITHOUT_DISKS: u64 = 8 << 30;
 
-    /// The quota that applies.
+    /// The effective quota.
     #[inline]
     pub fn bytes(self) -> u64 {
         self.explicit
@@ -23,25 +23,24 @@ impl Quota {
             .unwrap_or(Self::WITHOUT_DISKS)
     }
 
-    /// Returns this quota with the largest default that a majority can hold, or `None` if it stays.
-    ///
-    /// `disk_sizes` has one item for each voter, which is `None` if its size is unknown.
+    /// Derives the largest default that a majority can hold, given each voter's disk size if known.
+    /// Returns `None` if the current default should stay.
     pub(crate) fn derive(self, disk_sizes: impl Iterator<Item = Option<u64>>) -> Option<Self> {
         let mut voters = 0_usize;
         let mut known = Vec::new();
         for size in disk_sizes {
             voters += 1;
-            known.extend(size.map(|size| {
-                DiskSpace {
+            if let Some(size) = size {
+                let empty_disk = DiskSpace {
                     available: size,
                     size,
-                }
-                .quota()
-            }));
+                };
+                known.push(empty_disk.quota());
+            }
         }
         known.sort_unstable();
 
-        // The unknown disks may be the smallest or the largest, so they only leave a range.
+        // The unknown disks could be the smallest or the largest, so we only get a range.
         let majority = voters / 2 + 1;
         let at_least = known[known.len().checked_sub(majority)?];
         let at_most = known[voters - majority];
@@ -50,13 +49,15 @@ impl Quota {
             .unwrap_or(Self::WITHOUT_DISKS)
             .clamp(at_least, at_most);
 
-        // ZFS reports a size that varies with the use of its pool, and each change costs an entry.
+        // Ignore small changes: each costs an entry, and ZFS reports a size that varies with pool
+        // usage.
         if self
             .derived
             .is_some_and(|current| current.abs_diff(next) <= current / 100)
         {
             return None;
         }
+
         Some(Self {
             derived: Some(next),
             ..self
@@ -74,7 +75,11 @@ mod tests {
             explicit: Some(7),
             derived: current.map(|current| current << 20),
         };
-        let next = quota.derive(sizes.iter().map(|&size| (size > 0).then_some(size << 20)))?;
+        let sizes = sizes.iter().map(|&size| match size {
+            0 => None,
+            _ => Some(size << 20),
+        });
+        let next = quota.derive(sizes)?;
         assert_eq!(next.bytes(), 7, "the operator's value stays");
         next.derived.map(|bytes| bytes >> 20)
     }

@@ -1,9 +1,8 @@
-//! Cache of entries that were read back from the journal, because the log in memory no longer has
-//! them (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
+//! Cache of log entries read back from the WAL.
 //!
-//! A lookup that misses queues a read request (a *wish*), for which the node reads a *run* of
-//! consecutive entries. The caller tries again when the read has completed. Lookups need only a
-//! shared reference, because all parts of a node see the log that way.
+//! A miss queues a read of a *run* of consecutive entries, and the caller retries once it
+//! completes. Lookups use interior mutability because the node's components only get a shared
+//! reference to the log.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -12,29 +11,23 @@ use super::{LogRecord, Retention};
 use crate::id::LogIndex;
 use crate::log::entry::ENTRY_LEN;
 
-/// Maximum number of pending requests to read from the journal. Further requests are dropped, and
-/// made again after the next read.
-const WISHES_MAX: usize = 16;
+/// Reads beyond this limit are dropped, and requested again after the next one completes.
+const PENDING_MAX: usize = 16;
 
-/// Maximum number of cached runs of consecutive entries: two for the node itself and for each
-/// follower, and some to spare.
+/// Two runs each for this node and every follower, plus some slack.
 pub(crate) const RUNS_MAX: usize = 32;
 
-/// Number of runs of consecutive entries that stay cached however large their bodies are.
+/// This many runs stay cached regardless of their size.
 const RUNS_MIN: usize = 4;
 
-/// Maximum size in bytes of one cached run of consecutive log entries, including their request
-/// bodies. The run's last entry is not counted.
+/// Size limit of a run including bodies, not counting its last entry.
 const RUN_BYTES_MAX: usize = 256 << 10;
 
-/// The runs of consecutive entries that were recently read from the journal, and the pending
-/// requests to read more.
 #[derive(Debug, Default)]
 pub(super) struct ReadCache {
     runs: Vec<Run>,
-    wishes: RefCell<VecDeque<LogIndex>>,
-    /// Number of cache accesses so far. It serves as the logical clock for evicting the least
-    /// recently used range of log entries.
+    pending: RefCell<VecDeque<LogIndex>>,
+    /// Access count, used as the clock for LRU eviction.
     uses: Cell<u64>,
 }
 
@@ -43,7 +36,7 @@ struct Run {
     first: LogIndex,
     records: Vec<LogRecord>,
     bytes: usize,
-    used: Cell<u64>,
+    last_used: Cell<u64>,
 }
 
 impl Run {
@@ -52,7 +45,7 @@ impl Run {
     }
 }
 
-/// The length in bytes of one read from the journal, for a log with these limits.
+/// Number of bytes to read from the WAL at a time.
 pub(crate) fn run_bytes(retention: &Retention) -> usize {
     let kept = retention
         .bytes_max
@@ -61,43 +54,42 @@ pub(crate) fn run_bytes(retention: &Retention) -> usize {
 }
 
 impl ReadCache {
-    /// Returns the cached entry at `index`, or requests a read of it and returns `None`. A hit in
-    /// the middle of a run prefetches the next run, so that a sequential reader does not wait for
-    /// the disk.
+    /// Looks up `index`, queueing a read on a miss. A hit in the middle of a run prefetches the
+    /// next run, so sequential readers don't stall on the disk.
     pub(super) fn get(&self, index: LogIndex) -> Option<&LogRecord> {
         let Some(run) = self.run_of(index) else {
-            self.wish(index);
+            self.request_read(index);
             return None;
         };
-        run.used.set(self.uses.replace(self.uses.get() + 1));
-        let at = (index - run.first) as usize;
-        if at > 0 && at == run.records.len() / 2 {
-            self.wish(run.end());
+        run.last_used.set(self.count_use());
+
+        let offset = (index - run.first) as usize;
+        if offset > 0 && offset == run.records.len() / 2 {
+            self.request_read(run.end());
         }
-        run.records.get(at)
+        run.records.get(offset)
     }
 
-    /// Returns the cached entry at `index`, and requests no read.
     pub(super) fn peek(&self, index: LogIndex) -> Option<&LogRecord> {
         self.run_of(index)
             .map(|run| &run.records[(index - run.first) as usize])
     }
 
-    /// Whether the queue of requests to read from the journal is full, so that a further request
-    /// would be dropped.
     pub(super) fn is_full(&self) -> bool {
-        self.wishes.borrow().len() >= WISHES_MAX
+        self.pending.borrow().len() >= PENDING_MAX
     }
 
-    pub(super) fn has_wishes(&self) -> bool {
-        !self.wishes.borrow().is_empty()
+    pub(super) fn has_pending(&self) -> bool {
+        !self.pending.borrow().is_empty()
     }
 
-    /// Dequeues the index of the next log entry to read from disk, oldest request first. Discards
-    /// the indices that have been cached in the meantime, and those for which `is_readable` returns
-    /// false.
-    pub(super) fn take_wish(&mut self, is_readable: impl Fn(LogIndex) -> bool) -> Option<LogIndex> {
-        while let Some(index) = self.wishes.get_mut().pop_front() {
+    /// Dequeues the oldest pending read, skipping entries that are now cached or no longer
+    /// readable.
+    pub(super) fn pop_pending(
+        &mut self,
+        is_readable: impl Fn(LogIndex) -> bool,
+    ) -> Option<LogIndex> {
+        while let Some(index) = self.pending.get_mut().pop_front() {
             if is_readable(index) && self.run_of(index).is_none() {
                 return Some(index);
             }
@@ -105,38 +97,37 @@ impl ReadCache {
         None
     }
 
-    /// Caches a run of consecutive entries that starts at `first`, and evicts the least recently
-    /// used runs if necessary.
+    /// Caches a run starting at `first`, evicting the least recently used runs if necessary.
     pub(super) fn insert(&mut self, first: LogIndex, records: Vec<LogRecord>) {
-        let bytes = records.iter().map(LogRecord::bytes).sum();
+        let run = Run {
+            first,
+            bytes: records.iter().map(LogRecord::bytes).sum(),
+            records,
+            last_used: Cell::new(self.count_use()),
+        };
         self.runs
-            .sort_by_key(|run| std::cmp::Reverse(run.used.get()));
-        self.runs.insert(
-            0,
-            Run {
-                first,
-                records,
-                bytes,
-                used: Cell::new(self.uses.replace(self.uses.get() + 1)),
-            },
-        );
+            .sort_by_key(|run| std::cmp::Reverse(run.last_used.get()));
+        self.runs.insert(0, run);
+
         let mut total = 0;
-        let fit = self.runs.iter().take_while(|run| {
-            total += run.bytes;
-            total <= RUNS_MAX * RUN_BYTES_MAX
-        });
-        self.runs.truncate(fit.count().clamp(RUNS_MIN, RUNS_MAX));
+        let within_budget = self
+            .runs
+            .iter()
+            .take_while(|run| {
+                total += run.bytes;
+                total <= RUNS_MAX * RUN_BYTES_MAX
+            })
+            .count();
+        self.runs.truncate(within_budget.clamp(RUNS_MIN, RUNS_MAX));
     }
 
-    /// Empties the cache if it was not used since the last call. `uses_before` keeps the use count
-    /// between calls.
     pub(super) fn drop_if_idle(&mut self, uses_before: &mut u64) {
-        if std::mem::replace(uses_before, self.uses.get()) == self.uses.get() {
+        let uses = self.uses.get();
+        if std::mem::replace(uses_before, uses) == uses {
             self.runs = Vec::new();
         }
     }
 
-    /// Number of cached runs of consecutive entries.
     pub(super) fn len(&self) -> usize {
         self.runs.len()
     }
@@ -147,10 +138,14 @@ impl ReadCache {
             .find(|run| (run.first..run.end()).contains(&index))
     }
 
-    fn wish(&self, index: LogIndex) {
-        let mut wishes = self.wishes.borrow_mut();
-        if wishes.len() < WISHES_MAX && !wishes.contains(&index) {
-            wishes.push_back(index);
+    fn count_use(&self) -> u64 {
+        self.uses.replace(self.uses.get() + 1)
+    }
+
+    fn request_read(&self, index: LogIndex) {
+        let mut pending = self.pending.borrow_mut();
+        if pending.len() < PENDING_MAX && !pending.contains(&index) {
+            pending.push_back(index);
         }
     }
 }
@@ -178,16 +173,17 @@ mod tests {
     fn a_miss_and_the_middle_of_a_run_leave_a_wish() {
         let mut read_cache = ReadCache::default();
         assert!(read_cache.get(5).is_none() && read_cache.get(6).is_none());
-        assert_eq!(read_cache.take_wish(|_| true), Some(5));
+        assert_eq!(read_cache.pop_pending(|_| true), Some(5));
         read_cache.insert(5, run(4, 0));
         assert!(read_cache.get(6).is_some());
         assert_eq!(
-            read_cache.take_wish(|_| true),
+            read_cache.pop_pending(|_| true),
             None,
-            "the run has fulfilled the second wish"
+            "the run covers the second miss"
         );
+
         assert!(read_cache.get(7).is_some());
-        assert_eq!(read_cache.take_wish(|_| true), Some(9));
+        assert_eq!(read_cache.pop_pending(|_| true), Some(9));
     }
 
     #[test]

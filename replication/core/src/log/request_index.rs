@@ -1,15 +1,14 @@
-//! Index of the newest requests in the log, by their identity.
+//! Maps the identities of recent requests to their log indexes.
 //!
-//! The index consists of two generations, and the older one is dropped as a whole. So no entry is
-//! ever looked up in order to remove it. With a single map over a log of 65 536 entries that lookup
-//! missed every cache, and was the most expensive step of an operation on a node.
+//! The index has two generations and drops the older one wholesale, so eviction needs no lookups.
+//! With a single map over 65,536 entries, that lookup missed every CPU cache and was a node's most
+//! expensive step per operation.
 
 use r2p2::Digest;
 
 use crate::collections::digest_map::{DigestMap, digest_map};
 use crate::id::LogIndex;
 
-/// Maps identities of recent requests to log indices.
 #[derive(Debug)]
 pub(crate) struct RequestIndex {
     young: DigestMap<LogIndex>,
@@ -26,12 +25,10 @@ impl Default for RequestIndex {
 }
 
 impl RequestIndex {
-    /// Records that the latest entry of the request is at `index`.
     pub(crate) fn insert(&mut self, identity: Digest, index: LogIndex) {
         self.young.insert(identity, index);
     }
 
-    /// Index of the latest known entry of the request.
     pub(crate) fn find(&self, identity: &Digest) -> Option<LogIndex> {
         self.young
             .get(identity)
@@ -39,18 +36,19 @@ impl RequestIndex {
             .copied()
     }
 
-    /// Forgets old requests once the newer of this index's two maps holds `span` requests. The
-    /// older map is dropped as a whole, and the newer one takes its place.
-    pub(crate) fn forget_old(&mut self, span: usize) {
-        if self.young.len() >= span {
-            std::mem::swap(&mut self.young, &mut self.old);
-            // After a restart the whole log was inserted at once. Clearing a map takes time in
-            // proportion to its capacity, so a large one is replaced.
-            if self.young.capacity() > 4 * span {
-                self.young = digest_map();
-            }
-            self.young.clear();
+    /// Rotates the generations once the young one holds `span` requests.
+    pub(crate) fn rotate(&mut self, span: usize) {
+        if self.young.len() < span {
+            return;
         }
+
+        std::mem::swap(&mut self.young, &mut self.old);
+        // `clear` is linear in the capacity, which is huge after a restart has inserted the whole
+        // log.
+        if self.young.capacity() > 4 * span {
+            self.young = digest_map();
+        }
+        self.young.clear();
     }
 }
 
@@ -65,7 +63,7 @@ mod tests {
         let mut request_index = RequestIndex::default();
         for index in 0..10 * SPAN as u64 {
             request_index.insert(Digest(index.into()), index);
-            request_index.forget_old(SPAN);
+            request_index.rotate(SPAN);
             let oldest = (index + 1).saturating_sub(SPAN as u64);
             assert_eq!(
                 request_index.find(&Digest(oldest.into())),
@@ -83,13 +81,13 @@ mod tests {
         for index in 0..3 * SPAN as u64 {
             request_index.insert(Digest(index.into()), index);
         }
-        request_index.forget_old(SPAN);
+        request_index.rotate(SPAN);
         request_index.insert(Digest(0), 7);
         assert_eq!(
             [0, 1].map(|id| request_index.find(&Digest(id))),
             [Some(7), Some(1)]
         );
-        request_index.forget_old(SPAN);
+        request_index.rotate(SPAN);
         assert_eq!(
             [0, 1].map(|id| request_index.find(&Digest(id))),
             [Some(7), Some(1)]
@@ -106,14 +104,13 @@ mod tests {
                 request_index.insert(Digest(index), 1);
                 index += 1;
             }
-            request_index.forget_old(SPAN);
+            request_index.rotate(SPAN);
         }
-        assert!(
-            request_index
-                .young
-                .capacity()
-                .max(request_index.old.capacity())
-                <= 4 * SPAN
-        );
+
+        let capacity = request_index
+            .young
+            .capacity()
+            .max(request_index.old.capacity());
+        assert!(capacity <= 4 * SPAN);
     }
 }

@@ -1,5 +1,4 @@
-//! Settings of a cluster: everything beside the requests that determines replicated state
-//! (docs/internals/protocol/upgrades.md#settings).
+//! Replicated cluster settings. See docs/internals/protocol/upgrades.md#settings.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,37 +13,35 @@ use crate::log::quota::Quota;
 use crate::service::{DESCRIPTOR_LEN_MAX, Descriptor, Timeline};
 pub use crate::storage::MESSAGE_LEN_MAX;
 
-/// Maximum number of log entries that operators may mark as skipped (not to be executed).
+/// Maximum number of entries that operators can skip.
 pub const SKIPPED_MAX: usize = 1024;
 
 /// Maximum number of revoked client keys.
 pub const REVOKED_MAX: usize = 512;
 
-/// Upper bound on the length of the encoded cluster settings, in bytes. It allows for the service's
-/// name, version and type schemas, plus 32 KiB. The 32 KiB hold the log entries that an operator
-/// has skipped, the revoked client credentials and the other values.
+/// Maximum size of the encoded settings in bytes: the service descriptor, plus 32 KiB for skipped
+/// entries, revoked keys and everything else.
 pub const SETTINGS_LEN_MAX: usize = DESCRIPTOR_LEN_MAX + (32 << 10);
 
-/// Upper bound on the setting `timing.lease_wait_s`: 30 days.
+/// Upper bound on `timing.lease_wait_s` (30 days).
 pub const LEASE_WAIT_S_MAX: u64 = 30 * 24 * 3600;
 
-/// Memory that a cached reply takes beside its body, in bytes.
+/// Memory overhead of a cached reply, in bytes.
 pub const REPLY_COST: usize = 128;
 
-/// Limits of a [`SessionTable`](crate::session::SessionTable). They determine replicated state, so
-/// the log sets them ([`Settings`]).
+/// Limits of a [`SessionTable`](crate::session::SessionTable). They affect replicated state, so
+/// they are part of [`Settings`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SessionLimits {
-    /// Maximum number of sessions, at least 1. Opening a further session ends the least recently
-    /// used one. A session takes `seq_window / 8` bytes and about 200 more.
+    /// Maximum number of sessions (at least 1), beyond which the least recently used is evicted.
+    /// Each uses about `200 + seq_window / 8` bytes.
     pub sessions_max: usize,
-    /// Time after which an unused session expires, measured by the timestamps in log entries.
+    /// Idle time after which a session expires, in log time.
     pub session_expiry: Duration,
-    /// Number of sequence numbers that a session accepts, starting at its first unacknowledged one.
-    /// At least 1.
+    /// Number of sequence numbers (at least 1) that a session accepts, counting from its first
+    /// unacknowledged one.
     pub seq_window: u64,
-    /// Memory for the cached replies of all sessions in bytes. Each reply counts with its body and
-    /// [`REPLY_COST`].
+    /// Memory budget for all cached replies in bytes, including [`REPLY_COST`] for each.
     pub cache_bytes_max: usize,
 }
 
@@ -59,23 +56,19 @@ impl Default for SessionLimits {
     }
 }
 
-/// Settings of a cluster.
+/// Everything besides requests that determines the replicated state.
 ///
-/// A log entry sets them, and all nodes execute the following entries with these values. The
-/// configuration of the first leader provides the initial values; the configurations of other nodes
-/// have no effect.
+/// Settings are set by a log entry and apply to all later entries. The initial values come from the
+/// first leader's configuration; other nodes' configurations have no effect.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Settings {
     /// Identity of the cluster.
     pub cluster: ClusterId,
-    /// The version of the service that is in force. Its number is 0 before the first entry that
-    /// sets it.
+    /// The active version of the service. Its number is 0 until an entry sets it.
     pub service: Arc<Descriptor>,
-    /// Index of the entry that last changed the version of the service or the format; 0 if neither
-    /// has changed since the cluster began.
+    /// Index of the entry that last changed the service version or format, or 0 if none has.
     pub version_since: LogIndex,
-    /// Whether an operator has put the next change of the service's version on hold
-    /// (docs/internals/protocol/upgrades.md#rolling-upgrade).
+    /// Whether an operator has put the next upgrade on hold.
     pub is_upgrade_held: bool,
     /// Limits of the session table.
     pub sessions: SessionLimits,
@@ -83,38 +76,32 @@ pub struct Settings {
     pub reply_max: usize,
     /// Maximum length of a request in bytes.
     pub request_max: usize,
-    /// Base seed for the service's random numbers. The seed for each operation is derived from it
-    /// and the operation's serial number in the log.
+    /// Base seed for the service's random numbers, combined with each operation's serial number.
     pub seed: u64,
-    /// The log entries that no node executes in full. Maps the index of each such entry to the
-    /// parts of it that are skipped (docs/internals/protocol/divergence.md#panics).
+    /// The parts of entries that all nodes skip, by log index.
     pub skipped: BTreeMap<LogIndex, Skip>,
-    /// Numbers of the revoked client keys, in ascending order (docs/internals/protocol/keys.md).
+    /// Revoked client keys, in ascending order.
     pub revoked: Vec<u32>,
-    /// The point at which this cluster began writing the log: when it was initialized, restored
-    /// from a backup, or recovered (docs/internals/protocol/clusters.md#timelines).
+    /// Where this cluster took over the log, by initialization, restore or recovery.
     pub timeline: Timeline,
     /// Limit on the size of the tables.
     pub quota: Quota,
 }
 
-/// The parts of one log entry that all nodes skip on an administrator's command
-/// (docs/internals/protocol/divergence.md#panics). A part is one operation, or the entry's timer
-/// and session callbacks. The default is none.
+/// The set of an entry's parts that an operator has excluded from execution.
+///
+/// A part is either one operation or the entry's callbacks. See
+/// docs/internals/protocol/divergence.md#panics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Skip(u64);
 
 impl Skip {
-    /// Skips the calls of the service that executing the entry triggers besides its operations:
-    /// timers that fire, and session callbacks.
+    /// The timer and session callbacks that the entry triggers.
     pub const CALLBACKS: Self = Self(1);
-    /// Skips the execution of a log entry's first operation, and of the timers and session
-    /// callbacks that come with the entry. That is the whole entry, unless it is a bundle of
-    /// several operations.
+    /// The callbacks and the first operation: the whole entry, unless it is a bundle.
     pub const FIRST: Self = Self(0b11);
 
-    /// Encodes the parts: bit 0 for the callbacks, and bit `n + 1` for the operation at position
-    /// `n`.
+    /// Bit 0 stands for the callbacks, and bit `n + 1` for operation `n`.
     pub const fn to_bits(self) -> u64 {
         self.0
     }
@@ -124,17 +111,13 @@ impl Skip {
         Self(bits)
     }
 
-    /// Returns an instruction to skip a single operation of a log entry that holds several.
-    /// `position` is the index of that operation within the entry.
+    /// The operation at `position` in a bundle.
     pub const fn operation(position: u8) -> Self {
         Self(2 << (position % BUNDLE_MAX))
     }
 
-    /// Returns the minimum that is left unexecuted when an operator skips the operation at
-    /// `position` in a log entry.
-    ///
-    /// For position 0, only the timers and session callbacks that run with the entry are skipped.
-    /// For any other position, the operation itself is skipped.
+    /// The least that can be skipped at `position`: the callbacks for position 0, otherwise that
+    /// operation.
     pub const fn least(position: u8) -> Self {
         if position == 0 {
             Self::CALLBACKS
@@ -143,14 +126,12 @@ impl Skip {
         }
     }
 
-    /// Whether `self` skips at least everything that `other` skips. Each value is a set of the
-    /// parts of a log entry, such as its operations, that must not be executed.
+    /// Whether `self` is a superset of `other`.
     pub const fn covers(self, other: Self) -> bool {
         self.0 & other.0 == other.0
     }
 
-    /// Combines two decisions to skip parts of a log entry. The result skips every part that `self`
-    /// or `other` skips.
+    /// The union of `self` and `other`.
     #[must_use]
     pub const fn and(self, other: Self) -> Self {
         Self(self.0 | other.0)
@@ -177,19 +158,18 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Whether a log entry can set these settings: they name the cluster and the service's version.
+    /// Whether the cluster id and service version are set, as a settings entry requires.
     pub fn is_complete(&self) -> bool {
         self.cluster.is_complete() && self.service_version() > 0
     }
 
-    /// Number of the version of the service that is in force; 0 before the first entry that sets
-    /// it.
+    /// The active version, or 0 until an entry sets it.
     #[inline]
     pub fn service_version(&self) -> u32 {
         self.service.version()
     }
 
-    /// These settings with another number for the version of the service.
+    /// Returns a copy with a different service version number.
     #[must_use]
     pub fn with_service_version(&self, version: u32) -> Self {
         Self {
@@ -198,7 +178,7 @@ impl Settings {
         }
     }
 
-    /// Encodes the settings as protobuf. Equal settings give equal bytes.
+    /// Encodes the settings as protobuf, deterministically.
     pub fn emit(&self) -> Bytes {
         let SessionLimits {
             sessions_max,
@@ -208,10 +188,21 @@ impl Settings {
         } = self.sessions;
         let [first_index, first_token, began_ns, token_lead, lease_wait_s] =
             self.timeline.to_numbers();
-        let has_parts = self
+
+        let spared = self
+            .skipped
+            .iter()
+            .filter(|(_, skip)| **skip == Skip::CALLBACKS)
+            .map(|(index, _)| *index)
+            .collect();
+        let needs_masks = self
             .skipped
             .values()
             .any(|skip| ![Skip::FIRST, Skip::CALLBACKS].contains(skip));
+        let mut skipped_parts = Vec::new();
+        if needs_masks {
+            skipped_parts.extend(self.skipped.values().map(|skip| skip.0));
+        }
         let message = SettingsMessage {
             cluster: self.cluster.0,
             service: self.service.emit(),
@@ -225,18 +216,8 @@ impl Settings {
             request_max: self.request_max as u64,
             seed: self.seed,
             skipped: self.skipped.keys().copied().collect(),
-            spared: self
-                .skipped
-                .iter()
-                .filter(|(_, skip)| **skip == Skip::CALLBACKS)
-                .map(|(index, _)| *index)
-                .collect(),
-            skipped_parts: self
-                .skipped
-                .values()
-                .filter(|_| has_parts)
-                .map(|skip| skip.0)
-                .collect(),
+            spared,
+            skipped_parts,
             revoked: self.revoked.clone(),
             first_index,
             first_token,
@@ -247,44 +228,39 @@ impl Settings {
             derived_quota: self.quota.derived,
         };
         let bytes = message.encode_to_vec();
-        // The encoding shortens an endless expiry time.
-        let is_whole = |parsed: Self| {
-            Self {
-                sessions: SessionLimits {
-                    session_expiry,
-                    ..parsed.sessions
-                },
-                ..parsed
-            } == *self
+
+        // The encoding saturates a very large expiry, so leave that out of the comparison.
+        let round_trips = |mut parsed: Self| {
+            parsed.sessions.session_expiry = session_expiry;
+            parsed == *self
         };
         verify!(
-            Self::parse(&bytes).is_none_or(is_whole),
+            Self::parse(&bytes).is_none_or(round_trips),
             "the encoding has all settings"
         );
         bytes.into()
     }
 
-    /// Decodes settings. Any bytes are safe. `None` if a value is out of range.
+    /// Decodes untrusted bytes. Returns `None` if they are malformed or a value is out of range.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let message = SettingsMessage::decode(bytes).ok()?;
-        let len = |len: u64| {
+        if message.skipped.len().max(message.spared.len()) > SKIPPED_MAX {
+            return None;
+        }
+
+        let message_len = |len: u64| {
             usize::try_from(len)
                 .ok()
                 .filter(|len| (1..=MESSAGE_LEN_MAX).contains(len))
         };
-        let skip = |(at, index): (usize, &LogIndex)| {
-            let whole = if message.spared.contains(index) {
-                Skip::CALLBACKS
-            } else {
-                Skip::FIRST
+        let skipped = message.skipped.iter().enumerate().map(|(position, index)| {
+            let skip = match message.skipped_parts.get(position) {
+                Some(bits) => Skip(*bits),
+                None if message.spared.contains(index) => Skip::CALLBACKS,
+                None => Skip::FIRST,
             };
-            (
-                *index,
-                message.skipped_parts.get(at).copied().map_or(whole, Skip),
-            )
-        };
-        let skipped = (message.skipped.len().max(message.spared.len()) <= SKIPPED_MAX)
-            .then_some(&message.skipped)?;
+            (*index, skip)
+        });
         let settings = Self {
             cluster: ClusterId(message.cluster),
             service: Arc::new(Descriptor::parse(&message.service)?),
@@ -296,10 +272,10 @@ impl Settings {
                 seq_window: message.seq_window,
                 cache_bytes_max: usize::try_from(message.reply_cache_bytes_max).ok()?,
             },
-            reply_max: len(message.reply_max)?,
-            request_max: len(message.request_max)?,
+            reply_max: message_len(message.reply_max)?,
+            request_max: message_len(message.request_max)?,
             seed: message.seed,
-            skipped: skipped.iter().enumerate().map(skip).collect(),
+            skipped: skipped.collect(),
             revoked: message.revoked,
             quota: Quota {
                 explicit: message.explicit_quota,
@@ -313,116 +289,116 @@ impl Settings {
                 message.lease_wait_s,
             ]),
         };
-        let SessionLimits {
-            sessions_max,
-            seq_window,
-            ..
-        } = settings.sessions;
-        let is_valid = sessions_max > 0
-            && (1..=SEQ_WINDOW_MAX).contains(&seq_window)
+
+        let is_valid = settings.sessions.sessions_max > 0
+            && (1..=SEQ_WINDOW_MAX).contains(&settings.sessions.seq_window)
             && settings.revoked.len() <= REVOKED_MAX
             && settings.revoked.is_sorted_by(|a, b| a < b)
-            && skipped.is_sorted_by(|a, b| a < b);
-        is_valid.then_some(settings)
+            && message.skipped.is_sorted_by(|a, b| a < b);
+        if is_valid { Some(settings) } else { None }
     }
 
-    /// The settings that an operator can change, with their values. Their names are those of the
-    /// configuration.
+    /// The settings that operators can change, as configuration keys and values.
     pub fn values(&self) -> [(&'static str, u64); 7] {
         KEYS.map(|Key { name, get, .. }| (name, get(self)))
     }
 
-    /// Returns a copy of these settings in which the setting `name` is changed to `value`.
+    /// Returns a copy with the setting `name` changed to `value`.
     ///
     /// # Errors
     /// See [`SettingError`].
     pub fn with(&self, name: &str, value: u64) -> Result<Self, SettingError> {
-        let key = KEYS.iter().find(|key| key.name == name);
-        let Key {
-            name,
-            min,
-            max,
-            set,
-            ..
-        } = *key.ok_or_else(|| SettingError::Unknown {
-            name: name.to_owned(),
-        })?;
+        let Some(key) = KEYS.iter().find(|key| key.name == name) else {
+            return Err(SettingError::Unknown {
+                name: name.to_owned(),
+            });
+        };
+        let Key { name, min, max, .. } = *key;
+
         let mut next = self.clone();
-        set(&mut next, value);
+        (key.set)(&mut next, value);
         let cache_min = (next.reply_max + REPLY_COST) as u64;
-        match name {
-            // Nodes would adopt another limit at different times, and refuse bodies of entries
-            // meanwhile.
-            "limits.request_max" if next.request_max != self.request_max => {
-                Err(SettingError::Fixed { name })
-            }
-            _ if !(min..=max).contains(&value) => Err(SettingError::OutOfRange { name, min, max }),
-            "limits.reply_max" | CACHE if (next.sessions.cache_bytes_max as u64) < cache_min => {
-                Err(SettingError::OutOfRange {
-                    name: CACHE,
-                    min: cache_min,
-                    max: CACHE_MAX,
-                })
-            }
-            _ => Ok(next),
+
+        // Nodes would adopt a new limit at different times, and meanwhile reject bodies that
+        // entries need.
+        if name == "limits.request_max" && next.request_max != self.request_max {
+            return Err(SettingError::Fixed { name });
         }
+        if !(min..=max).contains(&value) {
+            return Err(SettingError::OutOfRange { name, min, max });
+        }
+        if matches!(name, "limits.reply_max" | CACHE)
+            && (next.sessions.cache_bytes_max as u64) < cache_min
+        {
+            return Err(SettingError::OutOfRange {
+                name: CACHE,
+                min: cache_min,
+                max: CACHE_MAX,
+            });
+        }
+
+        Ok(next)
     }
 
-    /// Returns these settings with the parts `skip` of the entry at `index` added to the skipped
-    /// parts; `None` if too many entries would be skipped.
+    /// Returns a copy that also skips `skip` at `index`, or `None` if that would exceed
+    /// [`SKIPPED_MAX`].
     pub fn skipping(&self, index: LogIndex, skip: Skip) -> Option<Self> {
         let mut next = self.clone();
         next.skipped.insert(index, self.skip(index).and(skip));
-        (next.skipped.len() <= SKIPPED_MAX).then_some(next)
+        if next.skipped.len() > SKIPPED_MAX {
+            return None;
+        }
+        Some(next)
     }
 
-    /// Returns these settings with the client key number `key` revoked, or with `undo` made valid
-    /// again.
+    /// Returns a copy with the client key `key` revoked, or reinstated if `undo` is set.
     ///
     /// # Errors
     /// See [`SettingError`].
     pub fn revoking(&self, key: u32, undo: bool) -> Result<Self, SettingError> {
+        if key == 0 || ClientKey::is_of_owner(key) {
+            return Err(SettingError::Irrevocable { key });
+        }
+
         let mut next = self.clone();
         match self.revoked.binary_search(&key) {
-            _ if key == 0 || ClientKey::is_of_owner(key) => {
-                return Err(SettingError::Irrevocable { key });
+            Ok(position) if undo => {
+                next.revoked.remove(position);
             }
-            Ok(at) if undo => _ = next.revoked.remove(at),
-            Err(at) if !undo => next.revoked.insert(at, key),
+            Err(position) if !undo => next.revoked.insert(position, key),
             Ok(_) | Err(_) => {}
         }
+
         if next.revoked.len() > REVOKED_MAX {
-            Err(SettingError::TooManyRevoked)
-        } else {
-            Ok(next)
+            return Err(SettingError::TooManyRevoked);
         }
+        Ok(next)
     }
 
-    /// Whether these settings exclude some part of the log entry at `index` from execution.
+    /// Whether any part of the entry at `index` is skipped.
     pub fn skips(&self, index: LogIndex) -> bool {
         self.skipped.contains_key(&index)
     }
 
-    /// Returns which parts of the log entry at `index` all nodes skip on an administrator's
-    /// command. A part is one operation, or the entry's timer and session callbacks.
+    /// The skipped parts of the entry at `index`.
     pub fn skip(&self, index: LogIndex) -> Skip {
         self.skipped.get(&index).copied().unwrap_or_default()
     }
 
-    /// Whether the client key with this number is revoked. The number 0 stands for no key.
+    /// Whether the client key is revoked. 0 means no key.
     #[inline]
     pub fn revokes(&self, key: u32) -> bool {
         key != 0 && self.revoked.binary_search(&key).is_ok() && !mutated!(RevocationIgnored)
     }
 }
 
-/// Reason why a setting cannot be changed.
+/// Why a setting could not be changed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SettingError {
     /// There is no such setting.
     #[error("there is no setting `{name}`; choose one of {}", KEYS.map(|key| key.name).join(", "))]
     Unknown {
-        /// The unknown name of the setting.
+        /// The requested name.
         name: String,
     },
     /// The value is out of range.
@@ -435,24 +411,23 @@ pub enum SettingError {
         /// The largest allowed value.
         max: u64,
     },
-    /// The authentication key cannot be revoked, because it is not the key of one individual
-    /// client.
+    /// The key is not specific to one client, so it cannot be revoked.
     #[error(
         "key {key} does not belong to a single client; to end its access, use `hovercraft key \
          replace`"
     )]
     Irrevocable {
-        /// Numeric id of the key (credential) that cannot be revoked.
+        /// The client key.
         key: u32,
     },
     /// The list of revoked keys is full.
     #[error(
-        "{REVOKED_MAX} keys are revoked already; take expired or replaced ones off the list with \
-         --undo"
+        "{REVOKED_MAX} keys are already revoked; remove expired or replaced ones from the list \
+         with --undo"
     )]
     TooManyRevoked,
-    /// The setting is fixed for the whole life of a cluster.
-    #[error("`{name}` is fixed when the cluster starts; only a new cluster can have another value")]
+    /// The setting is fixed for the lifetime of the cluster.
+    #[error("`{name}` is fixed when the cluster starts; changing it requires a new cluster")]
     Fixed {
         /// Name of the setting.
         name: &'static str,
@@ -472,8 +447,7 @@ struct Key {
 const CACHE: &str = "limits.reply_cache_bytes_max";
 const CACHE_MAX: u64 = 1 << 36;
 
-/// The settings that an operator can change. Their bounds are the same as in the configuration
-/// file.
+/// The bounds match those of the configuration file.
 const KEYS: [Key; 7] = [
     Key {
         name: "limits.request_max",
@@ -526,16 +500,14 @@ const KEYS: [Key; 7] = [
     },
 ];
 
-/// Upper bound on [`SessionLimits::seq_window`]. With a wider window, a log entry with several
-/// operations could not encode the client's first unacknowledged sequence number.
+/// With a wider [`SessionLimits::seq_window`], a bundle's entry couldn't encode `first_unacked`.
 pub(super) const SEQ_WINDOW_MAX: u64 = 1 << 13;
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct SettingsMessage {
     #[prost(fixed64, tag = "1")]
     cluster: u64,
-    /// Description of the service version that the cluster runs, such as its number and message
-    /// types, as encoded by [`Descriptor::emit`].
+    /// Encoded by [`Descriptor::emit`].
     #[prost(bytes = "bytes", tag = "2")]
     service: Bytes,
     #[prost(uint64, tag = "3")]
@@ -554,13 +526,11 @@ struct SettingsMessage {
     seed: u64,
     #[prost(uint64, repeated, tag = "10")]
     skipped: Vec<u64>,
-    /// Log indices of the entries in `skipped` that are skipped only in part. Their requests are
-    /// still executed, but the timers and session callbacks that are due at these entries are not.
+    /// The subset of `skipped` for which only the callbacks are skipped.
     #[prost(uint64, repeated, tag = "11")]
     spared: Vec<u64>,
-    /// One [`Skip`] bit mask for each log entry in `skipped`. It says which of the entry's
-    /// operations and callbacks the nodes must not execute. The list is filled only if some entry
-    /// has a skipped operation that is not its first.
+    /// A [`Skip`] mask for each of `skipped`. Empty unless an operation other than an entry's first
+    /// is skipped.
     #[prost(uint64, repeated, tag = "12")]
     skipped_parts: Vec<u64>,
     #[prost(fixed32, repeated, tag = "15")]
@@ -613,6 +583,7 @@ mod tests {
         for settings in [sample(), Settings::default()] {
             assert_eq!(Settings::parse(&settings.emit()), Some(settings));
         }
+
         assert!(sample().is_complete() && sample().skips(5) && !sample().skips(4));
         assert!(!sample().with_service_version(0).is_complete());
         assert!(
@@ -699,6 +670,7 @@ mod tests {
         for (name, value) in sample().values() {
             assert_eq!(sample().with(name, value), Ok(sample()));
         }
+
         let changed = sample().with("limits.sessions_max", 4).unwrap();
         assert_eq!(
             (
@@ -707,6 +679,7 @@ mod tests {
             ),
             (4, Some(changed.clone()))
         );
+
         for (name, value) in [
             ("limits.sessions_max", 0),
             ("timing.session_expiry_s", 119),
@@ -720,6 +693,7 @@ mod tests {
                 "{name}"
             );
         }
+
         let unknown = sample()
             .with("limits.session_max", 1)
             .unwrap_err()
@@ -747,6 +721,7 @@ mod tests {
         let next = sample().skipping(5, Skip::operation(7)).unwrap();
         assert_eq!(next.skip(5), Skip::CALLBACKS.and(Skip::operation(7)));
         assert_eq!(Settings::parse(&next.emit()), Some(next));
+
         for skipped in [vec![5, 3], vec![3, 3]] {
             let message = SettingsMessage {
                 skipped,

@@ -1,5 +1,4 @@
-//! The contents of a tick entry: an entry without a request, with which the leader advances time
-//! and maintains sessions (docs/internals/protocol/services.md#timers).
+//! The body of a tick entry. See docs/internals/protocol/services.md#timers.
 
 use bytes::{Buf, BufMut, Bytes};
 use hovercraft_multicast::message::NUMBER_MAX;
@@ -7,55 +6,45 @@ use r2p2::Address;
 
 use crate::service::{SessionEnd, UnixTime};
 
-/// Maximum number of client session updates, such as keep-alives, in one log entry. An entry with
-/// that many still fits in a message between nodes.
+/// Maximum number of session updates per entry, chosen so that it fits in one peer message.
 pub const UPDATES_MAX: usize = 256;
 
-/// The contents of a tick entry (a log entry without a request). Even an empty one carries the
-/// leader's timestamp, which advances the replicated clock so that timers fire and sessions expire.
+/// The body of a tick entry. Even an empty tick advances log time, firing timers and expiring
+/// sessions.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TickEntry {
-    /// A correction of the cluster's time of day: the Unix time that corresponds to 0 on the
-    /// monotonic clock that timestamps log entries. `None` if this entry makes no correction.
+    /// A correction to the time of day, given as the Unix time at log time 0.
     pub clock: Option<UnixTime>,
-    /// Whether an operator has allowed the correction in `clock` to set the cluster's time of day
-    /// back.
+    /// Whether an operator has allowed `clock` to move the time of day backwards.
     pub goes_back: bool,
-    /// Clients' keep-alives, acknowledgements and session ends; at most [`UPDATES_MAX`]. They are
-    /// strictly sorted by session id, and then by the id of the client's authentication key.
+    /// At most [`UPDATES_MAX`] updates, strictly ordered by session id and then client key.
     pub updates: Vec<SessionUpdate>,
 }
 
-/// A client keeps its session alive, acknowledges messages, or ends the session.
+/// A client's keep-alive, event acknowledgement or session end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SessionUpdate {
     /// Id of the session.
     pub client: u64,
-    /// Id of the authentication key with which the client has sent this update; 0 if no keys are
-    /// used. The update takes effect only if that key owns the session.
+    /// The sender's client key, or 0. The update is ignored unless this key owns the session.
     pub key: u32,
-    /// The client's application has consumed all messages from the service up to this number.
+    /// The client has consumed all events up to this number.
     pub acknowledged: u64,
-    /// The reason for the end of the session, as reported to the service; `None` if this update
-    /// does not end the session. The reason is `Expired` if the client abandons the session, and
-    /// otherwise `Closed`.
+    /// Set if the update ends the session: `Expired` if the client abandons it, otherwise `Closed`.
     pub end: Option<SessionEnd>,
-    /// Address of the client, to which the reply and later messages are sent.
+    /// Where to send the reply and later events.
     pub address: Address,
-    /// The client's request id, repeated in the reply.
+    /// The request id, echoed in the reply.
     pub rid: u16,
-    /// The number that the client gave to this session update (a keep-alive, acknowledgement or end
-    /// of session). It has 31 bits, and is repeated in the reply.
+    /// The client's 31-bit number for this update, echoed in the reply.
     pub number: u32,
 }
 
-/// The possible values of [`SessionUpdate::end`], which says whether and why a session ends. A
-/// value's index in this array is its encoding, both in log entries and in the requests of clients.
+/// The values of [`SessionUpdate::end`], indexed by their encoding in entries and client requests.
 pub(crate) const ENDS: [Option<SessionEnd>; 3] =
     [None, Some(SessionEnd::Closed), Some(SessionEnd::Expired)];
 
-/// Flag in the encoded wall-clock time of a tick entry (a log entry that advances time). It is the
-/// highest bit, and stores [`TickEntry::goes_back`].
+/// Stores [`TickEntry::goes_back`] in the top bit of the encoded clock.
 const GOES_BACK: u64 = 1 << 63;
 
 const HEAD_LEN: usize = 8;
@@ -64,40 +53,42 @@ const UPDATE_LEN: usize = 45;
 impl TickEntry {
     /// Encodes the contents, in network byte order.
     pub fn emit(&self) -> Bytes {
-        let mut to = Vec::with_capacity(HEAD_LEN + self.updates.len() * UPDATE_LEN);
-        to.put_u64(
-            self.clock.unwrap_or_default().as_nanos() | if self.goes_back { GOES_BACK } else { 0 },
-        );
-        for update in &self.updates {
-            to.put_u64(update.client);
-            to.put_u64(update.acknowledged);
-            to.put_slice(&update.address.ipv6().octets());
-            to.put_u16(update.address.port());
-            to.put_u16(update.rid);
-            to.put_u32(update.number);
-            to.put_u32(update.key);
-            to.put_u8(
-                ENDS.iter()
-                    .position(|end| *end == update.end)
-                    .unwrap_or_default() as u8,
-            );
+        let mut head = self.clock.unwrap_or_default().as_nanos();
+        if self.goes_back {
+            head |= GOES_BACK;
         }
+
+        let mut buf = Vec::with_capacity(HEAD_LEN + self.updates.len() * UPDATE_LEN);
+        buf.put_u64(head);
+        for update in &self.updates {
+            let end = ENDS.iter().position(|end| *end == update.end);
+            buf.put_u64(update.client);
+            buf.put_u64(update.acknowledged);
+            buf.put_slice(&update.address.ipv6().octets());
+            buf.put_u16(update.address.port());
+            buf.put_u16(update.rid);
+            buf.put_u32(update.number);
+            buf.put_u32(update.key);
+            buf.put_u8(end.unwrap_or_default() as u8);
+        }
+
         verify!(
-            Self::parse(&to).is_none_or(|parsed| parsed.updates == self.updates),
+            Self::parse(&buf).is_none_or(|parsed| parsed.updates == self.updates),
             "the encoding has all updates"
         );
-        to.into()
+        buf.into()
     }
 
-    /// Decodes the body of a tick entry, a log entry that carries the time and session updates
-    /// instead of a request. Never panics. Returns `None` if a value is out of range, or the
-    /// updates are not sorted.
+    /// Decodes untrusted bytes. Returns `None` if a value is out of range or the updates are
+    /// unsorted.
     pub fn parse(mut bytes: &[u8]) -> Option<Self> {
         let head = bytes.try_get_u64().ok()?;
-        let clock = Some(head & !GOES_BACK)
-            .filter(|clock| *clock > 0)
-            .map(UnixTime::from_nanos);
+        let clock = match head & !GOES_BACK {
+            0 => None,
+            nanos => Some(UnixTime::from_nanos(nanos)),
+        };
         let goes_back = head & GOES_BACK != 0;
+
         let (updates, rest) = bytes.as_chunks::<UPDATE_LEN>();
         if !rest.is_empty() || updates.len() > UPDATES_MAX {
             return None;
@@ -106,13 +97,15 @@ impl TickEntry {
             .iter()
             .map(|bytes| SessionUpdate::parse(bytes))
             .collect::<Option<Vec<_>>>()?;
-        updates
-            .is_sorted_by(|a, b| (a.client, a.key) < (b.client, b.key))
-            .then_some(Self {
-                clock,
-                goes_back,
-                updates,
-            })
+        if !updates.is_sorted_by(|a, b| (a.client, a.key) < (b.client, b.key)) {
+            return None;
+        }
+
+        Some(Self {
+            clock,
+            goes_back,
+            updates,
+        })
     }
 }
 
@@ -126,8 +119,11 @@ impl SessionUpdate {
         let number = bytes.try_get_u32().ok()?;
         let key = bytes.try_get_u32().ok()?;
         let end = *ENDS.get(usize::from(bytes.try_get_u8().ok()?))?;
-        let is_valid = client > 0 && client.max(acknowledged) < NUMBER_MAX;
-        is_valid.then_some(Self {
+        if client == 0 || client.max(acknowledged) >= NUMBER_MAX {
+            return None;
+        }
+
+        Some(Self {
             client,
             key,
             acknowledged,
@@ -185,11 +181,13 @@ mod tests {
                 .emit(),
             )
         };
+
         let many: Vec<u64> = (1..=UPDATES_MAX as u64 + 1).collect();
         assert!(parse(&many[1..]).is_some());
         for wrong in [&many[..], &[3, 2], &[2, 2], &[0], &[NUMBER_MAX]] {
             assert_eq!(parse(wrong), None);
         }
+
         let bytes = TickEntry {
             updates: vec![update(1)],
             ..TickEntry::default()

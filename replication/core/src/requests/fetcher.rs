@@ -1,10 +1,11 @@
-//! Retrieval of missing request bodies from other nodes
-//! (docs/internals/protocol/loss.md#missing-body): when to ask, and which node.
+//! Decides when to fetch missing request bodies, and from which peer.
 //!
-//! A body is fetched in pieces, each of which is requested separately. The pieces in flight share
-//! one congestion window. Each node has its own timeout, and near nodes are asked first.
+//! Bodies are fetched in separately requested pieces, which share one congestion window. Each peer
+//! has its own timeout, and nearby peers are preferred. See
+//! docs/internals/protocol/loss.md#missing-body.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,28 +24,23 @@ use crate::message::{Fetch, FetchItem, ITEMS_MAX, PIECE_LEN, Piece};
 /// Limits and timeouts of a [`Fetcher`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FetchLimits {
-    /// Maximum number of body pieces that are requested at a time, however large the congestion
-    /// window is (F in the protocol). Further pieces wait.
+    /// Maximum number of pieces in flight regardless of the congestion window (F in the protocol).
     pub in_flight_max: usize,
-    /// Maximum number of missing bodies. Further ones are fetched when the leader retransmits their
+    /// Maximum number of missing bodies. Any others are fetched after the leader retransmits their
     /// Append.
     pub wanted_max: usize,
-    /// Time for which a node waits for the body of a client request before it asks other nodes for
-    /// it. Until then, the client's datagram may still be in a receive queue of this host.
+    /// Delay before the first fetch, since the client's datagram may still be in a receive queue.
     pub timeout: Duration,
-    /// Minimum time to wait for a missing request body before another node is asked for it. The
-    /// wait doubles with each attempt, up to `retry_max`.
+    /// Initial retry interval, which doubles with each attempt.
     pub retry_min: Duration,
-    /// Maximum time between two attempts to fetch a short request body from other nodes, unless two
-    /// round trips take longer.
+    /// Maximum retry interval for a small body, unless two round trips take longer.
     pub retry_max: Duration,
 }
 
 impl FetchLimits {
-    /// Time until a short missing request body is fetched again, after `earlier` previous attempts.
-    /// It doubles with each attempt, up to `retry_max`.
-    fn retry(&self, earlier: usize) -> Duration {
-        (self.retry_min * (1 << earlier.min(ROUNDS_MAX))).min(self.retry_max)
+    /// Retry interval for a small body after `attempts` attempts.
+    fn backoff(&self, attempts: usize) -> Duration {
+        (self.retry_min * (1 << attempts.min(ROUNDS_MAX))).min(self.retry_max)
     }
 }
 
@@ -60,43 +56,36 @@ impl Default for FetchLimits {
     }
 }
 
-/// Number of times that a node asks its peers for a piece of a missing request body before it stops
-/// trying. Large groups allow more attempts. There is a limit because all nodes that had the body
-/// may have failed. If the body is still needed, the leader retransmits the Append and the node
-/// asks again.
+/// Attempts per piece before we give up (more in large groups), since every node that had the body
+/// may have failed. If it's still needed, the leader's retransmitted Append restarts the fetch.
 const ROUNDS_MAX: usize = 8;
 
-/// Time for which a node that lacked a requested body is not asked first. It often lacks the next
-/// bodies too.
+/// How long to deprioritize a peer that was missing a body, as it's often missing the next ones
+/// too.
 const PASSED_OVER_FOR: Duration = Duration::from_millis(500);
 
-/// Length in bytes that the congestion window assumes when a request body of unknown length is
-/// fetched. The length is unknown if a follower has reported only the request's id, in a ForwardIds
-/// message.
+/// Bytes charged to the congestion window for a body known only from ForwardIds.
 const ASSUMED_LEN: usize = 1024;
 
-/// Returns the factor by which timeouts are lengthened when a request body of `len` bytes is
-/// fetched from another node. A long body needs more time: the client may still be retransmitting
-/// some packets, and the fetched pieces queue up on a slow link.
+/// Timeout multiplier for a body of `len` bytes. Large bodies need longer because the client may
+/// still be retransmitting, and pieces queue up on slow links.
 pub fn slowness(len: usize) -> u32 {
     len.div_ceil(PIECE_LEN).clamp(1, 16) as u32
 }
 
-/// The body of a client request that this node lacks and must fetch from another node, and what is
-/// known about it.
+/// A body that needs to be fetched.
 #[derive(Clone, Copy, Debug)]
 pub struct Missing {
     identity: Digest,
-    /// Index of the log entry whose request body is missing; 0 if the request has no log entry yet.
+    /// 0 if the request has no log entry yet.
     index: LogIndex,
-    /// Length of the body in bytes, if it is known.
     len: Option<usize>,
-    /// A node that is known to have the body, and is asked first.
+    /// A peer that is known to have the body.
     ask_first: Option<MemberId>,
 }
 
 impl Missing {
-    /// Describes the missing request body of the log entry at `index`.
+    /// The body of the entry at `index`.
     pub fn of_entry(head: &RequestHead, index: LogIndex) -> Self {
         Self {
             identity: head.identity,
@@ -106,8 +95,7 @@ impl Missing {
         }
     }
 
-    /// Describes a request body that the leader lacks and has to fetch. The follower `by` has
-    /// received the request, and has reported its `identity` to the leader.
+    /// A body that follower `by` has reported to the leader in ForwardIds.
     pub fn of_forward_ids(identity: Digest, by: MemberId) -> Self {
         Self {
             identity,
@@ -117,291 +105,343 @@ impl Missing {
         }
     }
 
-    /// The hash that identifies the request whose body is missing.
+    /// The request's identity.
     pub fn identity(&self) -> Digest {
         self.identity
     }
 }
 
-/// The outcome of receiving one piece of a request body from another node.
+/// The outcome of receiving a piece.
 #[derive(PartialEq, Eq, Debug)]
 pub enum Fetched {
-    /// The received piece of a request body was not asked for, or has arrived before.
+    /// The piece was unsolicited or a duplicate.
     Unwanted,
-    /// The piece was accepted, but other pieces of the request body are still missing.
+    /// More pieces are missing.
     Part,
-    /// The body is complete. The caller must verify it against the request's identity, which is a
-    /// keyed hash.
+    /// The body is complete. The caller must verify it against the request's identity.
     Whole(Bytes),
 }
 
-/// Fetches the request bodies that this node lacks from other nodes, with retries and congestion
-/// control.
+/// Fetches missing bodies from peers, with retries and congestion control.
 #[derive(Debug)]
 pub struct Fetcher {
     limits: FetchLimits,
     wanted: DigestMap<Wanted>,
-    /// Missing request bodies that this node has not asked any other node for yet, by the time at
-    /// which it will first ask.
-    first: BTreeMap<(Instant, u64), Digest>,
-    /// Missing request bodies whose next piece should be fetched now, but must wait because too
-    /// many pieces are in flight. They are requested in log order, because no later entry can be
-    /// accepted without the earlier body. Other nodes also keep bodies only for a limited time.
-    waiting: BTreeMap<(LogIndex, u64), Digest>,
-    /// The pieces of request bodies that this node has requested from other nodes and not received
-    /// yet.
-    questions: BTreeMap<PieceId, Question>,
-    /// The pieces in flight, by the time of their next retry. Retries never wait for room in the
-    /// window, or else a lost reply could occupy a slot for ever.
-    again: BTreeMap<(Instant, u64), PieceId>,
+    /// Bodies still in their initial delay.
+    delayed: BTreeMap<Deadline, Digest>,
+    /// Bodies waiting for window space. They go in log order, because a missing body blocks all
+    /// later entries and peers only keep bodies for a limited time.
+    waiting: BTreeMap<Priority, Digest>,
+    in_flight: BTreeMap<PieceId, PieceRequest>,
+    /// Retry deadlines for `in_flight`. Retries bypass the window, or a lost reply could occupy a
+    /// slot forever.
+    retries: BTreeMap<Deadline, PieceId>,
     flow: Flow,
-    /// The round-trip estimates for each member that can be asked for bodies.
     sources: BTreeMap<MemberId, Source>,
-    ticket: u64,
+    tickets: Tickets,
     rng: SmallRng,
 }
 
-/// Identity of a request, and the number of a piece of its body.
-type PieceId = (Digest, u32);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct PieceId {
+    identity: Digest,
+    number: u32,
+}
+
+impl PieceId {
+    fn new(identity: Digest, number: u32) -> Self {
+        Self { identity, number }
+    }
+
+    fn all_of(identity: Digest) -> RangeInclusive<Self> {
+        Self::new(identity, 0)..=Self::new(identity, u32::MAX)
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Deadline {
+    at: Instant,
+    ticket: u64,
+}
+
+/// Makes deadlines unique, so that they can serve as map keys.
+#[derive(Debug, Default)]
+struct Tickets(u64);
+
+impl Tickets {
+    fn deadline(&mut self, at: Instant) -> Deadline {
+        self.0 += 1;
+        Deadline { at, ticket: self.0 }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Priority {
+    log_position: LogIndex,
+    ticket: u64,
+}
 
 #[derive(Debug)]
 struct Wanted {
     index: LogIndex,
-    /// Time at which this node first asks another node for the missing request body, and a counter
-    /// value that breaks ties.
-    due: (Instant, u64),
-    /// Length of the missing request body in bytes. If this node knows of the request only from a
-    /// follower's list of request ids (ForwardIds), it is `None` until the body's first piece
-    /// arrives.
+    /// End of the initial delay.
+    due: Deadline,
+    /// For a body known only from ForwardIds, `None` until the first piece arrives.
     len: Option<usize>,
     ask_first: Option<MemberId>,
-    /// The node that has sent the latest piece of this request body, and so has the whole body, and
-    /// when that piece arrived.
-    holder: Option<(MemberId, Instant)>,
-    /// Number of the first piece of the missing request body that this node has not asked any
-    /// member for yet.
+    holder: Option<Holder>,
+    /// The first piece that hasn't been requested yet.
     next: u32,
-    /// The pieces of this missing request body that have arrived so far, keyed by their position in
-    /// the body.
     arrived: BTreeMap<u32, Bytes>,
 }
 
-/// The state of one body piece in flight: which nodes were asked for it, and when to retry.
+/// The peer that sent the latest piece, and so must have the whole body.
+#[derive(Clone, Copy, Debug)]
+struct Holder {
+    peer: MemberId,
+    heard: Instant,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Attempt {
+    peer: MemberId,
+    sent: Instant,
+}
+
 #[derive(Debug)]
-struct Question {
-    /// Time at which this piece of a request body is requested again, and a counter value that
-    /// breaks ties between equal times.
-    due: (Instant, u64),
-    /// Number of bytes that this requested piece of a request body occupies in the congestion
-    /// window.
+struct PieceRequest {
+    /// When to retry.
+    due: Deadline,
+    /// Bytes charged to the congestion window.
     len: usize,
-    /// For each attempt to fetch this piece of a request body: the member that was asked, and when.
-    asked: Vec<(MemberId, Instant)>,
-    /// Round-trip timeout of the node that was last asked for this piece of a request body. `None`
-    /// if that node has answered that it lacks the body, or has sent a later piece.
+    attempts: Vec<Attempt>,
+    /// Round-trip timeout of the last peer asked. Cleared once that peer shows it's alive, by
+    /// sending a later piece or a negative reply.
     timeout: Option<Duration>,
 }
 
-/// The round-trip and delay estimates for a member from which bodies are fetched.
+/// Path estimates for one peer.
 #[derive(Debug)]
 struct Source {
     round_trip: RoundTrip,
     delay: PathDelay,
-    /// Time until which this node asks other members first for missing request bodies, because this
-    /// member recently lacked one.
     passed_over_until: Instant,
 }
 
 impl Fetcher {
-    /// Creates a fetcher with nothing to fetch.
+    /// Creates an idle fetcher.
     pub fn new(limits: FetchLimits, seed: u64) -> Self {
         Self {
             limits,
             wanted: digest_map(),
-            first: BTreeMap::new(),
+            delayed: BTreeMap::new(),
             waiting: BTreeMap::new(),
-            questions: BTreeMap::new(),
-            again: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
+            retries: BTreeMap::new(),
             flow: Flow::new(FLOW_BYTES_MAX),
             sources: BTreeMap::new(),
-            ticket: 0,
+            tickets: Tickets::default(),
             rng: SmallRng::seed_from_u64(seed),
         }
     }
 
-    /// Records that this node lacks a request body and must fetch it from another node. Returns
-    /// false if too many bodies are missing already.
-    pub fn want(
-        &mut self,
-        now: Instant,
-        Missing {
+    /// Schedules a fetch. Returns `false` if too many bodies are already missing.
+    pub fn want(&mut self, now: Instant, missing: Missing) -> bool {
+        let Missing {
             identity,
             index,
             len,
             ask_first,
-        }: Missing,
-    ) -> bool {
+        } = missing;
+
         if let Some(wanted) = self.wanted.get_mut(&identity) {
-            let waits = self.waiting.remove(&wanted.place()).is_some();
+            // The index may change the body's priority.
+            let was_waiting = self.waiting.remove(&wanted.priority()).is_some();
             wanted.index = wanted.index.max(index);
-            if waits {
-                self.waiting.insert(wanted.place(), identity);
+            if was_waiting {
+                self.waiting.insert(wanted.priority(), identity);
             }
             return true;
         }
         if self.wanted.len() >= self.limits.wanted_max {
             return false;
         }
-        let timeout = len.map_or(Duration::ZERO, |len| self.limits.timeout * slowness(len));
-        self.ticket += 1;
-        let due = (now + timeout, self.ticket);
-        self.first.insert(due, identity);
-        self.wanted.insert(
-            identity,
-            Wanted {
-                index,
-                due,
-                len,
-                ask_first,
-                holder: None,
-                next: 0,
-                arrived: BTreeMap::new(),
-            },
-        );
+
+        let delay = len.map_or(Duration::ZERO, |len| self.limits.timeout * slowness(len));
+        let due = self.tickets.deadline(now + delay);
+        self.delayed.insert(due, identity);
+
+        let wanted = Wanted {
+            index,
+            due,
+            len,
+            ask_first,
+            holder: None,
+            next: 0,
+            arrived: BTreeMap::new(),
+        };
+        self.wanted.insert(identity, wanted);
         true
     }
 
-    /// Stops fetching a body, because it has arrived or is not needed any longer. Returns whether
-    /// it was wanted.
+    /// Stops fetching a body. Returns whether it was being fetched.
     pub fn done(&mut self, identity: &Digest) -> bool {
-        // Called for every request, and a body is hardly ever missing. This check saves the hash
-        // lookup.
+        // Fast path: this runs for every request, and bodies are rarely missing.
         if self.wanted.is_empty() {
             return false;
         }
         let Some(wanted) = self.wanted.remove(identity) else {
             return false;
         };
-        self.first.remove(&wanted.due);
-        self.waiting.remove(&wanted.place());
-        for question in
-            (0..wanted.next).filter_map(|number| self.questions.remove(&(*identity, number)))
-        {
-            self.again.remove(&question.due);
-            self.flow.forget(question.len);
+
+        self.delayed.remove(&wanted.due);
+        self.waiting.remove(&wanted.priority());
+        for number in 0..wanted.next {
+            if let Some(request) = self.in_flight.remove(&PieceId::new(*identity, number)) {
+                self.retries.remove(&request.due);
+                self.flow.forget(request.len);
+            }
         }
         true
     }
 
-    /// Handles a body piece from the node `from`, and adapts the congestion window and that node's
-    /// timeout. A body that is now complete is no longer fetched.
+    /// Handles a piece from a peer, updating the congestion window and the peer's timeout.
     pub fn received(&mut self, now: Instant, from: MemberId, piece: Piece) -> Fetched {
         let identity = piece.head.identity;
         let len = piece.head.body_len as usize;
         let Some(wanted) = self.wanted.get(&identity) else {
             return Fetched::Unwanted;
         };
+
         if piece.is_whole() {
-            self.answered(now, from, (identity, 0));
+            self.complete_request(now, from, PieceId::new(identity, 0));
             self.done(&identity);
             return Fetched::Whole(piece.bytes);
         }
-        let fits = wanted
-            .len
-            .map_or(len <= MESSAGE_LEN_MAX, |wanted| wanted == len);
-        if !(fits && self.answered(now, from, (identity, piece.number))) {
+
+        let is_len_valid = match wanted.len {
+            Some(expected) => len == expected,
+            None => len <= MESSAGE_LEN_MAX,
+        };
+        if !is_len_valid || !self.complete_request(now, from, PieceId::new(identity, piece.number))
+        {
             return Fetched::Unwanted;
         }
+
         let Some(wanted) = self.wanted.get_mut(&identity) else {
             return Fetched::Unwanted;
         };
         if wanted.len.replace(len).is_none() {
-            self.waiting.insert(wanted.place(), identity);
+            // Now that we know the length, the remaining pieces can be requested.
+            self.waiting.insert(wanted.priority(), identity);
         }
-        wanted.holder = Some((from, now));
+        wanted.holder = Some(Holder {
+            peer: from,
+            heard: now,
+        });
         wanted.arrived.insert(piece.number, piece.bytes);
         if wanted.arrived.len() < wanted.pieces() {
             return Fetched::Part;
         }
+
         let pieces: Vec<&[u8]> = wanted.arrived.values().map(AsRef::as_ref).collect();
         let body = pieces.concat().into();
         self.done(&identity);
         Fetched::Whole(body)
     }
 
-    /// Notes that the node `from` has sent `piece` of a missing request body, and updates the
-    /// retransmission timeouts. Returns whether a request for that piece was in flight.
-    fn answered(&mut self, now: Instant, from: MemberId, piece: PieceId) -> bool {
-        let Some(question) = self.questions.remove(&piece) else {
+    /// Returns `false` if `piece` wasn't in flight.
+    fn complete_request(&mut self, now: Instant, from: MemberId, piece: PieceId) -> bool {
+        let Some(request) = self.in_flight.remove(&piece) else {
             return false;
         };
-        self.again.remove(&question.due);
-        let mut times = question
-            .asked
+        self.retries.remove(&request.due);
+
+        let mut attempts = request
+            .attempts
             .iter()
-            .filter(|(peer, _)| *peer == from)
-            .map(|(_, at)| *at);
-        let Some((sent, source)) = times.next().zip(self.sources.get_mut(&from)) else {
-            self.flow.forget(question.len);
+            .filter(|attempt| attempt.peer == from);
+        let Some((&attempt, source)) = attempts.next().zip(self.sources.get_mut(&from)) else {
+            self.flow.forget(request.len);
             return true;
         };
-        let was_retransmitted = times.next().is_some();
-        source
-            .round_trip
-            .answered(now.since(sent), was_retransmitted);
-        let queue = if was_retransmitted {
+
+        let rtt = now.since(attempt.sent);
+        let was_retransmitted = attempts.next().is_some();
+        source.round_trip.answered(rtt, was_retransmitted);
+        let queueing = if was_retransmitted {
             Queueing::Begun
         } else {
-            Queueing::observe(&mut source.delay, now, now.since(sent))
+            Queueing::observe(&mut source.delay, now, rtt)
         };
-        self.flow.arrived(now, sent, question.len, queue);
-        // A node answers in order. So earlier pieces that are still missing after a quarter of the
-        // round trip are lost, as in RACK (RFC 8985). Their timeout may be 16 times that of a short
-        // body.
-        let due = now + now.since(sent) / 4;
-        for (id, earlier) in self.questions.range_mut((piece.0, 0)..piece) {
-            let is_overtaken = earlier
-                .asked
-                .last()
-                .is_some_and(|(peer, at)| *peer == from && *at <= sent);
-            if is_overtaken && due < earlier.due.0 {
-                self.again.remove(&earlier.due);
-                self.ticket += 1;
-                // The node has answered, so its timeout need not grow.
-                (earlier.due, earlier.timeout) = ((due, self.ticket), None);
-                self.again.insert(earlier.due, *id);
-                self.flow.lost(now, sent, earlier.len);
-            }
-        }
-        // The path works again, so the other pieces of the body do not wait out the backoff of an
-        // outage. They count as asked for twice, which still tells that a reply is ambiguous.
-        let slowness = self.wanted.get(&piece.0).map_or(1, Wanted::slowness);
-        let timeout = self
-            .limits
-            .retry(1)
-            .saturating_mul(slowness)
-            .max(source.round_trip.timeout());
-        for (id, other) in self.questions.range_mut((piece.0, 0)..=(piece.0, u32::MAX)) {
-            // Fewer requests are usual if the nearest node lacks the body, or the round trip is
-            // long.
-            let [_, _, _, _, .., (_, last)] = other.asked[..] else {
-                continue;
-            };
-            other.asked.drain(..other.asked.len() - 2);
-            self.again.remove(&other.due);
-            self.ticket += 1;
-            other.due = (other.due.0.min(last + timeout), self.ticket);
-            self.again.insert(other.due, *id);
-        }
+        self.flow.arrived(now, attempt.sent, request.len, queueing);
+
+        let peer_timeout = source.round_trip.timeout();
+        self.detect_losses(now, piece, attempt);
+        self.reset_backoff(piece.identity, peer_timeout);
         true
     }
 
-    /// Handles a reply in which the node `from` says that it lacks the body of the request
-    /// `identity`. Normally the next node is then asked without waiting for the timeout. Returns
-    /// `true` if the fetch is abandoned instead.
+    /// Schedules an early retry for the pieces that `piece` has overtaken.
     ///
-    /// A leader abandons the fetch if `from` is the follower that told it about the request in a
-    /// ForwardIds message. Any follower that still has the request will report it again.
+    /// Peers answer in order, so an earlier piece that's still missing a quarter of a round trip
+    /// later is lost, as in RACK (RFC 8985). Its regular timeout may be 16 times that of a small
+    /// body.
+    fn detect_losses(&mut self, now: Instant, piece: PieceId, answered: Attempt) {
+        let due = now + now.since(answered.sent) / 4;
+        let first = PieceId::new(piece.identity, 0);
+
+        for (id, request) in self.in_flight.range_mut(first..piece) {
+            let is_overtaken = request
+                .attempts
+                .last()
+                .is_some_and(|last| last.peer == answered.peer && last.sent <= answered.sent);
+            if !is_overtaken || due >= request.due.at {
+                continue;
+            }
+
+            self.retries.remove(&request.due);
+            request.due = self.tickets.deadline(due);
+            // The peer is responsive, so don't back off its timeout.
+            request.timeout = None;
+            self.retries.insert(request.due, *id);
+            self.flow.lost(now, answered.sent, request.len);
+        }
+    }
+
+    /// Cuts short the backoff that a body's pieces built up during an outage.
+    fn reset_backoff(&mut self, identity: Digest, peer_timeout: Duration) {
+        let slowness = self.wanted.get(&identity).map_or(1, Wanted::slowness);
+        let timeout = self
+            .limits
+            .backoff(1)
+            .saturating_mul(slowness)
+            .max(peer_timeout);
+
+        for (id, request) in self.in_flight.range_mut(PieceId::all_of(identity)) {
+            // A few attempts are normal if the nearest peer is missing the body or the round trip
+            // is long.
+            let count = request.attempts.len();
+            if count < 5 {
+                continue;
+            }
+
+            // Keep two attempts, so that a reply is still recognized as ambiguous.
+            let last_sent = request.attempts[count - 1].sent;
+            request.attempts.drain(..count - 2);
+
+            self.retries.remove(&request.due);
+            request.due = self
+                .tickets
+                .deadline(request.due.at.min(last_sent + timeout));
+            self.retries.insert(request.due, *id);
+        }
+    }
+
+    /// Handles a negative reply, normally by moving on to the next peer immediately.
+    ///
+    /// Returns `true` if the fetch is abandoned instead, because `from` is the follower that
+    /// reported the request in ForwardIds. Any follower that still has it will report it again.
     pub fn not_there(&mut self, now: Instant, from: MemberId, identity: &Digest) -> bool {
         let Some(wanted) = self.wanted.get_mut(identity) else {
             return false;
@@ -409,31 +449,32 @@ impl Fetcher {
         if wanted.ask_first == Some(from) {
             return self.done(identity);
         }
-        wanted.holder.take_if(|(holder, _)| *holder == from);
+
+        wanted.holder.take_if(|holder| holder.peer == from);
         if let Some(source) = self.sources.get_mut(&from) {
             source.passed_over_until = now + PASSED_OVER_FOR;
         }
-        let is_long = wanted.slowness() > 1;
-        for (piece, question) in self
-            .questions
-            .range_mut((*identity, 0)..=(*identity, u32::MAX))
-        {
-            if question.asked.last().is_none_or(|(peer, _)| *peer != from)
-                || question.timeout.take().is_none()
-            {
+
+        let is_large = wanted.slowness() > 1;
+        for (id, request) in self.in_flight.range_mut(PieceId::all_of(*identity)) {
+            let was_asked_last = request
+                .attempts
+                .last()
+                .is_some_and(|last| last.peer == from);
+            if !was_asked_last || request.timeout.take().is_none() {
                 continue;
             }
-            // Only in the first three rounds. If no node seems to have the body, the retry timeout
-            // applies again. No long reply is under way, so it is the timeout of a short body.
-            let due = match question.asked.len() {
+
+            // After three attempts it looks as if nobody has the body, so we back off again. No
+            // large reply is in flight, so the interval for a small body is enough.
+            let due = match request.attempts.len() {
                 1..4 => now,
-                rounds if is_long => question.due.0.min(now + self.limits.retry(rounds - 1)),
+                attempts if is_large => request.due.at.min(now + self.limits.backoff(attempts - 1)),
                 _ => continue,
             };
-            self.again.remove(&question.due);
-            self.ticket += 1;
-            question.due = (due, self.ticket);
-            self.again.insert(question.due, *piece);
+            self.retries.remove(&request.due);
+            request.due = self.tickets.deadline(due);
+            self.retries.insert(request.due, *id);
         }
         false
     }
@@ -445,160 +486,174 @@ impl Fetcher {
 
     /// Stops fetching all bodies.
     pub fn clear(&mut self) {
-        self.flow
-            .forget(self.questions.values().map(|question| question.len).sum());
+        let in_flight_bytes = self.in_flight.values().map(|request| request.len).sum();
+        self.flow.forget(in_flight_bytes);
+
         self.wanted.clear();
-        self.first.clear();
+        self.delayed.clear();
         self.waiting.clear();
-        self.questions.clear();
-        self.again.clear();
+        self.in_flight.clear();
+        self.retries.clear();
     }
 
-    /// Time at which to call [`Fetcher::ask`].
+    /// When to call [`Fetcher::ask`] next.
     pub fn next_due(&self) -> Option<Instant> {
-        let again = self.again.first_key_value().map(|((at, _), _)| *at);
-        let first = self.first.first_key_value().map(|((at, _), _)| *at);
+        let retry = self.retries.first_key_value().map(|(due, _)| due.at);
+        let delayed = self.delayed.first_key_value().map(|(due, _)| due.at);
         let waiting = self
             .waiting
             .first_key_value()
-            .and_then(|(_, identity)| self.wanted.get(identity));
-        let new = first
-            .into_iter()
-            .chain(waiting.map(|wanted| wanted.due.0))
-            .filter(|_| self.has_room());
-        again.into_iter().chain(new).min()
+            .and_then(|(_, identity)| self.wanted.get(identity))
+            .map(|wanted| wanted.due.at);
+
+        match delayed.into_iter().chain(waiting).min() {
+            Some(new) if self.can_request() => Some(retry.map_or(new, |retry| retry.min(new))),
+            _ => retry,
+        }
     }
 
-    /// Returns the Fetch messages that are due now for missing request bodies, each with the member
-    /// of `peers` to send it to.
+    /// Returns the Fetch messages to send now, each with its destination.
     pub fn ask(&mut self, now: Instant, peers: &[MemberId]) -> Vec<(MemberId, Fetch)> {
-        let mut requests: BTreeMap<MemberId, Vec<FetchItem>> = BTreeMap::new();
         if peers.is_empty() {
-            // If a body is still needed later, the caller reports it as missing again.
+            // The caller will report any body that it still needs as missing again.
             self.clear();
             return Vec::new();
         }
         if self.wanted.is_empty() {
             return Vec::new();
         }
-        // All first requests of a round go to the same peer, which makes one Fetch and one reply
-        // instead of many.
-        let offset = self.draw_near(now, peers);
-        while let Some(first) = self
-            .first
-            .first_entry()
-            .filter(|first| first.key().0 <= now)
+
+        // Send all first attempts to the same peer, so they share one Fetch and one reply.
+        let preferred = self.pick_nearby_peer(now, peers);
+
+        while let Some(entry) = self.delayed.first_entry()
+            && entry.key().at <= now
         {
-            let identity = first.remove();
+            let identity = entry.remove();
             if let Some(wanted) = self.wanted.get(&identity) {
-                self.waiting.insert(wanted.place(), identity);
+                self.waiting.insert(wanted.priority(), identity);
             }
         }
-        while let Some(id @ (identity, piece)) = self.pop_due(now) {
-            let Some((wanted, question)) = self
-                .wanted
-                .get_mut(&identity)
-                .zip(self.questions.get_mut(&id))
-            else {
-                continue;
-            };
-            let last = question.asked.last().copied();
-            if let Some(((peer, sent), timeout)) = last.zip(question.timeout)
-                && let Some(source) = self.sources.get_mut(&peer)
-            {
-                source.round_trip.timed_out(timeout);
-                // A timeout from before the first reply may be shorter than the round trip. Taken
-                // for a loss, it would end the doubling of the window.
-                if source
-                    .delay
-                    .base()
-                    .is_some_and(|base| now.since(sent) > base)
-                {
-                    self.flow.lost(now, sent, question.len);
-                }
+
+        let mut items_by_peer: BTreeMap<MemberId, Vec<FetchItem>> = BTreeMap::new();
+        while let Some(id) = self.pop_due(now) {
+            if let Some((peer, item)) = self.start_attempt(now, id, peers, preferred) {
+                items_by_peer.entry(peer).or_default().push(item);
             }
-            if question.asked.len() >= wanted.rounds_max(peers.len()) {
-                self.done(&identity);
-                continue;
-            }
-            // A holder that has sent nothing during a whole timeout may have failed.
-            wanted.holder.take_if(|(holder, heard)| {
-                last.is_some_and(|(peer, sent)| peer == *holder && *heard <= sent)
-            });
-            let known = wanted
-                .ask_first
-                .filter(|_| last.is_none())
-                .or(wanted.holder.map(|(holder, _)| holder));
-            let peer = match known {
-                Some(peer) if peers.contains(&peer) => peer,
-                _ => next_peer(peers, offset, last.map(|(peer, _)| peer)),
-            };
-            let timeout = self
-                .sources
-                .get(&peer)
-                .map_or(self.limits.retry_min, |source| source.round_trip.timeout());
-            let retry = self
-                .limits
-                .retry(question.asked.len())
-                .saturating_mul(wanted.slowness())
-                .max(timeout);
-            question.asked.push((peer, now));
-            question.timeout = Some(timeout);
-            requests.entry(peer).or_default().push(FetchItem {
-                index: wanted.index,
-                identity,
-                piece,
-            });
-            let jitter = retry.mul_f64(self.rng.random_range(0.0..0.5));
-            self.ticket += 1;
-            question.due = (now + retry + jitter, self.ticket);
-            self.again.insert(question.due, id);
         }
-        let fetches = requests.into_iter().flat_map(|(peer, items)| {
-            let chunks: Vec<Vec<FetchItem>> =
-                items.chunks(ITEMS_MAX).map(<[FetchItem]>::to_vec).collect();
-            chunks.into_iter().map(move |items| (peer, Fetch { items }))
-        });
-        fetches.collect()
+
+        let mut fetches = Vec::new();
+        for (peer, items) in items_by_peer {
+            for chunk in items.chunks(ITEMS_MAX) {
+                let items = chunk.to_vec();
+                fetches.push((peer, Fetch { items }));
+            }
+        }
+        fetches
     }
 
-    /// Chooses the peer to ask for a missing request body, and returns its position in `peers`. The
-    /// choice is random among the peers with about the lowest round-trip time. It avoids peers that
-    /// recently lacked a requested body. Also drops the round-trip estimates of all nodes that are
-    /// not in `peers`.
-    fn draw_near(&mut self, now: Instant, peers: &[MemberId]) -> usize {
+    /// Picks the peer for a piece's next attempt and arms the retry timer. Abandons the whole body
+    /// if the piece has run out of attempts.
+    fn start_attempt(
+        &mut self,
+        now: Instant,
+        id: PieceId,
+        peers: &[MemberId],
+        preferred: usize,
+    ) -> Option<(MemberId, FetchItem)> {
+        let wanted = self.wanted.get_mut(&id.identity)?;
+        let request = self.in_flight.get_mut(&id)?;
+        let last = request.attempts.last().copied();
+
+        if let Some(last) = last
+            && let Some(timeout) = request.timeout
+            && let Some(source) = self.sources.get_mut(&last.peer)
+        {
+            source.round_trip.timed_out(timeout);
+            // Before the first reply, the timeout may be shorter than the round trip. Treating that
+            // as a loss would end slow start.
+            if source
+                .delay
+                .base()
+                .is_some_and(|base| now.since(last.sent) > base)
+            {
+                self.flow.lost(now, last.sent, request.len);
+            }
+        }
+        if request.attempts.len() >= wanted.rounds_max(peers.len()) {
+            self.done(&id.identity);
+            return None;
+        }
+
+        let mut known = wanted.ask_first;
+        if let Some(last) = last {
+            known = None;
+            // A holder that stayed silent for a whole timeout may have failed.
+            wanted
+                .holder
+                .take_if(|holder| holder.peer == last.peer && holder.heard <= last.sent);
+        }
+        let peer = match known.or(wanted.holder.map(|holder| holder.peer)) {
+            Some(peer) if peers.contains(&peer) => peer,
+            _ => next_peer(peers, preferred, last.map(|last| last.peer)),
+        };
+
+        let timeout = match self.sources.get(&peer) {
+            Some(source) => source.round_trip.timeout(),
+            None => self.limits.retry_min,
+        };
+        let backoff = self.limits.backoff(request.attempts.len());
+        let interval = backoff.saturating_mul(wanted.slowness()).max(timeout);
+        let jitter = interval.mul_f64(self.rng.random_range(0.0..0.5));
+
+        request.attempts.push(Attempt { peer, sent: now });
+        request.timeout = Some(timeout);
+        request.due = self.tickets.deadline(now + interval + jitter);
+        self.retries.insert(request.due, id);
+
+        let item = FetchItem {
+            index: wanted.index,
+            identity: id.identity,
+            piece: id.number,
+        };
+        Some((peer, item))
+    }
+
+    /// Returns the position of a random peer among those with about the lowest round-trip time,
+    /// avoiding any that were recently missing a body. Also prunes the estimates of departed peers.
+    fn pick_nearby_peer(&mut self, now: Instant, peers: &[MemberId]) -> usize {
         let FetchLimits {
             retry_min,
             retry_max,
             ..
         } = self.limits;
         self.sources.retain(|member, _| peers.contains(member));
-        let new = || Source {
+
+        let new_source = || Source {
             round_trip: RoundTrip::new(retry_min, retry_min, retry_max),
             delay: PathDelay::default(),
             passed_over_until: Instant::ZERO,
         };
         let rank = |peer: &MemberId| {
-            let source = self.sources.entry(*peer).or_insert_with(new);
+            let source = self.sources.entry(*peer).or_insert_with(new_source);
             (now < source.passed_over_until, source.round_trip.timeout())
         };
-        let ranks: Vec<(bool, Duration)> = peers.iter().map(rank).collect();
-        let (lacks, least) = ranks.iter().copied().min().unwrap_or_default();
-        let near: Vec<usize> = (0..peers.len())
-            .filter(|at| ranks[*at] <= (lacks, least + least / 2))
-            .collect();
-        near[self.rng.random_range(0..near.len())]
+        let ranks: Vec<_> = peers.iter().map(rank).collect();
+
+        let (is_passed_over, lowest) = ranks.iter().copied().min().unwrap_or_default();
+        let cutoff = (is_passed_over, lowest + lowest / 2);
+        let nearby: Vec<usize> = (0..peers.len()).filter(|i| ranks[*i] <= cutoff).collect();
+        nearby[self.rng.random_range(0..nearby.len())]
     }
 
-    /// Number of request bodies that this node lacks and has to fetch from other nodes.
+    /// Number of missing bodies.
     pub fn len(&self) -> usize {
         self.wanted.len()
     }
 
-    /// Number of pieces of missing request bodies that this node has asked other nodes for, and not
-    /// yet received.
+    /// Number of pieces in flight.
     pub fn in_flight(&self) -> usize {
-        self.questions.len()
+        self.in_flight.len()
     }
 
     /// Whether no body is missing.
@@ -606,91 +661,87 @@ impl Fetcher {
         self.wanted.is_empty()
     }
 
-    /// Checks that each requested piece of a request body belongs to a body that is still missing,
-    /// and has a retry timeout.
+    /// Checks that every piece in flight is still wanted and has a retry deadline.
     pub(crate) fn check(&self) -> Result<(), String> {
-        let is_sound = |(id, question): (&PieceId, &Question)| {
-            self.wanted.contains_key(&id.0) && self.again.get(&question.due) == Some(id)
+        let is_sound = |(id, request): (&PieceId, &PieceRequest)| {
+            self.wanted.contains_key(&id.identity) && self.retries.get(&request.due) == Some(id)
         };
         invariant!(
-            self.questions.iter().all(is_sound),
+            self.in_flight.iter().all(is_sound),
             "a piece in flight is not missing, or has no timeout"
         );
         Ok(())
     }
 
-    /// Whether the limit on fetches in flight and the congestion window allow asking for one more
-    /// piece of a missing request body.
-    fn has_room(&self) -> bool {
-        self.questions.len() < self.limits.in_flight_max && self.flow.room() > 0
+    fn can_request(&self) -> bool {
+        self.in_flight.len() < self.limits.in_flight_max && self.flow.room() > 0
     }
 
-    /// Returns the next piece to request: one whose timeout has passed, or else a new one.
+    /// Returns the next piece to request. Retries come before new pieces.
     fn pop_due(&mut self, now: Instant) -> Option<PieceId> {
-        if let Some(again) = self
-            .again
-            .first_entry()
-            .filter(|again| again.key().0 <= now)
+        if let Some(retry) = self.retries.first_entry()
+            && retry.key().at <= now
         {
-            return Some(again.remove());
+            return Some(retry.remove());
         }
-        let has_room = self.has_room();
-        let first = self.waiting.first_entry().filter(|_| has_room)?;
+        if !self.can_request() {
+            return None;
+        }
+
+        let first = self.waiting.first_entry()?;
         let identity = *first.get();
         let wanted = self.wanted.get_mut(&identity)?;
-        let id = (identity, wanted.next);
+        let id = PieceId::new(identity, wanted.next);
         let len = Piece::range(wanted.len.unwrap_or(ASSUMED_LEN), wanted.next).len();
         wanted.next += 1;
         if wanted.next as usize >= wanted.pieces() {
             first.remove();
         }
-        let question = Question {
-            due: (now, 0),
+
+        let request = PieceRequest {
+            due: Deadline { at: now, ticket: 0 },
             len: HEAD_LEN + len,
-            asked: Vec::new(),
+            attempts: Vec::new(),
             timeout: None,
         };
-        self.flow.sent(now, question.len);
-        self.questions.insert(id, question);
+        self.flow.sent(now, request.len);
+        self.in_flight.insert(id, request);
         Some(id)
     }
 }
 
 impl Wanted {
-    /// Number of pieces of `PIECE_LEN` bytes in which the missing request body is fetched; 1 while
-    /// its length is unknown.
+    /// Number of pieces, or 1 while the length is unknown.
     fn pieces(&self) -> usize {
         self.len.unwrap_or(0).div_ceil(PIECE_LEN).max(1)
     }
 
-    /// Returns how often this node asks for a piece of this missing request body before it gives
-    /// up. `peers` is the number of nodes that it can ask. The result allows at least one attempt
-    /// per peer. If other pieces have arrived, it allows at least three per peer, because giving up
-    /// would discard those pieces.
+    /// Attempts allowed per piece. We try harder once other pieces have arrived, because giving up
+    /// would discard them.
     fn rounds_max(&self, peers: usize) -> usize {
-        ROUNDS_MAX.max(peers * if self.arrived.is_empty() { 1 } else { 3 })
+        let per_peer = if self.arrived.is_empty() { 1 } else { 3 };
+        ROUNDS_MAX.max(peers * per_peer)
     }
 
     fn slowness(&self) -> u32 {
         slowness(self.len.unwrap_or(0))
     }
 
-    /// Sort key among the bodies that wait to be requested: by log index, and after all others if
-    /// the index is unknown.
-    fn place(&self) -> (LogIndex, u64) {
-        (
-            self.index.checked_sub(1).unwrap_or(LogIndex::MAX),
-            self.due.1,
-        )
+    /// Bodies without a log entry go last.
+    fn priority(&self) -> Priority {
+        Priority {
+            log_position: self.index.checked_sub(1).unwrap_or(LogIndex::MAX),
+            ticket: self.due.ticket,
+        }
     }
 }
 
-fn next_peer(peers: &[MemberId], offset: usize, last: Option<MemberId>) -> MemberId {
-    let at = match last.and_then(|last| peers.iter().position(|peer| *peer == last)) {
+fn next_peer(peers: &[MemberId], preferred: usize, last: Option<MemberId>) -> MemberId {
+    let position = match last.and_then(|last| peers.iter().position(|peer| *peer == last)) {
         Some(last) => last + 1,
-        None => offset,
+        None => preferred,
     };
-    peers[at % peers.len()]
+    peers[position % peers.len()]
 }
 
 #[cfg(test)]
@@ -713,6 +764,7 @@ mod tests {
         let mut fetcher = Fetcher::new(FetchLimits::default(), 1);
         assert!(fetcher.want(Instant::ZERO, missing(1, 9)));
         assert!(fetcher.ask(Instant::ZERO, &peers()).is_empty());
+
         let due = fetcher.next_due().unwrap();
         assert_eq!(due, Instant::ZERO + FetchLimits::default().timeout);
         let first = fetcher.ask(due, &peers());
@@ -725,9 +777,11 @@ mod tests {
                 piece: 0
             }]
         );
+
         let due = fetcher.next_due().unwrap();
         let second = fetcher.ask(due, &peers());
         assert_ne!(first[0].0, second[0].0);
+
         assert!(fetcher.done(&Digest(1)));
         assert_eq!(fetcher.next_due(), None);
         assert!(fetcher.is_empty());
@@ -755,6 +809,7 @@ mod tests {
             ..RequestHead::NONE
         };
         fetcher.want(now, Missing::of_forward_ids(Digest(1), peer));
+
         let mut exchange = |numbers: &[u32]| {
             let asked = fetcher
                 .ask(now, &peers())
@@ -768,6 +823,7 @@ mod tests {
                 results.collect::<Vec<_>>(),
             )
         };
+
         assert_eq!(
             exchange(&[1, 0]),
             (vec![0], vec![Fetched::Unwanted, Fetched::Part])
@@ -793,10 +849,12 @@ mod tests {
             ..RequestHead::NONE
         };
         fetcher.want(Instant::ZERO, Missing::of_entry(&head, 1));
+
         let asked = fetcher.next_due().unwrap();
         let round_trip = Duration::from_millis(8);
         assert!(fetcher.ask(asked, peer)[0].1.items.len() > 1);
         fetcher.received(asked + round_trip, peer[0], Piece::of(head, &body, 1));
+
         let mut asks_for_first = |at| {
             let mut items = fetcher
                 .ask(at, peer)
@@ -821,32 +879,37 @@ mod tests {
             ..RequestHead::NONE
         };
         fetcher.want(Instant::ZERO, Missing::of_entry(&head, 1));
+
         let mut asked = Instant::ZERO;
-        while fetcher.questions.is_empty()
+        while fetcher.in_flight.is_empty()
             || fetcher
-                .questions
+                .in_flight
                 .values()
-                .any(|question| question.asked.len() < 6)
+                .any(|request| request.attempts.len() < 6)
         {
             asked = fetcher.next_due().unwrap();
             fetcher.ask(asked, peer);
         }
+
         fetcher.received(
             asked + Duration::from_millis(1),
             peer[0],
             Piece::of(head, &body, 0),
         );
-        let is_soon = |question: &Question| question.due.0 < asked + Duration::from_millis(150);
-        assert!(fetcher.in_flight() > 0 && fetcher.questions.values().all(is_soon));
+        let is_soon = |request: &PieceRequest| request.due.at < asked + Duration::from_millis(150);
+        assert!(fetcher.in_flight() > 0 && fetcher.in_flight.values().all(is_soon));
     }
 
     #[test]
     fn a_long_body_that_one_of_many_peers_has_arrives_although_each_piece_is_lost_once() {
         for holder in 2..10 {
             let mut is_lost: Vec<bool> = (0..64).map(|number| number > 0).collect();
-            let reply = |node, number: u32| match node == holder {
-                true if std::mem::take(&mut is_lost[number as usize]) => None,
-                has_it => Some(has_it),
+            let reply = |node, number: u32| {
+                let has_body = node == holder;
+                if has_body && std::mem::take(&mut is_lost[number as usize]) {
+                    return None;
+                }
+                Some(has_body)
             };
             assert!(fetch_long_body(reply), "from n{holder}");
         }
@@ -857,8 +920,11 @@ mod tests {
         let mut senders = Vec::new();
         assert!(fetch_long_body(|node, _| {
             let is_dead = senders.len() >= 40 && node == senders[0];
-            senders.extend((!is_dead).then_some(node));
-            (!is_dead).then_some(true)
+            if is_dead {
+                return None;
+            }
+            senders.push(node);
+            Some(true)
         }));
         senders.dedup();
         assert_eq!(senders.len(), 2, "{senders:?}");
@@ -875,17 +941,20 @@ mod tests {
         for id in 1..=3 {
             fetcher.want(Instant::ZERO, missing(id, 0));
         }
+
         let asked: usize = fetcher
             .ask(Instant::ZERO, &peers())
             .iter()
             .map(|(_, fetch)| fetch.items.len())
             .sum();
         assert_eq!(asked, 2);
+
         let retry = fetcher
             .next_due()
             .expect("a body in flight is requested again although another waits");
         assert!(retry > Instant::ZERO);
         assert!(!fetcher.ask(retry, &peers()).is_empty());
+
         fetcher.done(&Digest(1));
         assert_eq!(fetcher.next_due(), Some(Instant::ZERO));
         assert_eq!(fetcher.ask(Instant::ZERO, &peers()).len(), 1);
@@ -903,6 +972,7 @@ mod tests {
         for (id, index) in [(1, 0), (5, 0), (2, 8), (3, 7), (4, 9)] {
             fetcher.want(Instant::ZERO, missing(id, index));
         }
+
         let mut next = || {
             let fetches = fetcher.ask(Instant::ZERO, &peers());
             let asked = fetches.first()?.1.items[0].identity;
@@ -913,6 +983,7 @@ mod tests {
             fetcher.done(&asked);
             Some(asked.0)
         };
+
         assert_eq!(
             [(); 6].map(|()| next()),
             [Some(3), Some(2), Some(4), Some(1), Some(5), None]
@@ -929,6 +1000,7 @@ mod tests {
         let mut fetcher = Fetcher::new(limits, 1);
         fetcher.want(Instant::ZERO, missing(1, 0));
         fetcher.want(Instant::ZERO, missing(2, 0));
+
         let mut asked = Vec::new();
         while let Some(due) = fetcher.next_due() {
             asked.extend(
@@ -938,6 +1010,7 @@ mod tests {
                     .flat_map(|(_, fetch)| fetch.items),
             );
         }
+
         assert!(fetcher.is_empty());
         for id in [1, 2] {
             let rounds = asked
@@ -972,15 +1045,14 @@ mod tests {
             },
             1,
         );
-        (1..200).for_each(|id| {
-            _ = fetcher.want(
-                Instant::ZERO,
-                Missing {
-                    len: Some(PIECE_LEN - HEAD_LEN),
-                    ..missing(id, id as u64)
-                },
-            )
-        });
+        for id in 1..200 {
+            let body = Missing {
+                len: Some(PIECE_LEN - HEAD_LEN),
+                ..missing(id, id as u64)
+            };
+            fetcher.want(Instant::ZERO, body);
+        }
+
         let round_trip = Duration::from_millis(60);
         let peer = peers()[0];
         let flights = [0, 1, 2].map(|round| {
@@ -991,9 +1063,9 @@ mod tests {
                 .flat_map(|(_, fetch)| fetch.items)
                 .collect();
             assert_eq!(fetcher.next_due() > Some(now + round_trip), round > 0);
-            items.iter().for_each(|item| {
-                _ = fetcher.received(now + round_trip, peer, whole(item.identity))
-            });
+            for item in &items {
+                fetcher.received(now + round_trip, peer, whole(item.identity));
+            }
             items.len()
         });
         assert_eq!(flights, [16, 32, 64]);
@@ -1009,19 +1081,20 @@ mod tests {
             1,
         );
         let [near, far] = peers();
+
         fetcher.want(Instant::ZERO, Missing::of_forward_ids(Digest(0), far));
         fetcher.ask(Instant::ZERO, &peers());
         let now = Instant::ZERO + Duration::from_millis(60);
         fetcher.received(now, far, whole(Digest(0)));
+
         for id in 1..20 {
             fetcher.want(now, missing(id, 0));
             assert_eq!(fetcher.ask(now, &peers())[0].0, near);
         }
     }
 
-    /// Fetches a body of 64 pieces from the nodes 2 to 9, and returns whether it has arrived.
-    /// `answer` gets a node and the number of a piece. It returns whether the node has it, or
-    /// `None` for silence.
+    /// Fetches a 64-piece body from nodes 2 to 9 and returns whether it arrived. Given a node and a
+    /// piece number, `answer` returns whether the node has the piece, or `None` for no reply.
     fn fetch_long_body(mut answer: impl FnMut(u16, u32) -> Option<bool>) -> bool {
         let peers: Vec<MemberId> = (2..10)
             .map(|node| MemberId::new(NodeId(node), Incarnation(1)))
@@ -1032,9 +1105,11 @@ mod tests {
             body_len: body.len() as u32,
             ..RequestHead::NONE
         };
+
         let mut fetcher = Fetcher::new(FetchLimits::default(), 1);
         let mut now = Instant::ZERO;
         fetcher.want(now, Missing::of_entry(&head, 1));
+
         while let Some(due) = fetcher.next_due() {
             now = now.max(due);
             for (peer, fetch) in fetcher.ask(now, &peers) {

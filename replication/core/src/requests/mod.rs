@@ -1,11 +1,11 @@
-//! Tables of the requests that are on their way through a node.
+//! Bookkeeping for requests in flight through a node.
 //!
-//! | module | has |
+//! | Module | Tracks |
 //! |---|---|
-//! | [`unordered`] | bodies that no log entry names yet |
-//! | [`fetcher`] | bodies that an entry names and that are missing |
-//! | [`sessionless_dedup`] | requests without a session that were ordered lately |
-//! | [`repliers`] | ordered requests whose replies a node still owes |
+//! | [`unordered`] | Bodies without a log entry |
+//! | [`fetcher`] | Missing bodies |
+//! | [`sessionless_dedup`] | Recently ordered sessionless requests |
+//! | [`repliers`] | The replies that each node owes |
 
 pub mod fetcher;
 pub mod repliers;

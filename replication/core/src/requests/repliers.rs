@@ -1,12 +1,11 @@
-//! Choice of the replier, the node that answers a request, with a bounded queue per node
-//! (docs/reference/glossary.md "bounded queue",
-//! docs/internals/protocol/normal-case.md#order-and-replier).
+//! Replier selection, with a bounded queue per node.
 //!
-//! An entry stays in its replier's queue until it is committed, executed and reported as applied.
-//! With a distant majority or slow disks, a queue holds many entries although the replier is not
-//! the cause of the delay. So the bound of each queue is a [`Window`]. It grows while entries take
-//! no longer than on an idle path, and shrinks to [`QUEUE_MIN`] when they wait. The queues of a
-//! slow service are shorter still ([`Repliers::limit_work`]).
+//! An entry stays in its replier's queue until it's reported as applied, so a distant majority or
+//! slow disks fill the queue through no fault of the replier. Each queue's bound is therefore a
+//! [`Window`] that grows while latency stays at its idle level, and shrinks towards [`QUEUE_MIN`]
+//! when entries wait. [`Repliers::limit_work`] shortens the queues further for a slow service.
+//!
+//! See docs/internals/protocol/normal-case.md#order-and-replier.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -20,104 +19,82 @@ use serde::{Deserialize, Serialize};
 use crate::flow::Queueing;
 use crate::id::{LogIndex, NodeId};
 
-/// Initial and lowest value of the adaptive limit on the pending operations that the leader assigns
-/// to one node to answer. The configured maximum (B) and the limit for a slow service take
-/// precedence if they are lower. Several writes in one request count as one operation here, because
-/// all nodes execute them anyway.
+/// Initial and minimum size of a queue's adaptive bound, unless B or the work limit is lower. A
+/// bundle's writes count once towards it, since all nodes execute them anyway.
 pub const QUEUE_MIN: usize = 32;
 
-/// Limit on the total execution time of the pending requests that the leader assigns to one node to
-/// answer. The commit latency is added to this limit.
+/// Execution time that one node's queue may hold, on top of the commit latency.
 const WORK_MAX: Duration = Duration::from_millis(50);
 
-/// How the leader chooses the replier, the node that answers a request, among the eligible nodes.
+/// How the leader chooses the node that answers a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum ReplierChoice {
-    /// The node with the shortest queue, if that has room (join bounded shortest queue).
+    /// The node with the shortest queue, unless it is full (join bounded shortest queue).
     #[default]
     Jbsq,
-    /// A random eligible node answers the request. This policy is a baseline for comparison with
-    /// the default one.
+    /// A random eligible node. Intended as a baseline for comparison.
     Random,
 }
 
-/// The leader's record of which node must send the client's reply for which log entries, with one
-/// queue for each node. It lasts for one term.
+/// The leader's per-term record of the replies that each node owes.
 #[derive(Debug)]
 pub struct Repliers {
     choice: ReplierChoice,
-    /// The node that is chosen to reply while the group is idle, because its reply would reach the
-    /// client first.
+    /// The replier for an idle group, whose reply would reach the client first.
     first: NodeId,
-    /// Maximum number of operations that one node must answer and has not yet reported as applied.
-    /// The protocol specification calls this limit B.
+    /// Hard limit on the operations per queue (B in the protocol).
     queue_max: usize,
-    /// Maximum number of pending operations that one node may be assigned to answer, derived from
-    /// how fast the service executes requests.
+    /// Limit on the operations per queue, derived from the service's speed.
     work_max: usize,
     queues: Vec<Queue>,
-    /// Number of followers that were caught up at the last call of [`Self::measure`]. A follower is
-    /// caught up if the leader has sent it all log entries.
+    /// Number of in-step followers at the last [`Self::measure`].
     in_step: usize,
+    /// Counts choices, as the clock for `Queue::last_chosen`.
     chosen: u64,
     run: Option<Run>,
     rng: SmallRng,
 }
 
-/// Successive writes of one client that the same node answers.
+/// Consecutive writes from one client that share a replier.
 #[derive(Clone, Copy, Debug)]
 struct Run {
     client: Address,
     node: NodeId,
     len: usize,
-    /// Deadline for the client's next write to be assigned to the same replying node, `node`. For a
-    /// write after this time, the leader chooses the replying node afresh.
     until: Instant,
 }
 
-/// A client's consecutive writes are assigned to the same replying node only if they are at most
-/// this far apart. After a longer gap, the client may have timed out because of that very node.
+/// A longer gap ends a run, because the client may have timed out on that very replier.
 const RUN_GAP_MAX: Duration = Duration::from_millis(1);
 
-/// Maximum number of successive operations of one client that are assigned to the same node, so
-/// that long replies are spread over all nodes too.
+/// Limits the operations per run, so that large replies are also spread over all nodes.
 const RUN_MAX: usize = 8;
 
 #[derive(Debug)]
 struct Queue {
     node: NodeId,
-    /// The log entries whose clients this node still has to answer, in log order.
     owed: VecDeque<Owed>,
-    /// Total number of operations in `owed`, the log entries to which this node still has to reply.
     operations: usize,
-    /// Amount of work in `owed`, the log entries that this node has yet to answer. Each read counts
-    /// as 1, and all writes of one entry together count as 1.
+    /// Like `operations`, but each entry's writes count only once.
     weight: usize,
     applied: LogIndex,
-    /// Until this time, the leader assumes that this node owes no replies. This applies when the
-    /// node had just one write to answer, and has acknowledged its log entry but not yet reported
-    /// executing it. See [`Repliers::acknowledged`].
+    /// The queue is presumed empty until then. See [`Repliers::acknowledged`].
     answered_until: Instant,
-    /// Logical time at which the leader last chose this node to answer a client, as a value of the
-    /// counter `Repliers::chosen`. It lets the leader prefer the least recently chosen node.
     last_chosen: u64,
     window: Window,
-    /// Current limit on the operations that are assigned to this node to answer and that it has not
-    /// yet applied. It is the size of `window` as a whole number.
+    /// Cached size of `window`.
     bound: usize,
-    /// The entry whose latency is being measured. One entry is sampled in each round trip.
-    timed: Option<Timed>,
-    /// Number of operations that the node has reported as applied since the last latency sample.
+    /// The entry whose latency is being measured, one per round trip.
+    sample: Option<Sample>,
+    /// Operations reported as applied since the last sample.
     reported: usize,
-    /// Measured delays from ordering an entry to its commit.
+    /// Delay from ordering to commit.
     commit_delay: PathDelay,
-    /// Measured delays from the commit of an entry to the node's report that it is applied.
+    /// Delay from commit to the node's applied report.
     report_delay: PathDelay,
-    /// Whether this node was slow to apply the last measured log entry. It was if more than
-    /// [`WORK_MAX`] passed between the entry's commit and the node's report that it has applied the
-    /// entry.
+    /// Whether the last sample's report delay exceeded [`WORK_MAX`].
     is_late: bool,
 }
 
@@ -125,15 +102,12 @@ struct Queue {
 struct Owed {
     index: LogIndex,
     operations: u8,
-    /// Weight of this log entry for the node that has to answer it. Each read in the entry counts
-    /// 1, and all its writes together count 1. The adaptive limit of a queue applies only once its
-    /// total weight reaches [`QUEUE_MIN`].
     weight: u8,
     has_reads: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Timed {
+struct Sample {
     index: LogIndex,
     ordered: Option<Instant>,
     committed: Option<Instant>,
@@ -157,7 +131,7 @@ impl Queue {
                 max: queue_max,
             }),
             bound: min,
-            timed: None,
+            sample: None,
             reported: 0,
             commit_delay: PathDelay::default(),
             report_delay: PathDelay::default(),
@@ -165,16 +139,12 @@ impl Queue {
         }
     }
 
-    /// Whether the leader may choose this node to send the client's reply for another log entry.
-    /// `operations_max` is the hard limit on the node's unanswered operations. The caller derives
-    /// it from `queue_max` and the speed of the service.
-    fn has_room(&self, operations_max: usize) -> bool {
+    fn has_capacity(&self, operations_max: usize) -> bool {
         let is_within_bound = self.operations < self.bound || self.weight < QUEUE_MIN;
-        is_within_bound && self.operations < operations_max || mutated!(QueueUnbounded)
+        (is_within_bound && self.operations < operations_max) || mutated!(QueueUnbounded)
     }
 
-    /// Number of the operations that the leader has assigned to this node to answer, and that it
-    /// has probably not answered yet.
+    /// Estimates how many operations are still unanswered.
     fn len(&self, now: Instant) -> usize {
         if now < self.answered_until {
             0
@@ -188,51 +158,50 @@ impl Queue {
         self.weight -= usize::from(owed.weight);
     }
 
-    /// Measures the latency of one sampled log entry, for which this queue's node was chosen to
-    /// answer the client. When the node reports that entry as applied, uses the latency to adjust
-    /// how many outstanding replies the node may have.
+    /// Tracks the sampled entry, and adapts the bound to its latency once it's applied.
     fn measure(&mut self, now: Instant, commit: LogIndex) {
-        let Some(timed) = &mut self.timed else { return };
-        let sent = *timed.ordered.get_or_insert(now);
+        let Some(sample) = &mut self.sample else {
+            return;
+        };
+        let sent = *sample.ordered.get_or_insert(now);
         if self.operations >= self.bound {
             self.window.admits(now, self.operations, 1);
         }
-        if timed.index <= commit {
-            timed.committed.get_or_insert(now);
+        if sample.index <= commit {
+            sample.committed.get_or_insert(now);
         }
-        if timed.index > self.applied {
+        if sample.index > self.applied {
             return;
         }
-        let committed = timed.committed.unwrap_or(now);
-        // An entry may wait for a sync of the disks that has just begun, and then for its own.
+
+        // An entry may have to wait for an fsync that's already running before its own starts, so
+        // allow for up to twice the base delay.
+        let committed = sample.committed.unwrap_or(now);
         let to_commit = committed.since(sent);
         let base = self.commit_delay.base().unwrap_or_default();
         let to_commit = to_commit.saturating_sub(base).max(to_commit.min(base));
-        let queue = Queueing::observe(&mut self.commit_delay, now, to_commit);
-        let queue = queue.max(Queueing::observe(
-            &mut self.report_delay,
-            now,
-            now.since(committed),
-        ));
-        self.is_late = now.since(committed) > WORK_MAX;
-        let cost = std::mem::take(&mut self.reported).min(self.bound);
-        queue.adapt(
-            &mut self.window,
-            now,
-            InFlight {
-                sent,
-                cost,
-                total: self.bound,
-            },
-        );
-        (self.bound, self.timed) = (self.window.size(), None);
+        let to_report = now.since(committed);
+
+        let commit_queueing = Queueing::observe(&mut self.commit_delay, now, to_commit);
+        let report_queueing = Queueing::observe(&mut self.report_delay, now, to_report);
+        self.is_late = to_report > WORK_MAX;
+
+        let in_flight = InFlight {
+            sent,
+            cost: std::mem::take(&mut self.reported).min(self.bound),
+            total: self.bound,
+        };
+        commit_queueing
+            .max(report_queueing)
+            .adapt(&mut self.window, now, in_flight);
+        self.bound = self.window.size();
+        self.sample = None;
     }
 }
 
 impl Repliers {
-    /// Creates the state for choosing which of `nodes` replies to each request, by the policy
-    /// `choice`. Each node starts with an empty queue of at most `queue_max` unanswered operations.
-    /// Initially, `leader` replies while the cluster is idle. `seed` is for random choices.
+    /// Creates an empty queue of at most `queue_max` operations for each node. `leader` starts out
+    /// as the idle replier.
     pub fn new(
         leader: NodeId,
         nodes: impl IntoIterator<Item = NodeId>,
@@ -257,8 +226,8 @@ impl Repliers {
         }
     }
 
-    /// Replaces the set of nodes that the leader may choose to answer requests. The queue of
-    /// replies that a removed node still owes is dropped, and the affected clients retransmit.
+    /// Replaces the set of repliers. Clients that a removed node owed replies to have to
+    /// retransmit.
     pub fn set_nodes(&mut self, nodes: &[NodeId]) {
         self.queues.retain(|queue| nodes.contains(&queue.node));
         for node in nodes {
@@ -268,30 +237,25 @@ impl Repliers {
         }
     }
 
-    /// Returns the node that the leader prefers for sending the reply to a client while the cluster
-    /// is idle.
+    /// The preferred replier while the group is idle.
     pub fn first(&self) -> NodeId {
         self.first
     }
 
-    /// Sets the node that is chosen to reply to a client while the group is idle.
+    /// Sets the preferred replier for an idle group.
     pub fn set_first(&mut self, node: NodeId) {
         self.first = node;
     }
 
-    /// Chooses the node that will reply to the client for the next log entry, among those that
-    /// `eligible` accepts and whose queue has room. `None` if there is no such node. The policy
-    /// `Random` picks any of them. The default policy picks the shortest queue of outstanding
-    /// replies, with the following rules.
+    /// Chooses the next entry's replier among the `eligible` nodes whose queue isn't full.
     ///
-    /// If the queues of all eligible nodes are empty, the node whose reply would reach the client
-    /// [first](Self::first) is chosen. Other ties go to the least recently chosen node.
+    /// The default policy picks the shortest queue. Ties go to [`Self::first`] if all are empty,
+    /// and otherwise to the least recently chosen node.
     ///
-    /// `writer` is the client's address for a write, and `None` for a read. Unless all queues are
-    /// empty, up to `RUN_MAX` successive writes of one client go to the same node. Their replies
-    /// then pass through the kernels of both hosts as one buffer. This puts no extra load on that
-    /// node, since all nodes execute writes. Only the chosen node executes a read, so reads are
-    /// spread one by one.
+    /// `writer` is the client's address for a write, or `None` for a read. Under load, up to
+    /// `RUN_MAX` consecutive writes from one client share a replier, so their replies cross both
+    /// kernels as one buffer. That costs nothing because all nodes execute writes, whereas reads
+    /// run only on the replier and are spread individually.
     pub fn choose(
         &mut self,
         now: Instant,
@@ -299,7 +263,7 @@ impl Repliers {
         eligible: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
         let work_max = self.work_max.min(self.queue_max);
-        let room = |queue: &Queue| queue.has_room(work_max) && eligible(queue.node);
+        let is_available = |queue: &Queue| queue.has_capacity(work_max) && eligible(queue.node);
         let idle = self
             .queues
             .iter()
@@ -307,134 +271,133 @@ impl Repliers {
         let run = self.run.filter(|run| {
             !idle && Some(run.client) == writer && run.len < RUN_MAX && now <= run.until
         });
+
         let picked = match self.choice {
             ReplierChoice::Jbsq => {
-                match run.and_then(|run| {
+                let run_queue = run.and_then(|run| {
                     self.queues
                         .iter()
-                        .position(|queue| queue.node == run.node && room(queue))
-                }) {
-                    Some(at) => self.queues.get_mut(at),
+                        .position(|queue| queue.node == run.node && is_available(queue))
+                });
+                match run_queue {
+                    Some(position) => &mut self.queues[position],
                     None => self
                         .queues
                         .iter_mut()
-                        .filter(|queue| room(queue))
+                        .filter(|queue| is_available(queue))
                         .min_by_key(|queue| {
-                            (
-                                queue.len(now),
-                                idle && queue.node != self.first,
-                                queue.last_chosen,
-                            )
-                        }),
+                            let yields_to_first = idle && queue.node != self.first;
+                            (queue.len(now), yields_to_first, queue.last_chosen)
+                        })?,
                 }
             }
             ReplierChoice::Random => {
-                let mut able: Vec<&mut Queue> =
-                    self.queues.iter_mut().filter(|queue| room(queue)).collect();
-                if able.is_empty() {
-                    None
-                } else {
-                    let at = self.rng.random_range(0..able.len());
-                    Some(able.swap_remove(at))
+                let mut candidates: Vec<&mut Queue> = self
+                    .queues
+                    .iter_mut()
+                    .filter(|queue| is_available(queue))
+                    .collect();
+                if candidates.is_empty() {
+                    return None;
                 }
+                let position = self.rng.random_range(0..candidates.len());
+                candidates.swap_remove(position)
             }
-        }?;
+        };
+
         self.chosen += 1;
         picked.last_chosen = self.chosen;
+
         let node = picked.node;
-        let len = run
-            .filter(|run| run.node == picked.node)
-            .map_or(0, |run| run.len);
+        let len = match run {
+            Some(run) if run.node == node => run.len + 1,
+            _ => 1,
+        };
         self.run = writer.map(|client| Run {
             client,
             node,
-            len: len + 1,
+            len,
             until: now + RUN_GAP_MAX,
         });
         Some(node)
     }
 
-    /// Chooses the node that will reply to a request, in round-robin order. It is used for clients
-    /// that see network congestion. Returns the least recently chosen node that `eligible` accepts
-    /// and whose queue of unanswered requests has room.
+    /// Like [`Self::choose`], but round-robin, for clients that see network congestion.
     ///
-    /// Under congestion, queue lengths are a poor guide. A request leaves its queue even if the
-    /// reply is still waiting for a congested link. Also, the leader's queue looks shortest,
-    /// because a follower's queue shrinks only when its progress report arrives. If the shortest
-    /// queue were chosen, the leader of five nodes would send a third of the replies.
+    /// Queue lengths mislead under congestion: an entry leaves its queue while the reply may still
+    /// be stuck on the link, and the leader's queue looks shortest because followers' reports lag.
+    /// By queue length, the leader of five nodes would send a third of the replies.
     ///
-    /// A node that reports its progress late gets one request at a time, as long as other nodes
-    /// have room. Otherwise a third of all replies could wait in a standing queue of 130 ms on one
-    /// follower's link.
+    /// A node that reports late gets one request at a time while others have capacity. Otherwise a
+    /// third of all replies could sit in a 130 ms standing queue on one follower's link.
     pub fn choose_in_turn(&mut self, eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let work_max = self.work_max.min(self.queue_max);
-        let able = self
+        let picked = self
             .queues
             .iter_mut()
-            .filter(|queue| queue.has_room(work_max) && eligible(queue.node));
-        let picked =
-            able.min_by_key(|queue| (queue.is_late && queue.operations > 0, queue.last_chosen))?;
+            .filter(|queue| queue.has_capacity(work_max) && eligible(queue.node))
+            .min_by_key(|queue| (queue.is_late && queue.operations > 0, queue.last_chosen))?;
+
         self.chosen += 1;
-        (picked.last_chosen, self.run) = (self.chosen, None);
+        picked.last_chosen = self.chosen;
+        self.run = None;
         Some(picked.node)
     }
 
-    /// Records that the node `replier` must send the reply for the log entry at `index`. The entry
-    /// has `operations` operations, of which `reads` are reads.
+    /// Adds the entry at `index` to `replier`'s queue. `reads` of its `operations` are reads.
     ///
-    /// Each node may owe only a limited number of replies, but only the entry's first operation has
-    /// to fit within that limit. A new leader also records the entries of earlier leaders, so that
-    /// they count against the limit.
+    /// A bundle may overshoot the bound, since only its first operation has to fit. A new leader
+    /// also announces inherited entries, so that they count against the bound.
     pub fn announce(&mut self, replier: NodeId, index: LogIndex, operations: u8, reads: u8) {
         if let Some(run) = &mut self.run {
             run.len += usize::from(operations - 1);
         }
-        if let Some(queue) = self.queue(replier)
-            && index > queue.applied
-        {
-            let weight = operations.min(reads + 1);
-            queue.owed.push_back(Owed {
-                index,
-                operations,
-                weight,
-                has_reads: reads > 0,
-            });
-            queue.answered_until = Instant::ZERO;
-            queue.operations += usize::from(operations);
-            queue.weight += usize::from(weight);
-            queue.timed.get_or_insert(Timed {
-                index,
-                ordered: None,
-                committed: None,
-            });
+
+        let Some(queue) = self.queue(replier) else {
+            return;
+        };
+        if index <= queue.applied {
+            return;
         }
+
+        let weight = operations.min(reads + 1);
+        queue.owed.push_back(Owed {
+            index,
+            operations,
+            weight,
+            has_reads: reads > 0,
+        });
+        queue.answered_until = Instant::ZERO;
+        queue.operations += usize::from(operations);
+        queue.weight += usize::from(weight);
+        queue.sample.get_or_insert(Sample {
+            index,
+            ordered: None,
+            committed: None,
+        });
     }
 
-    /// Adapts each node's limit on outstanding replies to the measured latency of its entries. The
-    /// limit counts the operations that the node must answer and has not reported as applied. The
-    /// leader calls this after each batch.
-    ///
-    /// `in_step` is the number of followers that have been sent all entries. When that number
-    /// changes, the measured delays are reset.
+    /// Adapts the queue bounds to the measured latency. Called after each batch, with the number of
+    /// in-step followers.
     pub fn measure(&mut self, now: Instant, commit: LogIndex, in_step: usize) {
-        // Other followers form the majority now, and they may be further away.
+        // Different followers now form the majority, and they may be farther away.
         if std::mem::replace(&mut self.in_step, in_step) != in_step {
             for queue in &mut self.queues {
-                (queue.commit_delay, queue.report_delay) = Default::default();
+                queue.commit_delay = PathDelay::default();
+                queue.report_delay = PathDelay::default();
             }
         }
-        self.queues
-            .iter_mut()
-            .for_each(|queue| queue.measure(now, commit));
+
+        for queue in &mut self.queues {
+            queue.measure(now, commit);
+        }
     }
 
-    /// Sets how many unanswered operations the leader may assign to one node, which must send their
-    /// replies. The limit is the number that the service can execute in 50 ms plus the commit
-    /// latency. `capacity` converts that time into this number.
+    /// Limits each queue to what the service can execute in 50 ms plus the commit latency.
+    /// `capacity` converts that time into a number of operations.
     ///
-    /// The limit bounds latency, because a request cannot be dropped once it is in the log. Suppose
-    /// that three nodes each had 32 entries assigned, and each entry took 10 ms. Every reply and
-    /// every keep-alive would then take a second.
+    /// This bounds latency, since requests can't be shed once they're in the log. With three queues
+    /// of 32 entries at 10 ms each, every reply and keep-alive would take a second.
     #[inline]
     pub fn limit_work(&mut self, capacity: impl FnOnce(Duration) -> usize) {
         let commit = self
@@ -444,56 +407,55 @@ impl Repliers {
         self.work_max = capacity(WORK_MAX + commit.unwrap_or_default());
     }
 
-    /// Cancels the replies that nodes were assigned to send for the log entries from `index` on,
-    /// because the proposal of these entries was dropped.
+    /// Removes the entries at and after `index`, whose proposal was dropped.
     pub fn retract(&mut self, index: LogIndex) {
         for queue in &mut self.queues {
-            while let Some(&owed) = queue.owed.back().filter(|owed| owed.index >= index) {
+            while let Some(&owed) = queue.owed.back()
+                && owed.index >= index
+            {
                 queue.owed.pop_back();
                 queue.remove(owed);
             }
-            queue.timed.take_if(|timed| timed.index >= index);
+            queue.sample.take_if(|sample| sample.index >= index);
         }
     }
 
-    /// Records that `node` has acknowledged the log up to `matched`. Has an effect only if `node`
-    /// is the preferred replier of an idle group (`first`).
+    /// Records that `node` has acknowledged up to `matched`. Only matters for [`Self::first`].
     ///
-    /// Some followers can commit an entry without waiting for the leader, and so execute it right
-    /// after acknowledging it. The leader learns of the execution only from their next
-    /// acknowledgement, which is expected by `due`. If `node` has only one entry to answer, without
-    /// reads, the leader assumes until `due` that it has done so. Otherwise the follower would look
-    /// busy, and a lone client's next write would always be assigned to another node.
+    /// Some followers commit and execute an entry right after acknowledging it, but we only hear so
+    /// in their next acknowledgement, expected by `due`. If the node owes just one entry, without
+    /// reads, we presume it answered until then. Otherwise it would look busy, and a single
+    /// client's next write would always go elsewhere.
     pub fn acknowledged(&mut self, node: NodeId, matched: LogIndex, due: Instant) {
         let is_first = node == self.first;
-        if let Some(queue) = self
-            .queue(node)
-            .filter(|queue| is_first && queue.owed.len() == 1)
-            && queue
-                .owed
-                .front()
-                .is_some_and(|owed| owed.index <= matched && !owed.has_reads)
-            && queue.answered_until == Instant::ZERO
-        {
+        let Some(queue) = self.queue(node) else {
+            return;
+        };
+        if !is_first || queue.owed.len() != 1 {
+            return;
+        }
+
+        let owed = queue.owed[0];
+        if owed.index <= matched && !owed.has_reads && queue.answered_until == Instant::ZERO {
             queue.answered_until = due;
         }
     }
 
     /// Records that `node` has applied everything up to `index`.
     pub fn applied(&mut self, now: Instant, node: NodeId, index: LogIndex) {
-        if let Some(queue) = self.queue(node) {
-            queue.applied = queue.applied.max(index);
-            while let Some(&owed) = queue
-                .owed
-                .front()
-                .filter(|owed| owed.index <= queue.applied)
-            {
-                queue.owed.pop_front();
-                queue.remove(owed);
-                queue.reported += usize::from(owed.operations);
-            }
-            queue.measure(now, 0);
+        let Some(queue) = self.queue(node) else {
+            return;
+        };
+
+        queue.applied = queue.applied.max(index);
+        while let Some(&owed) = queue.owed.front()
+            && owed.index <= queue.applied
+        {
+            queue.owed.pop_front();
+            queue.remove(owed);
+            queue.reported += usize::from(owed.operations);
         }
+        queue.measure(now, 0);
     }
 
     /// Number of operations that `node` has yet to answer.
@@ -504,11 +466,10 @@ impl Repliers {
             .map_or(0, |queue| queue.operations)
     }
 
-    /// Whether a node other than `me` still has to reply to a client for a log entry after index
-    /// `told`, up to and including `commit`.
-    pub fn others_owe(&self, me: NodeId, told: LogIndex, commit: LogIndex) -> bool {
+    /// Whether a node other than `me` owes a reply for an entry in `notified + 1..=commit`.
+    pub fn others_owe(&self, me: NodeId, notified: LogIndex, commit: LogIndex) -> bool {
         let owes = |queue: &Queue| {
-            let first = queue.owed.partition_point(|owed| owed.index <= told);
+            let first = queue.owed.partition_point(|owed| owed.index <= notified);
             queue
                 .owed
                 .get(first)
@@ -535,10 +496,11 @@ mod tests {
             let mut repliers =
                 Repliers::new(NodeId(1), [NodeId(1)], ReplierChoice::Jbsq, queue_max, 0);
             let announce = |index: &u64| {
-                let chosen = repliers.choose(Instant::ZERO, None, |_| true);
-                chosen
-                    .map(|node| repliers.announce(node, *index, 16, reads))
-                    .is_some()
+                let Some(node) = repliers.choose(Instant::ZERO, None, |_| true) else {
+                    return false;
+                };
+                repliers.announce(node, *index, 16, reads);
+                true
             };
             assert_eq!((1..).take_while(announce).count(), entries);
         }
@@ -627,6 +589,7 @@ mod tests {
             }
             chosen
         };
+
         assert_eq!(choose(7, 4), [1, 1, 1, 1]);
         assert_eq!(choose(8, 4), [2, 2, 2, 2]);
         assert_eq!(
@@ -645,17 +608,20 @@ mod tests {
             repliers.choose(Instant::ZERO, writer, |node| node == NodeId(3)),
             Some(NodeId(3))
         );
+
         repliers.announce(NodeId(3), 1, 1, 1);
         assert_eq!(
             repliers.choose(Instant::ZERO, writer, |_| true),
             Some(NodeId(3))
         );
+
         repliers.announce(NodeId(3), 2, 1, 1);
         assert_eq!(
             repliers.choose(Instant::ZERO, writer, |_| true),
             Some(NodeId(1)),
             "the queue of n3 is full"
         );
+
         repliers.applied(Instant::ZERO, NodeId(3), 2);
         repliers.set_first(NodeId(2));
         assert_eq!(
@@ -677,8 +643,10 @@ mod tests {
             repliers.announce(NodeId(2), index, 1, 1);
         }
         assert_eq!(repliers.choose(Instant::ZERO, None, only_two), None);
+
         repliers.applied(Instant::ZERO, NodeId(2), 4);
         assert_eq!(repliers.choose(Instant::ZERO, None, only_two), None);
+
         repliers.applied(Instant::ZERO, NodeId(2), 5);
         assert_eq!(
             repliers.choose(Instant::ZERO, None, only_two),
@@ -703,19 +671,17 @@ mod tests {
         let mut repliers = Repliers::new(NodeId(1), nodes, ReplierChoice::Random, 1000, 7);
         let mut counts = [0; 4];
         for _ in 0..300 {
-            counts[usize::from(
-                repliers
-                    .choose(Instant::ZERO, None, |node| node != NodeId(3))
-                    .unwrap()
-                    .0,
-            )] += 1;
+            let node = repliers
+                .choose(Instant::ZERO, None, |node| node != NodeId(3))
+                .unwrap();
+            counts[usize::from(node.0)] += 1;
         }
         assert!(counts[1] > 100 && counts[2] > 100, "{counts:?}");
         assert_eq!(counts[3], 0);
     }
 
-    /// Keeps the queue of one node full for 9 s. A commit takes `commit_ms`, and the node executes
-    /// `rate` entries in each millisecond. Returns the greatest length of the queue.
+    /// Keeps one node's queue full for 9 s and returns its peak length. Commits take `commit_ms`,
+    /// and the node executes `rate` entries per millisecond.
     fn longest_queue(queue_max: usize, commit_ms: usize, rate: u64) -> usize {
         let mut repliers = jbsq(queue_max);
         let node = NodeId(1);
@@ -723,14 +689,12 @@ mod tests {
         let mut last = 0;
         let mut applied = 0;
         let mut longest = 0;
+
         for millis in 0..9000usize {
+            let now = Instant::ZERO + Duration::from_millis(millis as u64);
             let commit = millis.checked_sub(commit_ms).map_or(0, |then| lasts[then]);
             applied = commit.min(applied + rate);
-            repliers.applied(
-                Instant::ZERO + Duration::from_millis(millis as u64),
-                node,
-                applied,
-            );
+            repliers.applied(now, node, applied);
             while repliers
                 .choose(Instant::ZERO, None, |other| other == node)
                 .is_some()
@@ -739,11 +703,8 @@ mod tests {
                 repliers.announce(node, last, 1, 1);
             }
             lasts.push(last);
-            repliers.measure(
-                Instant::ZERO + Duration::from_millis(millis as u64),
-                commit,
-                2,
-            );
+
+            repliers.measure(now, commit, 2);
             longest = longest.max(repliers.owed(node));
         }
         longest
@@ -752,8 +713,7 @@ mod tests {
     #[test]
     fn a_queue_grows_up_to_its_limit_while_commits_take_long_but_not_for_a_slow_node() {
         assert_eq!(longest_queue(500, 30, 1000), 500);
-        // The delay of the shortest queue becomes the base, and the margin above it fits a few
-        // more.
+        // The shortest queue's delay becomes the base, and the margin above it admits a few more.
         assert!(
             longest_queue(500, 1, 1) <= QUEUE_MIN * 3 / 2,
             "{}",

@@ -1,12 +1,11 @@
-//! Deduplication of sessionless requests before they are ordered.
+//! Best-effort deduplication of sessionless requests before they are ordered.
 //!
-//! Every node remembers the sessionless writes that have been ordered, so that neither this leader
-//! nor the next orders a late copy (docs/reference/glossary.md "identity",
-//! docs/internals/protocol/sessions.md). This never influences the execution of entries. A client
-//! that needs exactly-once semantics uses a session.
+//! Every node remembers recently ordered sessionless writes, so that neither this leader nor the
+//! next orders a late duplicate. Execution is unaffected; exactly-once semantics require a session
+//! (docs/internals/protocol/sessions.md).
 //!
-//! A copy cannot be told from a new request with the same RPC id and body, and a new request that
-//! is taken for a copy gets no reply. So a read, which may be executed twice, is never remembered.
+//! A new request with the same RPC id and body looks like a duplicate and gets no reply. Reads are
+//! safe to execute twice, so they aren't remembered.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -17,27 +16,22 @@ use r2p2::{Address, Digest, Instant};
 use crate::collections::digest_map::{DigestMap, digest_map};
 use crate::log::entry::Entry;
 
-/// Time for which a follower remembers a read whose log entry has arrived before the client's own
-/// datagram. If the datagram arrives within this time, it counts as a duplicate and not as a new
-/// request.
+/// How long a follower expects the client's datagram for a read whose entry arrived first.
 const OVERTAKEN_FOR: Duration = Duration::from_millis(100);
-/// Maximum number of remembered reads whose log entry arrived before the client's datagram. Beyond
-/// it the oldest is forgotten, and that read may be executed again.
+/// Maximum number of such reads. An evicted one may be executed again.
 const OVERTAKEN_MAX: usize = 4096;
 
-/// Limits on how long, and how many, writes without a session are remembered for deduplication.
+/// Limits of a [`SessionlessDedup`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SessionlessDedupLimits {
-    /// Deduplication forgets a write after this many newer requests from the same IP address (R in
-    /// the protocol). The limit is below 65 536, where the client's 16-bit request id wraps around.
-    /// The count includes reads, and requests from other ports, because R2P2's C client numbers
-    /// them all with one counter.
+    /// A write is forgotten after this many newer requests from the same IP address (R in the
+    /// protocol), before the 16-bit `rid` can wrap. Reads and other ports count too, because R2P2's
+    /// C client uses one counter for all of them.
     pub newer_max: u64,
-    /// Time after which deduplication forgets a write (T in the protocol). It exceeds the time for
-    /// which a node keeps a received request that has no log entry. So a late duplicate among those
-    /// requests is still recognised.
+    /// How long a write is remembered (T in the protocol). This exceeds the unordered set's age
+    /// limit, so that duplicates waiting there are still recognized.
     pub age_max: Duration,
-    /// Maximum number of writes remembered in total.
+    /// Maximum number of remembered writes.
     pub count_max: usize,
 }
 
@@ -51,21 +45,32 @@ impl Default for SessionlessDedupLimits {
     }
 }
 
-/// Filter for duplicate writes from clients without a session. It remembers such writes that have
-/// recently got a log entry.
+/// Recognizes duplicates of recently ordered sessionless writes.
 #[derive(Debug)]
 pub struct SessionlessDedup {
     limits: SessionlessDedupLimits,
-    /// Maps the digest of each remembered write to its sequence number among all requests from its
-    /// client's IP address.
+    /// Maps each write to its position among its host's requests.
     known: DigestMap<u64>,
-    oldest_first: VecDeque<(Instant, Address, Digest, u64)>,
-    /// Request counts for each client host that has a remembered write.
+    oldest_first: VecDeque<OrderedWrite>,
+    /// Hosts with at least one remembered write.
     hosts: BTreeMap<IpAddr, Host>,
-    /// Sessionless reads whose log entry reached this node before the client's own datagram did, by
-    /// digest, with the entry's arrival time.
+    /// Reads whose entry arrived before the client's datagram, with the entry's arrival time.
     overtaken: DigestMap<Instant>,
-    overtaken_oldest_first: VecDeque<(Instant, Digest)>,
+    overtaken_oldest_first: VecDeque<OvertakenRead>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct OrderedWrite {
+    at: Instant,
+    client: Address,
+    identity: Digest,
+    number: u64,
+}
+
+#[derive(Debug)]
+struct OvertakenRead {
+    at: Instant,
+    identity: Digest,
 }
 
 #[derive(Debug, Default)]
@@ -75,7 +80,7 @@ struct Host {
 }
 
 impl SessionlessDedup {
-    /// Creates an empty deduplication table.
+    /// Creates an empty table.
     pub fn new(limits: SessionlessDedupLimits) -> Self {
         Self {
             limits,
@@ -87,8 +92,7 @@ impl SessionlessDedup {
         }
     }
 
-    /// Notes that a request without a session has got the log entry `entry`. A write is remembered;
-    /// a read is only counted.
+    /// Records a newly ordered sessionless request. Reads are only counted.
     pub fn ordered(&mut self, now: Instant, entry: &Entry) {
         if !entry.read_only {
             self.remember(now, entry.request.client, entry.request.identity);
@@ -97,22 +101,26 @@ impl SessionlessDedup {
         }
     }
 
-    /// Records that the write with the hash `identity` from `client` has got a log entry, so that
-    /// duplicates of it can be recognised.
+    /// Records a newly ordered write.
     pub fn remember(&mut self, now: Instant, client: Address, identity: Digest) {
         let host = self.hosts.entry(client.ip()).or_default();
         host.requests += 1;
         host.remembered += 1;
+
         let number = host.requests;
         self.known.insert(identity, number);
-        self.oldest_first.push_back((now, client, identity, number));
-        self.forget(now);
+        self.oldest_first.push_back(OrderedWrite {
+            at: now,
+            client,
+            identity,
+            number,
+        });
+        self.evict(now);
     }
 
-    /// Whether the request with the hash `identity` is a duplicate of a recent write by `client`
-    /// that already has a log entry.
+    /// Whether the request duplicates a recently ordered write.
     pub fn knows(&mut self, now: Instant, client: Address, identity: &Digest) -> bool {
-        self.forget(now);
+        self.evict(now);
         !mutated!(PlainCopyOrdered)
             && self.known.get(identity).is_some_and(|number| {
                 guard!(
@@ -122,48 +130,49 @@ impl SessionlessDedup {
             })
     }
 
-    /// Notes that this follower has received a read's log entry before the client's own datagram
-    /// with that read. The late datagram then counts as a duplicate. Otherwise the follower would
-    /// take it for a new request, and make the leader order the read again.
+    /// Records a read whose entry arrived before the client's datagram. The follower would
+    /// otherwise treat the late datagram as new and have the leader order it again.
     pub fn expect_copy(&mut self, now: Instant, identity: Digest) {
         if self.overtaken_oldest_first.len() == OVERTAKEN_MAX
-            && let Some((at, oldest)) = self.overtaken_oldest_first.pop_front()
-            && self.overtaken.get(&oldest) == Some(&at)
+            && let Some(oldest) = self.overtaken_oldest_first.pop_front()
+            && self.overtaken.get(&oldest.identity) == Some(&oldest.at)
         {
-            self.overtaken.remove(&oldest);
+            self.overtaken.remove(&oldest.identity);
         }
+
         self.overtaken.insert(identity, now);
-        self.overtaken_oldest_first.push_back((now, identity));
+        self.overtaken_oldest_first
+            .push_back(OvertakenRead { at: now, identity });
     }
 
-    /// Whether this request is a read whose log entry reached this follower before the client's own
-    /// datagram, as noted by [`Self::expect_copy`]. Returns true at most once for each noted read.
+    /// Consumes a matching [`Self::expect_copy`], and returns whether there was one.
     pub fn take_expected(&mut self, now: Instant, identity: &Digest) -> bool {
         self.overtaken
             .remove(identity)
             .is_some_and(|at| now.since(at) < OVERTAKEN_FOR)
     }
 
-    /// Forgets a request whose log entry another leader has overwritten, so that a retransmission
-    /// is no longer treated as a duplicate.
+    /// Forgets a request whose entry was overwritten, so that it can be ordered again.
     pub fn withdraw(&mut self, identity: &Digest) {
         self.known.remove(identity);
     }
 
-    /// Iterates over at most `count` of the newest writes that are remembered for deduplication,
-    /// oldest first. Each item is the client's address, the hash that identifies the request, and
-    /// the write's age at `now`.
+    /// Iterates over the client, identity and age of up to `count` of the newest writes, oldest
+    /// first.
     pub fn newest(
         &self,
         now: Instant,
         count: usize,
     ) -> impl Iterator<Item = (Address, Digest, Duration)> {
         let skipped = self.oldest_first.len().saturating_sub(count);
-        let newest = self.oldest_first.iter().skip(skipped);
-        let known = newest.filter(|(_, client, identity, number)| {
-            self.known.get(identity) == Some(number) && self.is_recent(*client, *number)
-        });
-        known.map(move |(at, client, identity, _)| (*client, *identity, now.since(*at)))
+        self.oldest_first
+            .iter()
+            .skip(skipped)
+            .filter(|write| {
+                self.known.get(&write.identity) == Some(&write.number)
+                    && self.is_recent(write.client, write.number)
+            })
+            .map(move |write| (write.client, write.identity, now.since(write.at)))
     }
 
     /// Number of writes remembered.
@@ -176,29 +185,31 @@ impl SessionlessDedup {
         self.oldest_first.is_empty()
     }
 
-    /// Whether a request is so recent that the client cannot have reused its 16-bit request id.
-    /// `number` is the request's position in the count of requests from the client's IP address.
+    /// Whether the host's `number`th request is too recent for its `rid` to have been reused.
     fn is_recent(&self, client: Address, number: u64) -> bool {
         self.hosts
             .get(&client.ip())
             .is_some_and(|host| host.requests - number < self.limits.newer_max)
     }
 
-    fn forget(&mut self, now: Instant) {
-        while let Some((at, client, identity, number)) = self.oldest_first.front().copied() {
-            if self.oldest_first.len() <= self.limits.count_max
-                && now.since(at) < self.limits.age_max
-            {
+    fn evict(&mut self, now: Instant) {
+        while let Some(&write) = self.oldest_first.front() {
+            let is_within_limits = self.oldest_first.len() <= self.limits.count_max
+                && now.since(write.at) < self.limits.age_max;
+            if is_within_limits {
                 return;
             }
+
             self.oldest_first.pop_front();
-            if self.known.get(&identity) == Some(&number) {
-                self.known.remove(&identity);
+            if self.known.get(&write.identity) == Some(&write.number) {
+                self.known.remove(&write.identity);
             }
-            if let Some(host) = self.hosts.get_mut(&client.ip()) {
+
+            let ip = write.client.ip();
+            if let Some(host) = self.hosts.get_mut(&ip) {
                 host.remembered -= 1;
                 if host.remembered == 0 {
-                    self.hosts.remove(&client.ip());
+                    self.hosts.remove(&ip);
                 }
             }
         }
@@ -215,63 +226,63 @@ mod tests {
 
     #[test]
     fn newer_requests_at_the_limit_and_one_past_it() {
-        let mut memory = SessionlessDedup::new(SessionlessDedupLimits {
+        let mut dedup = SessionlessDedup::new(SessionlessDedupLimits {
             newer_max: 3,
             ..SessionlessDedupLimits::default()
         });
         for id in 1..=3 {
-            memory.remember(Instant::ZERO, CLIENT, Digest(id));
+            dedup.remember(Instant::ZERO, CLIENT, Digest(id));
         }
-        assert!(memory.knows(Instant::ZERO, CLIENT, &Digest(1)));
-        memory.remember(Instant::ZERO, CLIENT, Digest(4));
-        assert!(!memory.knows(Instant::ZERO, CLIENT, &Digest(1)));
-        assert!(memory.knows(Instant::ZERO, CLIENT, &Digest(2)));
+        assert!(dedup.knows(Instant::ZERO, CLIENT, &Digest(1)));
+        dedup.remember(Instant::ZERO, CLIENT, Digest(4));
+        assert!(!dedup.knows(Instant::ZERO, CLIENT, &Digest(1)));
+        assert!(dedup.knows(Instant::ZERO, CLIENT, &Digest(2)));
     }
 
     #[test]
     fn another_hosts_requests_do_not_count() {
-        let mut memory = SessionlessDedup::new(SessionlessDedupLimits {
+        let mut dedup = SessionlessDedup::new(SessionlessDedupLimits {
             newer_max: 3,
             ..SessionlessDedupLimits::default()
         });
-        memory.remember(Instant::ZERO, CLIENT, Digest(1));
+        dedup.remember(Instant::ZERO, CLIENT, Digest(1));
         for id in 2..=9 {
-            memory.remember(Instant::ZERO, Address::new([10, 0, 0, 2], 1), Digest(id));
+            dedup.remember(Instant::ZERO, Address::new([10, 0, 0, 2], 1), Digest(id));
         }
-        assert!(memory.knows(Instant::ZERO, CLIENT, &Digest(1)));
+        assert!(dedup.knows(Instant::ZERO, CLIENT, &Digest(1)));
     }
 
     #[test]
     fn age_at_the_limit_and_just_before() {
-        let mut memory = SessionlessDedup::new(SessionlessDedupLimits {
+        let mut dedup = SessionlessDedup::new(SessionlessDedupLimits {
             age_max: Duration::from_nanos(10),
             ..SessionlessDedupLimits::default()
         });
-        memory.remember(Instant::ZERO, CLIENT, Digest(1));
-        assert!(memory.knows(Instant::from_nanos(9), CLIENT, &Digest(1)));
-        assert!(!memory.knows(Instant::from_nanos(10), CLIENT, &Digest(1)));
-        assert!(memory.is_empty());
-        assert!(memory.hosts.is_empty());
+        dedup.remember(Instant::ZERO, CLIENT, Digest(1));
+        assert!(dedup.knows(Instant::from_nanos(9), CLIENT, &Digest(1)));
+        assert!(!dedup.knows(Instant::from_nanos(10), CLIENT, &Digest(1)));
+        assert!(dedup.is_empty());
+        assert!(dedup.hosts.is_empty());
     }
 
     #[test]
     fn a_withdrawn_request_can_be_ordered_again() {
-        let mut memory = SessionlessDedup::new(SessionlessDedupLimits::default());
-        memory.remember(Instant::ZERO, CLIENT, Digest(1));
-        memory.withdraw(&Digest(1));
-        assert!(!memory.knows(Instant::ZERO, CLIENT, &Digest(1)));
-        memory.remember(Instant::ZERO, CLIENT, Digest(1));
-        assert!(memory.knows(Instant::ZERO, CLIENT, &Digest(1)));
+        let mut dedup = SessionlessDedup::new(SessionlessDedupLimits::default());
+        dedup.remember(Instant::ZERO, CLIENT, Digest(1));
+        dedup.withdraw(&Digest(1));
+        assert!(!dedup.knows(Instant::ZERO, CLIENT, &Digest(1)));
+        dedup.remember(Instant::ZERO, CLIENT, Digest(1));
+        assert!(dedup.knows(Instant::ZERO, CLIENT, &Digest(1)));
     }
 
     #[test]
     fn the_newest_requests_are_listed_with_their_age() {
-        let mut memory = SessionlessDedup::new(SessionlessDedupLimits::default());
+        let mut dedup = SessionlessDedup::new(SessionlessDedupLimits::default());
         for id in 1..=4 {
-            memory.remember(Instant::from_nanos(id), CLIENT, Digest(id.into()));
+            dedup.remember(Instant::from_nanos(id), CLIENT, Digest(id.into()));
         }
-        memory.withdraw(&Digest(3));
-        let listed: Vec<_> = memory.newest(Instant::from_nanos(10), 3).collect();
+        dedup.withdraw(&Digest(3));
+        let listed: Vec<_> = dedup.newest(Instant::from_nanos(10), 3).collect();
         let age = Duration::from_nanos;
         assert_eq!(
             listed,
@@ -281,24 +292,26 @@ mod tests {
 
     #[test]
     fn one_copy_of_an_overtaken_read_is_expected_within_the_limits() {
-        let mut memory = SessionlessDedup::new(SessionlessDedupLimits::default());
-        (0..=OVERTAKEN_MAX as u128).for_each(|id| memory.expect_copy(Instant::ZERO, Digest(id)));
+        let mut dedup = SessionlessDedup::new(SessionlessDedupLimits::default());
+        for id in 0..=OVERTAKEN_MAX as u128 {
+            dedup.expect_copy(Instant::ZERO, Digest(id));
+        }
         assert_eq!(
-            [0, 1, 1].map(|id| memory.take_expected(Instant::ZERO, &Digest(id))),
+            [0, 1, 1].map(|id| dedup.take_expected(Instant::ZERO, &Digest(id))),
             [false, true, false]
         );
-        assert!(!memory.take_expected(Instant::ZERO + OVERTAKEN_FOR, &Digest(2)));
+        assert!(!dedup.take_expected(Instant::ZERO + OVERTAKEN_FOR, &Digest(2)));
     }
 
     #[test]
     fn memory_is_bounded() {
-        let mut memory = SessionlessDedup::new(SessionlessDedupLimits {
+        let mut dedup = SessionlessDedup::new(SessionlessDedupLimits {
             count_max: 5,
             ..SessionlessDedupLimits::default()
         });
         for id in 0..100 {
-            memory.remember(Instant::ZERO, CLIENT, Digest(id));
+            dedup.remember(Instant::ZERO, CLIENT, Digest(id));
         }
-        assert_eq!(memory.len(), 5);
+        assert_eq!(dedup.len(), 5);
     }
 }

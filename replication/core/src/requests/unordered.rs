@@ -1,5 +1,5 @@
-//! The unordered set: requests that a node has received and that have no log entry yet
-//! (docs/reference/glossary.md). It is bounded in count, bytes and age.
+//! The unordered set, bounded by count, size and age. See
+//! docs/internals/protocol/loss.md#missing-body.
 
 use std::time::Duration;
 
@@ -10,28 +10,23 @@ use crate::collections::digest_map::{DigestMap, digest_map};
 use crate::id::Term;
 use crate::log::entry::RequestHead;
 
-/// Maximum number of times that a follower sends the same leader the body of a request that the
-/// leader has missed (docs/internals/protocol/loss.md#missing-body). After that, the follower stops
-/// reporting the request to that leader. The second copy makes up for a lost datagram, so that the
-/// client need not wait for its timeout.
+/// How often a follower sends a body to one leader before it stops reporting the request. The
+/// second copy covers a lost datagram without waiting for the client's timeout.
 const SENT_MAX: u8 = 2;
 
-/// Time for which a node still keeps a request that has no log entry, after the client has given up
-/// on it. The log entry may still be in flight. So may a follower's message (ForwardIds) that tells
-/// the leader of the request.
-const GIVEN_UP_KEPT: Duration = Duration::from_millis(100);
+/// Grace period after the client's deadline, because the request's entry or a ForwardIds for it may
+/// still be in flight.
+const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 
-/// Limits of an [`UnorderedSet`], which holds the client requests that a node has received and that
-/// have no log entry yet.
+/// Limits of an [`UnorderedSet`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UnorderedLimits {
     /// Maximum number of requests.
     pub count_max: usize,
-    /// Maximum total size in bytes of the bodies of the requests that have no log entry yet.
+    /// Maximum total size of the bodies, in bytes.
     pub bytes_max: usize,
-    /// Maximum time for which a node keeps a request that has no log entry. It exceeds the sum of
-    /// the longest wait in the leader's queue and two retransmission timeouts
-    /// (docs/internals/protocol/loss.md#missing-body).
+    /// Maximum age of a request. Exceeds the longest wait in the leader's queue plus two
+    /// retransmission timeouts.
     pub age_max: Duration,
 }
 
@@ -45,22 +40,21 @@ impl Default for UnorderedLimits {
     }
 }
 
-/// The timing of a request's arrival at a node. All times are on the clock of that node.
+/// When a request arrived, by the receiving node's clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Arrival {
-    /// Time at which the request's first packet arrived in a socket.
+    /// When the first packet reached the socket.
     pub began: Instant,
-    /// Time since which the request has been complete and waiting for the node to handle it.
+    /// When the request became complete.
     pub queued: Instant,
-    /// Time by which the request's client has certainly given up, or [`Instant::FAR_FUTURE`].
+    /// When the client will have given up at the latest, or [`Instant::FAR_FUTURE`].
     pub deadline: Instant,
-    /// Whether the request's client has recently seen congestion in the network.
+    /// Whether the client has recently seen network congestion.
     pub is_link_full: bool,
 }
 
 impl Arrival {
-    /// Creates the arrival record of a request that this node got at `now`, but not directly from
-    /// the client. Such a request has no deadline.
+    /// An arrival without a deadline, for a request that didn't come directly from its client.
     pub const fn at(now: Instant) -> Self {
         Self {
             began: now,
@@ -71,52 +65,45 @@ impl Arrival {
     }
 }
 
-/// A request that has no log entry yet.
+/// A request in the unordered set.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Waiting {
-    /// The request without its body.
+    /// The request's metadata.
     pub head: RequestHead,
     /// The request's body.
     pub body: Bytes,
-    /// Time at which this node stored the request among those that wait for a log entry.
+    /// When the request entered the set.
     pub at: Instant,
-    /// The arrival times and the deadline of the request's first copy.
+    /// Timing of the first copy.
     pub arrival: Arrival,
-    /// Serial number that the request got when it entered the set of requests without a log entry.
-    /// A request that is removed and inserted again gets a new number.
+    /// Serial number of this insertion. Reinserting the request gives it a new one.
     pub stay: u64,
-    /// Whether a leader has already assigned the request a log entry. Either this node has fetched
-    /// the body to append that entry, or the entry names the request by another hash, as can happen
-    /// behind NAT.
+    /// Whether the request already has an entry: either we fetched the body for it, or the entry
+    /// uses a different identity, as can happen behind NAT.
     pub is_ordered: bool,
     /// Whether a retransmission of the request has arrived.
     pub is_retransmitted: bool,
-    /// Whether this node has received, but not yet accepted, an Append with a log entry for this
-    /// request. The request is then executed even if its client has given up.
-    is_named: bool,
-    /// Number of times that this node has forwarded the request's body to the leader since it last
-    /// received the request from the client.
+    /// Whether a pending Append refers to the request, which will then execute even if its client
+    /// has given up.
+    is_referenced: bool,
+    /// Times we've sent the body to the leader of term `sent_in` since the client's last copy.
     sent: u8,
-    /// Raft term to which the counter `sent` applies. That counter says how often this node has
-    /// sent the request's body to the leader, and restarts when the term changes.
     sent_in: Term,
 }
 
 impl Waiting {
-    /// Whether the leader of `term` has already fetched this request's body from this node the
-    /// maximum number of times. If so, it is pointless to tell that leader again (in a ForwardIds
-    /// message) that the request still lacks a log entry.
+    /// Whether the leader of `term` has fetched the body so often that reporting it again is
+    /// pointless.
     pub fn is_delivered(&self, term: Term) -> bool {
         self.sent_in == term && self.sent >= SENT_MAX
     }
 }
 
-/// The client requests that this node has received and that the leader has not ordered yet, so that
-/// no log entry refers to them.
+/// Received requests that no log entry refers to yet.
 #[derive(Debug)]
 pub struct UnorderedSet {
     limits: UnorderedLimits,
-    /// The requests, oldest first.
+    /// Oldest first.
     waiting: OrderedSlab<Waiting>,
     by_identity: DigestMap<Handle>,
     counts: Shares,
@@ -124,12 +111,12 @@ pub struct UnorderedSet {
     stays: u64,
 }
 
-/// Error: the set of requests that wait for a log entry has no room for another one.
+/// The unordered set is full.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Full;
 
 impl UnorderedSet {
-    /// Creates an empty set for received requests that have no log entry yet.
+    /// Creates an empty set.
     pub fn new(limits: UnorderedLimits) -> Self {
         Self {
             limits,
@@ -141,13 +128,11 @@ impl UnorderedSet {
         }
     }
 
-    /// Adds a request that is not in the set yet, and returns the serial number of this insertion
-    /// (`Waiting::stay`).
+    /// Inserts a request that isn't in the set yet, and returns its [`Waiting::stay`].
     ///
     /// # Errors
     ///
-    /// [`Full`] if the set would exceed its limit on requests or bytes, or the part of it allowed
-    /// for the client's authentication key. The set is then unchanged.
+    /// [`Full`] if this would exceed a limit, or the client key's share of one.
     pub fn insert(
         &mut self,
         now: Instant,
@@ -155,17 +140,17 @@ impl UnorderedSet {
         head: &RequestHead,
         body: Bytes,
     ) -> Result<u64, Full> {
-        if !self.counts.admits(head.key, 1, self.limits.count_max)
-            || !self
+        let fits = self.counts.admits(head.key, 1, self.limits.count_max)
+            && self
                 .bytes
-                .admits(head.key, body.len(), self.limits.bytes_max)
-        {
+                .admits(head.key, body.len(), self.limits.bytes_max);
+        if !fits {
             return Err(Full);
         }
-        let waiting = self.begin_stay(now, arrival, head, body);
-        let replaced = self
-            .by_identity
-            .insert(head.identity, self.waiting.push_back(waiting));
+
+        let waiting = self.admit(now, arrival, head, body);
+        let handle = self.waiting.push_back(waiting);
+        let replaced = self.by_identity.insert(head.identity, handle);
         verify!(
             replaced.is_none(),
             "the caller has checked that the request is not in the set"
@@ -173,97 +158,89 @@ impl UnorderedSet {
         Ok(self.stays)
     }
 
-    /// Puts a request back among those waiting for a log entry, because another leader has
-    /// overwritten its entry (docs/internals/protocol/elections.md#leader-dies). `at` is its
-    /// original arrival time, so it is older than most other waiting requests.
+    /// Reinserts, at the front, a request whose entry was overwritten. `at` is its original arrival
+    /// time.
     ///
-    /// This ignores the set's size limits. The leader's limit on unapplied entries already bounds
-    /// the number of requests that can be put back.
+    /// Bypasses the limits, since the leader's limit on unapplied entries already bounds such
+    /// requests.
     pub fn put_back(&mut self, at: Instant, head: RequestHead, body: Bytes) {
-        if !self.contains(&head.identity) {
-            let waiting = self.begin_stay(at, Arrival::at(at), &head, body);
-            self.by_identity
-                .insert(head.identity, self.waiting.push_front(waiting));
+        if self.contains(&head.identity) {
+            return;
         }
+
+        let waiting = self.admit(at, Arrival::at(at), &head, body);
+        let handle = self.waiting.push_front(waiting);
+        self.by_identity.insert(head.identity, handle);
     }
 
-    /// Adds a request for which a received Append is already waiting in the follower's reorder
-    /// buffer. This set's size limits do not apply, because that buffer already bounds the number
-    /// of such requests.
+    /// Inserts a request that a buffered Append is waiting for. Bypasses the limits, since the
+    /// reorder buffer already bounds such requests.
     pub fn insert_needed(&mut self, now: Instant, head: RequestHead, body: Bytes) {
-        if !self.contains(&head.identity) {
-            let waiting = Waiting {
-                is_ordered: true,
-                ..self.begin_stay(now, Arrival::at(now), &head, body)
-            };
-            self.by_identity
-                .insert(head.identity, self.waiting.push_back(waiting));
+        if self.contains(&head.identity) {
+            return;
         }
+
+        let waiting = Waiting {
+            is_ordered: true,
+            ..self.admit(now, Arrival::at(now), &head, body)
+        };
+        let handle = self.waiting.push_back(waiting);
+        self.by_identity.insert(head.identity, handle);
     }
 
-    /// Creates the record of a request that enters this set of requests without a log entry. Gives
-    /// it a new serial number, and counts it against the limits on requests and bytes.
+    /// Charges a request against the limits and builds its record.
     #[inline(always)]
-    fn begin_stay(
-        &mut self,
-        at: Instant,
-        arrival: Arrival,
-        head: &RequestHead,
-        body: Bytes,
-    ) -> Waiting {
+    fn admit(&mut self, at: Instant, arrival: Arrival, head: &RequestHead, body: Bytes) -> Waiting {
         self.stays += 1;
         self.counts.add(head.key, 1);
         self.bytes.add(head.key, body.len());
-        let stay = self.stays;
+
         Waiting {
             head: *head,
             body,
             at,
             arrival,
-            stay,
+            stay: self.stays,
             is_ordered: false,
             is_retransmitted: false,
-            is_named: false,
+            is_referenced: false,
             sent: 0,
             sent_in: 0,
         }
     }
 
-    /// Records `copy`, a retransmission of a request that is still waiting for a log entry. Updates
-    /// the stored request with the copy's client address and first unacknowledged sequence number.
-    /// Since the first transmission, the client may have moved, or given up other operations.
+    /// Updates a stored request from its retransmission.
     pub fn note_copy(&mut self, copy: &RequestHead) {
-        let Some(Waiting {
-            head,
-            sent,
-            is_retransmitted,
-            ..
-        }) = self.get_mut(&copy.identity)
-        else {
+        let Some(waiting) = self.get_mut(&copy.identity) else {
             return;
         };
-        // The client still has no reply, so the leader must learn of this copy too.
-        (*sent, *is_retransmitted) = (0, true);
-        // The client may have moved.
-        head.client = copy.client;
-        if let (Some(known), Some(copy)) = (&mut head.session, copy.session) {
-            known.first_unacked = known.first_unacked.max(copy.first_unacked);
+
+        // The client is still waiting for a reply, so report the request to the leader again.
+        waiting.sent = 0;
+        waiting.is_retransmitted = true;
+
+        // Since the first copy, the client may have moved or given up on other operations.
+        waiting.head.client = copy.client;
+        if let Some(stored) = &mut waiting.head.session
+            && let Some(latest) = copy.session
+        {
+            stored.first_unacked = stored.first_unacked.max(latest.first_unacked);
         }
     }
 
-    /// Marks the stored request with the hash `identity` as needed by an Append that this node has
-    /// received but not yet added to its log. Does nothing if no such request is stored.
+    /// Marks the request, if present, as referenced by a pending Append.
     pub fn note_named(&mut self, identity: &Digest) {
-        self.get_mut(identity)
-            .into_iter()
-            .for_each(|waiting| waiting.is_named = true);
+        if let Some(waiting) = self.get_mut(identity) {
+            waiting.is_referenced = true;
+        }
     }
 
-    /// Notes that this node has sent the body of a request to the leader of `term`.
+    /// Records that the body was sent to the leader of `term`.
     pub fn note_sent(&mut self, identity: &Digest, term: Term) {
         let Some(waiting) = self.get_mut(identity) else {
             return;
         };
+
         waiting.sent = if waiting.sent_in == term {
             waiting.sent.saturating_add(1)
         } else {
@@ -277,8 +254,7 @@ impl UnorderedSet {
         self.by_identity.contains_key(identity)
     }
 
-    /// Returns the request with the hash `identity`, if it is among the requests that wait for a
-    /// log entry.
+    /// Looks up a request.
     #[inline]
     pub fn get(&self, identity: &Digest) -> Option<&Waiting> {
         self.by_identity
@@ -292,7 +268,7 @@ impl UnorderedSet {
             .map(|handle| self.waiting.get_mut(*handle))
     }
 
-    /// Removes and returns the request, because it has a log entry now.
+    /// Removes and returns a request.
     #[inline(always)]
     pub fn take(&mut self, identity: &Digest) -> Option<Waiting> {
         let handle = self.by_identity.remove(identity)?;
@@ -302,43 +278,42 @@ impl UnorderedSet {
         Some(self.waiting.remove(handle))
     }
 
-    /// Records that the request stored under the hash `identity` has got a log entry under a
-    /// different hash. That can happen behind NAT
-    /// (docs/internals/protocol/networks.md#clients-behind-nat). Returns the request as it was
-    /// stored before this call.
+    /// Records that the request was ordered under a different identity, and returns its previous
+    /// state. See docs/internals/protocol/networks.md#clients-behind-nat.
     ///
-    /// A request with an empty body is removed. Any other request is kept and marked as having an
-    /// entry, because a later entry may refer to it by `identity`. It also stays in the leader's
-    /// queue of requests that await an entry. Otherwise the leader would ignore all its
-    /// retransmissions without ever appending it to the log.
+    /// Unless its body is empty, the request is kept because a later entry may still refer to
+    /// `identity`. It also stays in the leader's queue; otherwise the leader would ignore its
+    /// retransmissions without ever ordering it.
     pub fn settle(&mut self, identity: &Digest) -> Option<Waiting> {
         let waiting = self.get_mut(identity)?;
         if waiting.body.is_empty() {
             return self.take(identity);
         }
+
         let before = waiting.clone();
-        (waiting.is_ordered, waiting.is_named) = (true, true);
+        waiting.is_ordered = true;
+        waiting.is_referenced = true;
         Some(before)
     }
 
-    /// Removes requests older than the limit. Returns how many.
+    /// Calls [`Self::expire_older`] with the configured age limit.
     pub fn expire(&mut self, now: Instant) -> usize {
         self.expire_older(now, self.limits.age_max)
     }
 
-    /// Removes waiting requests, oldest first, while they are older than `age_max` or abandoned. A
-    /// request is abandoned `GIVEN_UP_KEPT` after its client has given up, unless a received entry
-    /// names it. Returns the number removed.
+    /// Evicts requests from the front while they are older than `age_max` or abandoned by their
+    /// client. Returns the number evicted.
     ///
-    /// Without this, a burst of abandoned requests would fill the set of requests that wait for a
-    /// log entry. Followers would then have to fetch every request body for 3 s.
+    /// A burst of abandoned requests would otherwise fill the set and force followers to fetch
+    /// every body for 3 s.
     pub fn expire_older(&mut self, now: Instant, age_max: Duration) -> usize {
         let mut expired = 0;
         while let Some(oldest) = self.oldest() {
-            let is_wanted = now < oldest.arrival.deadline + GIVEN_UP_KEPT || oldest.is_named;
+            let is_wanted = now < oldest.arrival.deadline + DEADLINE_GRACE || oldest.is_referenced;
             if now.since(oldest.at) < age_max && is_wanted {
                 break;
             }
+
             let identity = oldest.head.identity;
             self.take(&identity);
             expired += 1;
@@ -356,7 +331,7 @@ impl UnorderedSet {
         self.waiting.iter()
     }
 
-    /// Number of requests that this node has received and that have no log entry yet.
+    /// Number of requests.
     pub fn len(&self) -> usize {
         self.waiting.len()
     }
@@ -366,7 +341,7 @@ impl UnorderedSet {
         self.waiting.is_empty()
     }
 
-    /// Total size in bytes of the bodies of the requests that have no log entry yet.
+    /// Total size of the bodies, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes.total()
     }
@@ -409,6 +384,7 @@ mod tests {
         });
         insert(&mut set, 1, 0).unwrap();
         insert(&mut set, 2, 5).unwrap();
+
         assert_eq!(set.expire(Instant::from_nanos(9)), 0);
         assert_eq!(set.expire(Instant::from_nanos(10)), 1);
         assert!(set.contains(&Digest(2)));
@@ -424,8 +400,9 @@ mod tests {
         };
         set.insert(Instant::ZERO, arrival, &RequestHead::NONE, Bytes::new())
             .unwrap();
+
         assert_eq!(
-            [deadline, deadline + GIVEN_UP_KEPT].map(|now| set.expire(now)),
+            [deadline, deadline + DEADLINE_GRACE].map(|now| set.expire(now)),
             [0, 1]
         );
     }
@@ -436,10 +413,12 @@ mod tests {
         for id in 1..=4 {
             insert(&mut set, id, id as u64).unwrap();
         }
+
         let first = set.take(&Digest(1)).unwrap();
         insert(&mut set, 5, 5).unwrap();
         set.put_back(first.at, first.head, first.body);
         assert_eq!(order(&set), [1, 2, 3, 4, 5]);
+
         set.take(&Digest(2));
         insert(&mut set, 2, 6).unwrap();
         assert_eq!(order(&set), [1, 3, 4, 5, 2]);

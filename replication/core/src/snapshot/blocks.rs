@@ -1,75 +1,69 @@
-//! Embeds a stream of unknown length in another stream, as blocks. Each block has a u32 length,
-//! followed by that many bytes. An empty block ends the stream.
+//! Embeds a stream of unknown length in another, as blocks with a `u32` length prefix. An empty
+//! block marks the end.
 
 use std::io::{self, Read, Write};
 
-/// Maximum length of a written block in bytes. A reader accepts any length.
+/// Only limits the writer; the reader accepts any length.
 const BLOCK_MAX: usize = 64 << 10;
 
-/// Writes a byte stream of unknown length as blocks with a length prefix, so that it can be
-/// embedded in another stream.
 pub(crate) struct BlockWriter<'a> {
-    to: &'a mut dyn Write,
+    inner: &'a mut dyn Write,
     block: Vec<u8>,
 }
 
 impl<'a> BlockWriter<'a> {
-    pub(crate) fn new(to: &'a mut dyn Write) -> Self {
+    pub(crate) fn new(inner: &'a mut dyn Write) -> Self {
         Self {
-            to,
+            inner,
             block: Vec::new(),
         }
     }
 
-    fn put_block(&mut self) -> io::Result<()> {
-        self.to
-            .write_all(&(self.block.len() as u32).to_be_bytes())?;
-        self.to.write_all(&self.block)?;
+    fn write_block(&mut self) -> io::Result<()> {
+        let len = self.block.len() as u32;
+        self.inner.write_all(&len.to_be_bytes())?;
+        self.inner.write_all(&self.block)?;
         self.block.clear();
         Ok(())
     }
 
     pub(crate) fn finish(mut self) -> io::Result<()> {
         if !self.block.is_empty() {
-            self.put_block()?;
+            self.write_block()?;
         }
-        self.put_block()
+        self.write_block()
     }
 }
 
 impl Write for BlockWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let fits = bytes.len().min(BLOCK_MAX - self.block.len());
-        self.block.extend_from_slice(&bytes[..fits]);
+        let len = bytes.len().min(BLOCK_MAX - self.block.len());
+        self.block.extend_from_slice(&bytes[..len]);
         if self.block.len() == BLOCK_MAX {
-            self.put_block()?;
+            self.write_block()?;
         }
-        Ok(fits)
+        Ok(len)
     }
 
-    /// Does nothing, so that blocks always have their maximum length. Equal states must give equal
-    /// bytes, however often the service flushes.
+    /// A no-op, because equal states must produce identical bytes however often the service
+    /// flushes.
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
 }
 
-/// Reads a stream that was written as length-prefixed blocks, and returns its contents without the
-/// lengths.
 pub(crate) struct BlockReader<'a> {
-    from: &'a mut dyn Read,
-    /// Number of bytes left in the present block.
-    left: usize,
-    /// Whether the empty block at the end was read.
+    inner: &'a mut dyn Read,
+    /// Bytes left in the current block.
+    remaining: usize,
     ended: bool,
-    /// The first error from reading the underlying stream `from`. It is kept here because the
-    /// service that reads the blocks may convert the error or swallow it.
+    /// The first error from `inner`, kept because the service may convert or swallow it.
     pub(crate) error: Option<io::Error>,
 }
 
 impl Read for BlockReader<'_> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        let read = self.read_some(to);
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let read = self.read_some(buf);
         if let Err(error) = &read
             && error.kind() != io::ErrorKind::Interrupted
         {
@@ -81,34 +75,34 @@ impl Read for BlockReader<'_> {
 }
 
 impl<'a> BlockReader<'a> {
-    pub(crate) fn new(from: &'a mut dyn Read) -> Self {
+    pub(crate) fn new(inner: &'a mut dyn Read) -> Self {
         Self {
-            from,
-            left: 0,
+            inner,
+            remaining: 0,
             ended: false,
             error: None,
         }
     }
 
-    fn read_some(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        if to.is_empty() {
+    fn read_some(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        if buf.is_empty() {
             return Ok(0);
         }
-        if self.left == 0 && !self.ended {
+        if self.remaining == 0 && !self.ended {
             let mut len = [0; 4];
-            self.from.read_exact(&mut len)?;
-            self.left = u32::from_be_bytes(len) as usize;
-            self.ended = self.left == 0;
+            self.inner.read_exact(&mut len)?;
+            self.remaining = u32::from_be_bytes(len) as usize;
+            self.ended = self.remaining == 0;
         }
-        let len = to.len().min(self.left);
+        let len = buf.len().min(self.remaining);
         if len == 0 {
             return Ok(0);
         }
-        let read = self.from.read(&mut to[..len])?;
+        let read = self.inner.read(&mut buf[..len])?;
         if read == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        self.left -= read;
+        self.remaining -= read;
         Ok(read)
     }
 }

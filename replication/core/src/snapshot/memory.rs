@@ -1,4 +1,4 @@
-//! A snapshot store in memory, for nodes without durable storage and for simulated nodes.
+//! An in-memory snapshot store, for non-durable and simulated nodes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,44 +15,56 @@ use crate::storage::error::StorageError;
 /// [`SnapshotStore::abandon`].
 #[derive(Clone, Debug, Default)]
 pub struct MemorySnapshotStore {
-    /// Snapshots by (index, id).
-    kept: BTreeMap<(LogIndex, u64), Arc<Kept>>,
-    receiving: Option<(Reception, BTreeMap<u64, Chunk>)>,
+    /// Keyed by index and id.
+    snapshots: BTreeMap<(LogIndex, u64), Arc<Snapshot>>,
+    receiving: Option<Incoming>,
+}
+
+#[derive(Clone, Debug)]
+struct Incoming {
+    reception: Reception,
+    chunks: BTreeMap<u64, Chunk>,
 }
 
 #[derive(Debug)]
-struct Kept {
+struct Snapshot {
     info: SnapshotInfo,
     chunks: Vec<Chunk>,
 }
 
 impl MemorySnapshotStore {
-    /// Creates an empty snapshot store.
+    /// Creates an empty store.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Flips a bit of a chunk, to simulate a bad disk. For tests.
+    /// Flips a bit in a chunk, to simulate disk corruption in tests.
     ///
     /// # Panics
     /// If there is no such byte.
     pub fn damage(&mut self, id: u64, number: u64, at: usize) {
-        let kept = self
-            .find(id)
-            .expect("the snapshot to damage is in the snapshot store");
-        let mut chunks = kept.chunks.clone();
+        let snapshot = self.find(id).expect("no such snapshot");
+        let info = snapshot.info;
+        let mut chunks = snapshot.chunks.clone();
+
         let chunk = &mut chunks[number as usize];
         let mut bytes = chunk.bytes.to_vec();
         bytes[at] ^= 1;
         chunk.bytes = bytes.into();
-        let info = kept.info;
-        self.kept
-            .insert((info.index, id), Arc::new(Kept { info, chunks }));
+
+        self.insert(info, chunks);
     }
 
-    fn find(&self, id: u64) -> Option<&Arc<Kept>> {
-        self.kept.values().find(|kept| kept.info.id == id)
+    fn insert(&mut self, info: SnapshotInfo, chunks: Vec<Chunk>) {
+        let snapshot = Arc::new(Snapshot { info, chunks });
+        self.snapshots.insert((info.index, info.id), snapshot);
+    }
+
+    fn find(&self, id: u64) -> Option<&Arc<Snapshot>> {
+        self.snapshots
+            .values()
+            .find(|snapshot| snapshot.info.id == id)
     }
 }
 
@@ -69,45 +81,53 @@ impl SnapshotStore for MemorySnapshotStore {
             chunks.push(chunk);
             Ok(())
         })?;
-        self.kept
-            .insert((index, info.id), Arc::new(Kept { info, chunks }));
+        self.insert(info, chunks);
         Ok(info)
     }
 
     fn list(&self) -> Vec<SnapshotInfo> {
-        self.kept.values().map(|kept| kept.info).collect()
+        self.snapshots
+            .values()
+            .map(|snapshot| snapshot.info)
+            .collect()
     }
 
     fn read(&mut self, id: u64, number: u64) -> Result<Option<Chunk>, StorageError> {
         let chunk = self
             .find(id)
-            .and_then(|kept| kept.chunks.get(usize::try_from(number).ok()?))
-            .cloned();
-        match chunk {
-            Some(chunk) if super::chunk_checksum(number, &chunk.bytes) != chunk.checksum => {
-                Err(StorageError::Damaged(format!(
-                    "chunk {number} of snapshot {id:016x} does not match its checksum"
-                )))
-            }
-            chunk => Ok(chunk),
+            .and_then(|snapshot| snapshot.chunks.get(usize::try_from(number).ok()?));
+        let Some(chunk) = chunk else {
+            return Ok(None);
+        };
+
+        if super::chunk_checksum(number, &chunk.bytes) != chunk.checksum {
+            return Err(StorageError::Damaged(format!(
+                "chunk {number} of snapshot {id:016x} does not match its checksum"
+            )));
         }
+        Ok(Some(chunk.clone()))
     }
 
     fn scrub(&mut self, id: u64, first: u64, count: u64) -> Result<(), StorageError> {
-        (first..first + count).try_for_each(|number| self.read(id, number).map(drop))
+        for number in first..first + count {
+            self.read(id, number)?;
+        }
+        Ok(())
     }
 
     fn open(&mut self, id: u64) -> Result<Option<Opened>, StorageError> {
-        let Some(kept) = self.find(id).cloned() else {
+        let Some(snapshot) = self.find(id).cloned() else {
             return Ok(None);
         };
-        let info = kept.info;
+        let info = snapshot.info;
         let read = move |number| {
-            kept.chunks
+            snapshot
+                .chunks
                 .get(number as usize)
                 .cloned()
                 .ok_or(io::ErrorKind::UnexpectedEof.into())
         };
+
         let mut state = Joined::new(info, read);
         let meta = state
             .meta()
@@ -121,20 +141,23 @@ impl SnapshotStore for MemorySnapshotStore {
 
     fn begin(&mut self, info: SnapshotInfo) -> Result<(), StorageError> {
         if self.receiving() != Some(info) {
-            self.receiving = Some((Reception::new(info), BTreeMap::new()));
+            self.receiving = Some(Incoming {
+                reception: Reception::new(info),
+                chunks: BTreeMap::new(),
+            });
         }
         Ok(())
     }
 
     fn receive(&mut self, chunk: &Chunk) -> Result<Received, StorageError> {
-        let Some((reception, chunks)) = &mut self.receiving else {
+        let Some(Incoming { reception, chunks }) = &mut self.receiving else {
             return Ok(Received::Refused(Refusal::NothingBegun));
         };
+
         let received = reception.judge(chunk);
         if received == Received::New {
             reception.insert(chunk.number);
-            // The chunk may share its memory with the whole datagram in which it arrived, so it is
-            // copied.
+            // Copy the payload so that we don't keep the whole datagram's buffer alive.
             let bytes = bytes::Bytes::copy_from_slice(&chunk.bytes);
             chunks.insert(chunk.number, Chunk { bytes, ..*chunk });
         }
@@ -142,36 +165,32 @@ impl SnapshotStore for MemorySnapshotStore {
     }
 
     fn receiving(&self) -> Option<SnapshotInfo> {
-        self.receiving
-            .as_ref()
-            .map(|(reception, _)| reception.info())
+        Some(self.receiving.as_ref()?.reception.info())
     }
 
     fn missing(&self, from: u64) -> Option<u64> {
-        self.receiving
-            .as_ref()
-            .and_then(|(reception, _)| reception.missing(from))
+        self.receiving.as_ref()?.reception.missing(from)
     }
 
     fn seal(&mut self) -> Result<Sealed, StorageError> {
-        let Some((reception, chunks)) = self.receiving.take() else {
+        let Some(incoming) = self.receiving.take() else {
             return Ok(Sealed::NothingBegun);
         };
-        if let Some(missing) = reception.missing(0) {
-            self.receiving = Some((reception, chunks));
+        if let Some(missing) = incoming.reception.missing(0) {
+            self.receiving = Some(incoming);
             return Ok(Sealed::Missing(missing));
         }
-        let info = reception.info();
-        let mut identity = SnapshotHasher::new(info.index, info.term);
-        chunks
-            .values()
-            .for_each(|chunk| identity.add(chunk.checksum));
-        if identity.finish(info.len) != info.id {
+
+        let info = incoming.reception.info();
+        let mut hasher = SnapshotHasher::new(info.index, info.term);
+        for chunk in incoming.chunks.values() {
+            hasher.add(chunk.checksum);
+        }
+        if hasher.finish(info.len) != info.id {
             return Ok(Sealed::Another);
         }
-        let chunks = chunks.into_values().collect();
-        self.kept
-            .insert((info.index, info.id), Arc::new(Kept { info, chunks }));
+
+        self.insert(info, incoming.chunks.into_values().collect());
         Ok(Sealed::Whole(info))
     }
 
@@ -181,12 +200,12 @@ impl SnapshotStore for MemorySnapshotStore {
     }
 
     fn remove(&mut self, id: u64) -> Result<(), StorageError> {
-        self.kept.retain(|(_, kept), _| *kept != id);
+        self.snapshots.retain(|(_, other), _| *other != id);
         Ok(())
     }
 
     fn remove_before(&mut self, index: LogIndex) -> Result<(), StorageError> {
-        self.kept = self.kept.split_off(&(index, 0));
+        self.snapshots = self.snapshots.split_off(&(index, 0));
         Ok(())
     }
 }

@@ -1,56 +1,53 @@
-//! Record of the chunks of a snapshot that have arrived.
+//! Tracks which chunks of a snapshot have arrived.
 
 use super::{Chunk, Received, Refusal, SnapshotInfo, chunk_checksum};
 
-/// Maximum length of a snapshot that can be received: 2^44 bytes. The bits for its chunks take 256
-/// MiB.
+/// Largest snapshot that can be received, in bytes. Its bitmap takes 256 MiB.
 const LEN_MAX: u64 = 1 << 44;
 
-/// The chunks that have arrived of one snapshot, without their contents.
+/// The set of chunk numbers received for one snapshot.
 #[derive(Clone, Debug)]
 pub struct Reception {
     info: SnapshotInfo,
-    /// One bit per chunk of the snapshot, set once that chunk has arrived. The vector grows with
-    /// the highest received chunk number, so a forged snapshot length alone takes no memory.
-    there: Vec<u64>,
+    /// One bit per chunk. Grows on demand, so a forged snapshot length alone costs no memory.
+    bitmap: Vec<u64>,
     count: u64,
 }
 
 impl Reception {
-    /// Starts tracking which chunks of the snapshot `info` have arrived, with none so far.
+    /// Starts with no chunks received.
     pub fn new(info: SnapshotInfo) -> Self {
         Self {
             info,
-            there: Vec::new(),
+            bitmap: Vec::new(),
             count: 0,
         }
     }
 
-    /// The snapshot that is being received.
+    /// The snapshot being received.
     pub fn info(&self) -> SnapshotInfo {
         self.info
     }
 
-    /// Checks a chunk. The caller must store it only if the result is [`Received::New`], and then
-    /// call [`Self::insert`].
+    /// Validates a chunk. If it's [`Received::New`], the caller stores it and calls
+    /// [`Self::insert`].
     pub fn judge(&self, chunk: &Chunk) -> Received {
-        let Chunk {
-            number,
-            checksum,
-            ref bytes,
-        } = *chunk;
-        if number >= self.info.chunks()
-            || bytes.len() != self.info.chunk_len(number)
-            || self.info.len > LEN_MAX
-        {
-            Received::Refused(Refusal::Mismatch)
-        } else if self.contains(number) {
-            Received::Known
-        } else if chunk_checksum(number, bytes) != checksum {
-            Received::Refused(Refusal::Checksum)
-        } else {
-            Received::New
+        let number = chunk.number;
+        let fits = number < self.info.chunks()
+            && chunk.bytes.len() == self.info.chunk_len(number)
+            && self.info.len <= LEN_MAX;
+        if !fits {
+            return Received::Refused(Refusal::Mismatch);
         }
+
+        if self.contains(number) {
+            return Received::Known;
+        }
+        if chunk_checksum(number, &chunk.bytes) != chunk.checksum {
+            return Received::Refused(Refusal::Checksum);
+        }
+
+        Received::New
     }
 
     /// Records that chunk `number` is stored.
@@ -59,37 +56,44 @@ impl Reception {
             number < self.info.chunks() && !self.contains(number),
             "chunk {number} belongs to the snapshot, and is new"
         );
+
         let word = (number / 64) as usize;
-        if word >= self.there.len() {
-            self.there.resize(word + 1, 0);
+        if word >= self.bitmap.len() {
+            self.bitmap.resize(word + 1, 0);
         }
-        self.there[word] |= 1 << (number % 64);
+        self.bitmap[word] |= 1 << (number % 64);
         self.count += 1;
     }
 
-    /// Number of the first missing chunk, starting from `from`.
+    /// The first missing chunk at or after `from`.
     pub fn missing(&self, from: u64) -> Option<u64> {
         if self.count == self.info.chunks() {
             return None;
         }
+
         let mut number = from;
-        while let Some(word) = self.there.get((number / 64) as usize) {
+        while let Some(word) = self.bitmap.get((number / 64) as usize) {
             let ones = (word >> (number % 64)).trailing_ones();
             number += u64::from(ones);
             if ones == 0 || !number.is_multiple_of(64) {
                 break;
             }
         }
+
         verify!(!self.contains(number), "a missing chunk has not arrived");
         verify!(
             from > 0 || number < self.info.chunks(),
             "an incomplete snapshot has a missing chunk"
         );
-        (number < self.info.chunks()).then_some(number)
+        if number < self.info.chunks() {
+            Some(number)
+        } else {
+            None
+        }
     }
 
     fn contains(&self, number: u64) -> bool {
-        self.there
+        self.bitmap
             .get((number / 64) as usize)
             .is_some_and(|word| word >> (number % 64) & 1 == 1)
     }
@@ -110,7 +114,8 @@ mod tests {
             chunks in 1..300u64,
             order in prop::collection::vec(any::<prop::sample::Index>(), 0..600),
         ) {
-            let info = SnapshotInfo { id: 1, index: 1, term: 1, len: chunks * CHUNK_LEN as u64 - 5 };
+            let len = chunks * CHUNK_LEN as u64 - 5;
+            let info = SnapshotInfo { id: 1, index: 1, term: 1, len };
             prop_assert_eq!(info.chunks(), chunks);
             let mut reception = Reception::new(info);
             let mut model = BTreeSet::new();
@@ -145,8 +150,10 @@ mod tests {
                 bytes: bytes.into(),
             }
         };
+
         assert_eq!(reception.judge(&chunk(0, CHUNK_LEN)), Received::New);
         assert_eq!(reception.judge(&chunk(1, 3)), Received::New);
+
         for (number, len) in [
             (0, CHUNK_LEN - 1),
             (0, CHUNK_LEN + 1),
@@ -160,6 +167,7 @@ mod tests {
                 Received::Refused(Refusal::Mismatch)
             );
         }
+
         let elsewhere = Chunk {
             checksum: chunk_checksum(1, &[7; CHUNK_LEN]),
             ..chunk(0, CHUNK_LEN)

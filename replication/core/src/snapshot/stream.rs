@@ -1,4 +1,4 @@
-//! Division of a snapshot's stream into chunks, and the reverse.
+//! Splits a snapshot's stream into chunks and reassembles it.
 
 use std::hash::Hasher;
 use std::io::{self, Read, Write};
@@ -11,10 +11,9 @@ use super::{CHUNK_LEN, Chunk, SnapshotInfo};
 use crate::id::{LogIndex, Term};
 use crate::storage::error::StorageError;
 
-/// Maximum length in bytes of the metadata at the start of a snapshot.
 pub(crate) const META_MAX: usize = 4 << 20;
 
-/// Checksum of a chunk, over its number and its bytes.
+/// Checksum over a chunk's number and payload.
 pub fn chunk_checksum(number: u64, bytes: &[u8]) -> u64 {
     let mut hasher = SipHasher13::new();
     hasher.write(&number.to_be_bytes());
@@ -26,7 +25,7 @@ pub fn chunk_checksum(number: u64, bytes: &[u8]) -> u64 {
 pub struct SnapshotHasher(SipHasher13);
 
 impl SnapshotHasher {
-    /// Creates the hasher for a snapshot whose last entry has this index and term.
+    /// Starts hashing a snapshot that ends at this index and term.
     pub fn new(index: LogIndex, term: Term) -> Self {
         let mut hasher = SipHasher13::new();
         hasher.write(&index.to_be_bytes());
@@ -39,91 +38,100 @@ impl SnapshotHasher {
         self.0.write(&checksum.to_be_bytes());
     }
 
-    /// Returns the snapshot's id. `len` is the length of the stream in bytes.
+    /// Returns the id of a stream of `len` bytes.
     pub fn finish(mut self, len: u64) -> u64 {
         self.0.write(&len.to_be_bytes());
         self.0.finish().max(1)
     }
 }
 
-/// Writes metadata and state as chunks, and passes each chunk to `keep`. Returns the snapshot's
-/// identification.
+/// Splits metadata and state into chunks, and passes each one to `sink`.
 pub fn cut(
     index: LogIndex,
     term: Term,
     meta: &[u8],
     state: Box<dyn SnapshotView>,
-    keep: &mut dyn FnMut(Chunk) -> Result<(), StorageError>,
+    sink: &mut dyn FnMut(Chunk) -> Result<(), StorageError>,
 ) -> Result<SnapshotInfo, StorageError> {
     assert!(
         meta.len() <= META_MAX,
-        "the metadata is {} bytes long",
+        "snapshot metadata is too large: {} bytes",
         meta.len()
     );
-    let mut cutter = Cutter {
+
+    let mut writer = ChunkWriter {
         chunk: Vec::with_capacity(CHUNK_LEN),
         number: 0,
-        identity: SnapshotHasher::new(index, term),
-        keep,
+        hasher: SnapshotHasher::new(index, term),
+        sink,
         error: None,
     };
-    let len = (meta.len() as u32).to_be_bytes();
-    let written = cutter
-        .write_all(&len)
-        .and_then(|()| cutter.write_all(meta))
-        .and_then(|()| state.write(&mut cutter));
-    let rest = cutter.chunk.len() as u64;
-    let len = cutter.number * CHUNK_LEN as u64 + rest;
-    let written = written.and_then(|()| if rest > 0 { cutter.put() } else { Ok(()) });
-    match (cutter.error, written) {
-        (Some(error), _) => Err(error),
-        (None, Err(error)) => Err(StorageError::State(error.to_string())),
-        (None, Ok(())) => Ok(SnapshotInfo {
-            id: cutter.identity.finish(len),
-            index,
-            term,
-            len,
-        }),
+    let written = writer.write_snapshot(meta, state);
+    if let Some(error) = writer.error {
+        return Err(error);
     }
+
+    let len = written.map_err(|error| StorageError::State(error.to_string()))?;
+    Ok(SnapshotInfo {
+        id: writer.hasher.finish(len),
+        index,
+        term,
+        len,
+    })
 }
 
-struct Cutter<'a> {
+struct ChunkWriter<'a> {
     chunk: Vec<u8>,
     number: u64,
-    identity: SnapshotHasher,
-    keep: &'a mut dyn FnMut(Chunk) -> Result<(), StorageError>,
-    /// The first error from `keep`, the callback that stores each chunk. It is saved here because
-    /// the service that writes the snapshot may wrap or swallow the error.
+    hasher: SnapshotHasher,
+    sink: &'a mut dyn FnMut(Chunk) -> Result<(), StorageError>,
+    /// The first error from `sink`, kept because the service may wrap or swallow it.
     error: Option<StorageError>,
 }
 
-impl Cutter<'_> {
-    fn put(&mut self) -> io::Result<()> {
+impl ChunkWriter<'_> {
+    /// Returns the length of the stream.
+    fn write_snapshot(&mut self, meta: &[u8], state: Box<dyn SnapshotView>) -> io::Result<u64> {
+        self.write_all(&(meta.len() as u32).to_be_bytes())?;
+        self.write_all(meta)?;
+        state.write(self)?;
+
+        let len = self.number * CHUNK_LEN as u64 + self.chunk.len() as u64;
+        if !self.chunk.is_empty() {
+            self.emit_chunk()?;
+        }
+        Ok(len)
+    }
+
+    fn emit_chunk(&mut self) -> io::Result<()> {
         let bytes = std::mem::replace(&mut self.chunk, Vec::with_capacity(CHUNK_LEN));
-        let checksum = chunk_checksum(self.number, &bytes);
-        self.identity.add(checksum);
-        let kept = (self.keep)(Chunk {
-            number: self.number,
+        let number = self.number;
+        let checksum = chunk_checksum(number, &bytes);
+        self.hasher.add(checksum);
+        self.number += 1;
+
+        let chunk = Chunk {
+            number,
             checksum,
             bytes: bytes.into(),
-        });
-        self.number += 1;
-        kept.map_err(|error| {
-            let said = io::Error::other(error.to_string());
+        };
+        if let Err(error) = (self.sink)(chunk) {
+            let io_error = io::Error::other(error.to_string());
             self.error.get_or_insert(error);
-            said
-        })
+            return Err(io_error);
+        }
+        Ok(())
     }
 }
 
-impl Write for Cutter<'_> {
+impl Write for ChunkWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let fits = bytes.len().min(CHUNK_LEN - self.chunk.len());
-        self.chunk.extend_from_slice(&bytes[..fits]);
+        let len = bytes.len().min(CHUNK_LEN - self.chunk.len());
+        self.chunk.extend_from_slice(&bytes[..len]);
         if self.chunk.len() == CHUNK_LEN {
-            self.put()?;
+            self.emit_chunk()?;
         }
-        Ok(fits)
+        Ok(len)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -131,28 +139,26 @@ impl Write for Cutter<'_> {
     }
 }
 
-/// Reads a snapshot's stream from its chunks. It checks each chunk, and the whole at the end.
+/// Reassembles a snapshot's stream, verifying each chunk and finally the id.
 pub struct Joined<F> {
     info: SnapshotInfo,
-    /// Returns a chunk by its number.
     read: F,
     next: u64,
     bytes: Bytes,
-    /// Computes the snapshot's id from the chunks read so far. `None` once all chunks have been
-    /// read and checked.
-    identity: Option<SnapshotHasher>,
+    /// `None` once the id has been verified.
+    hasher: Option<SnapshotHasher>,
 }
 
 impl<F: FnMut(u64) -> io::Result<Chunk>> Joined<F> {
-    /// Creates a reader of the snapshot `info`. `read` returns its chunks by number.
+    /// Creates a reader that gets its chunks, by number, from `read`.
     pub fn new(info: SnapshotInfo, read: F) -> Self {
-        let identity = Some(SnapshotHasher::new(info.index, info.term));
+        let hasher = Some(SnapshotHasher::new(info.index, info.term));
         Self {
             info,
             read,
             next: 0,
             bytes: Bytes::new(),
-            identity,
+            hasher,
         }
     }
 
@@ -164,6 +170,7 @@ impl<F: FnMut(u64) -> io::Result<Chunk>> Joined<F> {
         if len > META_MAX {
             return Err(damaged("its metadata is too long"));
         }
+
         let mut meta = vec![0; len];
         self.read_exact(&mut meta)?;
         Ok(meta.into())
@@ -184,34 +191,37 @@ impl<F: FnMut(u64) -> io::Result<Chunk>> Joined<F> {
                 self.next
             )));
         }
+
         self.next += 1;
-        if let Some(identity) = &mut self.identity {
-            identity.add(checksum);
+        if let Some(hasher) = &mut self.hasher {
+            hasher.add(checksum);
         }
         if self.next == self.info.chunks()
-            && let Some(identity) = self.identity.take()
-            && identity.finish(self.info.len) != self.info.id
+            && let Some(hasher) = self.hasher.take()
+            && hasher.finish(self.info.len) != self.info.id
         {
             guard!("snapshot-content-not-its-id");
             return Err(damaged("its chunks belong to another snapshot"));
         }
+
         self.bytes = bytes;
         Ok(())
     }
 }
 
 impl<F: FnMut(u64) -> io::Result<Chunk>> Read for Joined<F> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         if self.bytes.is_empty() && self.next < self.info.chunks() {
             self.next_chunk()?;
         }
-        let len = to.len().min(self.bytes.len());
-        self.bytes.copy_to_slice(&mut to[..len]);
+
+        let len = buf.len().min(self.bytes.len());
+        self.bytes.copy_to_slice(&mut buf[..len]);
         Ok(len)
     }
 }
 
-/// The error of a reader when a snapshot is damaged.
+/// The error that readers return for a corrupt snapshot.
 pub fn damaged(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.to_owned())
 }
@@ -222,9 +232,10 @@ mod tests {
 
     #[test]
     fn checksums_and_ids_never_change() {
-        // Nodes of different versions compare these values. They must never change.
+        // Nodes running different versions compare these values.
         assert_eq!(chunk_checksum(0, b""), FIXED[0]);
         assert_eq!(chunk_checksum(1, b"HovercRaft"), FIXED[1]);
+
         let mut kept = Vec::new();
         let info = cut(7, 2, b"meta", Box::new(b"state".to_vec()), &mut |chunk| {
             kept.push(chunk);

@@ -1,5 +1,4 @@
-//! The congestion window of a node or an operator that copies a snapshot
-//! (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
+//! Congestion control for snapshot downloads by nodes and operators.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,221 +9,219 @@ use r2p2::congestion::PathDelay;
 use super::CHUNK_LEN;
 use crate::flow::{Flow, Queueing};
 
-/// Tolerance for reordering: how much a chunk may lag behind a later requested one before it counts
-/// as lost. A quarter of the round trip is added.
+/// Reordering tolerance, on top of a quarter of the round trip, before an overtaken chunk counts as
+/// lost.
 const REORDERING: Duration = Duration::from_millis(1);
 
-/// Number of snapshot chunks that must fit into the free part of the congestion window before more
-/// are requested. If a quarter of the window is less than this, that quarter suffices.
-const GROUP: usize = 16;
+/// Chunks are requested in batches of at least this many, or a quarter of the window if that's
+/// less.
+const BATCH_MIN: usize = 16;
 
-/// Size of the congestion window, in snapshot chunks, below which rare losses do not shrink it. At
-/// 1 % datagram loss, one of the first 17 chunks is typically lost, which would end slow start far
-/// too early.
+/// Windows below this many chunks tolerate rare losses. At 1% datagram loss, one of the first 17
+/// chunks is typically lost, which would end slow start far too early.
 const TOLERANT_BELOW: usize = 64;
 
-/// Number of snapshot chunks that must arrive per lost chunk for the loss to count as rare. Rare
-/// losses do not shrink a small congestion window.
+/// Arrivals needed per lost chunk for the loss to count as rare.
 const ARRIVALS_PER_RARE_LOSS: usize = 8;
 
-/// The congestion window of a snapshot transfer: decides how many chunks may be in flight from one
-/// source. It grows to the bandwidth-delay product, and shrinks when chunks wait in a queue or are
-/// lost.
+/// Limits the chunks in flight from one source. Grows to the bandwidth-delay product, and shrinks
+/// on queueing or loss.
 #[derive(Debug)]
 pub struct ChunkWindow {
     flow: Flow,
     path: PathDelay,
-    /// The chunks in flight, by their numbers.
-    asked: BTreeMap<u64, Asked>,
-    /// The numbers of the chunks in flight, keyed by the order in which they were requested.
+    /// Outstanding requests by chunk number.
+    requests: BTreeMap<u64, ChunkRequest>,
+    /// Outstanding chunk numbers by request `seq`.
     order: BTreeMap<u64, u64>,
-    turns: u64,
-    /// One more than the highest chunk number that was requested. A request for a lower number
-    /// counts as a retransmission.
-    fresh: u64,
-    /// The highest sequence number (`Asked::turn`) among the chunk requests that were answered, and
-    /// the latest unambiguous sample of the round-trip time.
-    latest: (u64, Duration),
-    /// Token bucket that lets the transfer tolerate occasional random loss. Each snapshot chunk
-    /// that arrives adds one token. While the congestion window is small, a loss costs a fixed
-    /// number of tokens instead of shrinking the window, provided that enough are left.
-    arrivals: usize,
+    last_seq: u64,
+    /// Requests for chunks below this number count as retransmissions.
+    first_unrequested: u64,
+    highest_answered_seq: u64,
+    /// The latest unambiguous sample.
+    round_trip: Duration,
+    /// Token bucket for tolerating random loss: arrivals earn tokens, which a loss spends instead
+    /// of shrinking a small window.
+    loss_tokens: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Asked {
-    at: Instant,
-    /// Serial number of the request for this snapshot chunk, in the order in which all chunk
-    /// requests were sent.
-    turn: u64,
+struct ChunkRequest {
+    sent: Instant,
+    seq: u64,
     is_retransmitted: bool,
 }
 
 impl ChunkWindow {
-    /// Creates the congestion window for downloading a snapshot. It grows to at most `chunks_max`
-    /// chunks in flight, and has room for at least one.
+    /// Creates a window that grows to `chunks_max` chunks, or at least one.
     pub fn new(chunks_max: usize) -> Self {
         Self {
             flow: Flow::new(chunks_max.max(1).saturating_mul(CHUNK_LEN)),
             path: PathDelay::default(),
-            asked: BTreeMap::new(),
+            requests: BTreeMap::new(),
             order: BTreeMap::new(),
-            turns: 0,
-            fresh: 0,
-            latest: (0, Duration::ZERO),
-            arrivals: ARRIVALS_PER_RARE_LOSS,
+            last_seq: 0,
+            first_unrequested: 0,
+            highest_answered_seq: 0,
+            round_trip: Duration::ZERO,
+            loss_tokens: ARRIVALS_PER_RARE_LOSS,
         }
     }
 
-    /// Returns the number of snapshot chunks to request now. It is 0 while the congestion window
-    /// has little room, because each request costs a datagram too.
+    /// Number of chunks to request now. Stays 0 until a batch fits, since each request costs a
+    /// datagram.
     pub fn room(&self) -> usize {
         let room = self.flow.room() / CHUNK_LEN;
         let size = self.flow.size() / CHUNK_LEN;
-        if room >= (size / 4).min(GROUP) {
+        if room >= (size / 4).min(BATCH_MIN) {
             room
         } else {
             0
         }
     }
 
-    /// Returns the number of chunks in flight.
+    /// Number of chunks in flight.
     pub fn in_flight(&self) -> usize {
-        self.asked.len()
+        self.requests.len()
     }
 
-    /// Returns the highest number of a chunk in flight.
+    /// The highest chunk number in flight.
     pub fn highest(&self) -> Option<u64> {
-        self.asked.last_key_value().map(|(number, _)| *number)
+        self.requests.last_key_value().map(|(number, _)| *number)
     }
 
-    /// Returns the lowest number of a chunk in flight.
+    /// The lowest chunk number in flight.
     pub fn lowest(&self) -> Option<u64> {
-        self.asked.first_key_value().map(|(number, _)| *number)
+        self.requests.first_key_value().map(|(number, _)| *number)
     }
 
-    /// Returns whether the chunk with this number is in flight.
+    /// Whether this chunk is in flight.
     pub fn awaits(&self, number: u64) -> bool {
-        self.asked.contains_key(&number)
+        self.requests.contains_key(&number)
     }
 
-    /// Returns the latest round trip, or zero before the first chunk has arrived.
+    /// The latest round-trip time, or zero before the first sample.
     pub fn round_trip(&self) -> Duration {
-        self.latest.1
+        self.round_trip
     }
 
-    /// Notes that the chunks below the number `end` were requested before, so that they count as
-    /// retransmitted and give no round-trip sample.
+    /// Treats chunks below `end` as previously requested, so they yield no round-trip sample.
     pub fn note_asked_earlier(&mut self, end: u64) {
-        self.fresh = self.fresh.max(end);
+        self.first_unrequested = self.first_unrequested.max(end);
     }
 
-    /// Notes that a chunk was asked for.
+    /// Records a request for a chunk.
     pub fn ask(&mut self, now: Instant, number: u64) {
         if self.awaits(number) {
             return;
         }
-        self.turns += 1;
-        self.asked.insert(
-            number,
-            Asked {
-                at: now,
-                turn: self.turns,
-                is_retransmitted: number < self.fresh,
-            },
-        );
-        self.order.insert(self.turns, number);
-        self.fresh = self.fresh.max(number.saturating_add(1));
+
+        self.last_seq += 1;
+        let request = ChunkRequest {
+            sent: now,
+            seq: self.last_seq,
+            is_retransmitted: number < self.first_unrequested,
+        };
+        self.requests.insert(number, request);
+        self.order.insert(request.seq, number);
+        self.first_unrequested = self.first_unrequested.max(number.saturating_add(1));
         self.flow.sent(now, CHUNK_LEN);
+
         verify!(
-            self.order.len() == self.asked.len(),
-            "each chunk in flight has one turn"
+            self.order.len() == self.requests.len(),
+            "each chunk in flight has one sequence number"
         );
         verify!(
             self.flow.room()
                 == self
                     .flow
                     .size()
-                    .saturating_sub(self.asked.len() * CHUNK_LEN),
-            "exactly the chunks in flight take room in the window"
+                    .saturating_sub(self.requests.len() * CHUNK_LEN),
+            "only the chunks in flight occupy the window"
         );
     }
 
-    /// Notes that a chunk has arrived. Returns its round trip, if the chunk was in flight and was
-    /// asked for only once.
+    /// Records a chunk's arrival. Returns its round-trip time if it was in flight and requested
+    /// only once.
     pub fn arrived(&mut self, now: Instant, number: u64) -> Option<Duration> {
-        let asked = self.asked.remove(&number)?;
-        self.order.remove(&asked.turn);
-        self.arrivals = (self.arrivals + 1).min(TOLERANT_BELOW);
-        let round_trip = (!asked.is_retransmitted).then(|| now.since(asked.at));
-        // A retransmitted chunk may answer the earlier question. It counts unless it is faster than
-        // the path, because after a timeout a whole window of chunks is retransmitted.
-        let elapsed = now.since(asked.at);
-        let counts =
-            !asked.is_retransmitted || self.path.base().is_some_and(|base| elapsed >= base);
-        let queue = if counts {
+        let request = self.requests.remove(&number)?;
+        self.order.remove(&request.seq);
+        self.loss_tokens = (self.loss_tokens + 1).min(TOLERANT_BELOW);
+
+        // A retransmitted chunk may be answering the earlier request. We still use it unless it's
+        // implausibly fast, because a timeout retransmits the whole window.
+        let elapsed = now.since(request.sent);
+        let is_plausible =
+            !request.is_retransmitted || self.path.base().is_some_and(|base| elapsed >= base);
+        let queueing = if is_plausible {
             Queueing::observe(&mut self.path, now, elapsed)
         } else {
             Queueing::Begun
         };
-        self.flow.arrived(now, asked.at, CHUNK_LEN, queue);
-        if counts && asked.turn > self.latest.0 {
-            self.latest = (asked.turn, round_trip.unwrap_or(self.latest.1));
+        self.flow.arrived(now, request.sent, CHUNK_LEN, queueing);
+
+        let sample = if request.is_retransmitted {
+            None
+        } else {
+            Some(elapsed)
+        };
+        if is_plausible && request.seq > self.highest_answered_seq {
+            self.highest_answered_seq = request.seq;
+            self.round_trip = sample.unwrap_or(self.round_trip);
         }
-        round_trip
+        sample
     }
 
-    /// Stops counting the snapshot chunk `number` as in flight, without taking a round-trip sample.
-    /// The chunk came from a node that was asked earlier, so it says nothing about the path to the
-    /// current source.
+    /// Drops a chunk from the window without a sample, because it arrived from an earlier source
+    /// and says nothing about the current path.
     pub fn forget(&mut self, number: u64) {
-        if let Some(asked) = self.asked.remove(&number) {
-            self.order.remove(&asked.turn);
+        if let Some(request) = self.requests.remove(&number) {
+            self.order.remove(&request.seq);
             self.flow.forget(CHUNK_LEN);
         }
     }
 
-    /// Marks snapshot chunks as lost, and returns their numbers. A chunk is lost if one that was
-    /// requested later has arrived, and the time allowed for reordering has passed.
+    /// Declares chunks lost if a later request has been answered and the reordering tolerance has
+    /// passed. Returns their numbers.
     pub fn take_overtaken(&mut self, now: Instant) -> Vec<u64> {
-        let (turn, round_trip) = self.latest;
-        self.take_lost(now, |asked| {
-            asked.turn < turn && now.since(asked.at) > round_trip * 5 / 4 + REORDERING
+        let answered_seq = self.highest_answered_seq;
+        let tolerance = self.round_trip * 5 / 4 + REORDERING;
+        self.take_lost(now, |request| {
+            request.seq < answered_seq && now.since(request.sent) > tolerance
         })
     }
 
-    /// Declares all chunks in flight lost, because the source is silent. Returns their numbers.
+    /// Declares all chunks in flight lost after a timeout, and returns their numbers.
     pub fn take_all(&mut self, now: Instant) -> Vec<u64> {
         self.take_lost(now, |_| true)
     }
 
-    /// Resets the congestion window, because the snapshot now comes from another node over another
-    /// network path. The new window grows to at most `chunks_max` chunks. Returns the numbers of
-    /// the chunks that were in flight.
+    /// Resets the window for a new source, and returns the chunks that were in flight.
     pub fn change_source(&mut self, chunks_max: usize) -> Vec<u64> {
         std::mem::replace(self, Self::new(chunks_max))
-            .asked
+            .requests
             .into_keys()
             .collect()
     }
 
-    fn take_lost(&mut self, now: Instant, is_lost: impl Fn(&Asked) -> bool) -> Vec<u64> {
+    fn take_lost(&mut self, now: Instant, is_lost: impl Fn(&ChunkRequest) -> bool) -> Vec<u64> {
         let mut lost = Vec::new();
-        while let Some(oldest) = self.order.first_entry() {
-            let Some(asked) = self.asked.get(oldest.get()).copied().filter(&is_lost) else {
-                break;
-            };
+        while let Some(oldest) = self.order.first_entry()
+            && let Some(&request) = self.requests.get(oldest.get())
+            && is_lost(&request)
+        {
             let number = oldest.remove();
-            self.asked.remove(&number);
-            if self.arrivals >= ARRIVALS_PER_RARE_LOSS
-                && self.flow.size() < TOLERANT_BELOW * CHUNK_LEN
-            {
-                self.arrivals -= ARRIVALS_PER_RARE_LOSS;
+            self.requests.remove(&number);
+
+            let is_small = self.flow.size() < TOLERANT_BELOW * CHUNK_LEN;
+            if is_small && self.loss_tokens >= ARRIVALS_PER_RARE_LOSS {
+                self.loss_tokens -= ARRIVALS_PER_RARE_LOSS;
             } else if self.path.base().is_some() {
-                // A timeout from before the first measurement may be shorter than the round trip.
-                // Taken for a loss, it would end the doubling of the window.
-                self.flow.lost(now, asked.at, CHUNK_LEN);
+                // Before the first sample, the timeout may be shorter than the round trip. Treating
+                // that as a loss would end slow start.
+                self.flow.lost(now, request.sent, CHUNK_LEN);
             }
+
             self.flow.forget(CHUNK_LEN);
             lost.push(number);
         }
@@ -247,9 +244,9 @@ mod tests {
         let flights = [0, 60, 120, 180, 240].map(|sent| {
             let numbers = next..next + window.room() as u64;
             next = numbers.end;
-            numbers
-                .clone()
-                .for_each(|number| window.ask(at(sent), number));
+            for number in numbers.clone() {
+                window.ask(at(sent), number);
+            }
             assert_eq!(window.room(), 0);
             numbers
                 .filter_map(|number| window.arrived(at(sent + 60), number))
@@ -261,12 +258,15 @@ mod tests {
     #[test]
     fn only_an_overtaken_chunk_is_lost_and_its_second_copy_measures_nothing() {
         let mut window = ChunkWindow::new(50);
-        (0..3).for_each(|number| window.ask(at(0), number));
+        for number in 0..3 {
+            window.ask(at(0), number);
+        }
         assert_eq!(window.arrived(at(40), 1), Some(Duration::from_millis(40)));
         assert_eq!(
             [51, 52].map(|millis| window.take_overtaken(at(millis))),
             [vec![], vec![0]]
         );
+
         window.ask(at(52), 0);
         assert_eq!(
             (window.arrived(at(53), 0), window.take_all(at(99))),
@@ -278,18 +278,26 @@ mod tests {
     fn repeated_chunks_grow_the_window_and_reveal_losses_after_a_timeout_or_a_change_of_source() {
         for changes_source in [false, true] {
             let mut window = ChunkWindow::new(1024);
-            (0..2).for_each(|number| window.ask(at(0), number));
+            for number in 0..2 {
+                window.ask(at(0), number);
+            }
             window.arrived(at(40), 0);
             window.note_asked_earlier(1000);
+
             let lost = if changes_source {
                 window.change_source(1024)
             } else {
                 window.take_all(at(200))
             };
             assert_eq!(lost, [1]);
+
             let room = window.room();
-            (1..=room as u64).for_each(|number| window.ask(at(200), number));
-            (2..=room as u64).for_each(|number| _ = window.arrived(at(240), number));
+            for number in 1..=room as u64 {
+                window.ask(at(200), number);
+            }
+            for number in 2..=room as u64 {
+                window.arrived(at(240), number);
+            }
             assert_eq!(window.take_overtaken(at(252)), [1]);
             assert!(window.room() > room, "{changes_source}");
         }
@@ -299,7 +307,9 @@ mod tests {
     fn a_timeout_before_the_first_round_trip_is_no_loss() {
         let mut window = ChunkWindow::new(50);
         let room = window.room();
-        (0..room as u64).for_each(|number| window.ask(at(0), number));
+        for number in 0..room as u64 {
+            window.ask(at(0), number);
+        }
         assert_eq!((window.take_all(at(32)).len(), window.room()), (room, room));
     }
 

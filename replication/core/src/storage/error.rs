@@ -1,4 +1,4 @@
-//! Errors of storages and snapshot stores.
+//! Storage and snapshot store errors.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -6,39 +6,38 @@ use std::{fmt, io};
 
 use crate::id::{MemberId, NodeId};
 
-/// Reason why a storage cannot be opened or used any longer. The node stops, because it could
-/// otherwise break promises that it has made to other nodes.
+/// A storage failure. The node stops, because it might otherwise break promises made to its peers.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StorageError {
     /// The disk is full.
     #[error(
         "the disk is full: {0}. No acknowledged request is lost; free disk space, or move the \
-         node's directory to a larger disk, so that its next start succeeds"
+                 node's directory to a larger disk, before restarting the node"
     )]
     Full(Fault),
-    /// The service has returned an error or panicked while it wrote a snapshot.
+    /// The service failed or panicked while writing a snapshot.
     #[error("the service cannot write its state: {0}")]
     State(String),
-    /// The operating system reports an error.
+    /// The operating system reported an error.
     #[error(
-        "the disk fails: {0}. Acknowledged requests are safe if the disk keeps what it has \
-         synced; see the system's log"
+        "disk I/O failed: {0}. Acknowledged requests are safe as long as the disk retains synced \
+                 data; check the system log"
     )]
     Io(Fault),
     /// The process or the system has reached its limit on open files.
     #[error(
-        "no further file can be opened: {0}. No acknowledged request is lost; close other files \
-         of this process, or raise the limit (`ulimit -n`, or LimitNOFILE= for systemd), so that \
-         the node's next start succeeds"
+        "too many open files: {0}. No acknowledged request is lost; close other files in this \
+                 process, or raise the limit (`ulimit -n`, or LimitNOFILE= for systemd), before \
+                 restarting the node"
     )]
     OpenFiles(Fault),
     /// The stored data differs from what was written.
     #[error(
-        "the stored data is damaged: {0}. A node that starts gets the missing data from the other \
-         members of its group. If there are none, repair the disk or restore a backup"
+        "the stored data is damaged: {0}. On restart, the node fetches the missing data from the \
+                 other members of its group. If there are none, repair the disk or restore a backup"
     )]
     Damaged(String),
-    /// The data has the format of another version.
+    /// The data is in an unsupported format.
     #[error(
         "the stored data has format {found}, and this version reads format {known}; start the \
          version that wrote it"
@@ -46,10 +45,10 @@ pub enum StorageError {
     Version {
         /// The format found.
         found: u16,
-        /// The format that this version reads.
+        /// The format that this build supports.
         known: u16,
     },
-    /// Another process uses the storage.
+    /// Another process is using the storage.
     #[error("{} is in use by another process; stop that process", .0.display())]
     InUse(PathBuf),
     /// The data belongs to another node.
@@ -61,19 +60,19 @@ pub enum StorageError {
     Foreign {
         /// The directory.
         path: PathBuf,
-        /// The member to which the data belongs.
+        /// The member that owns the data.
         found: MemberId,
-        /// The group to which the data belongs.
+        /// That member's group.
         found_group: u32,
         /// The node that opened the directory.
         expected: NodeId,
-        /// The group of the node that opened the directory.
+        /// That node's group.
         expected_group: u32,
     },
-    /// Another user of the machine can change the data. The text names the file and the remedy.
+    /// Another local user can modify the data. The message gives the file and the fix.
     #[error("{0}")]
     Untrusted(String),
-    /// The directory contains files, but no node's data.
+    /// The directory is not empty, but contains no node data.
     #[error(
         "{} holds files and no node's data; choose an empty directory as `data_dir`. After an \
          interrupted restore, delete this one and restore again",
@@ -83,12 +82,12 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// Whether the data has a format that only another program can read.
+    /// Whether the data needs a different build.
     pub fn is_incompatible(&self) -> bool {
         matches!(self, Self::Version { .. })
     }
 
-    /// The description of the error, without the advice for a node that stops.
+    /// The message without its advice to the operator.
     pub fn detail(&self) -> String {
         match self {
             Self::Full(fault) | Self::Io(fault) | Self::OpenFiles(fault) => fault.to_string(),
@@ -97,8 +96,7 @@ impl StorageError {
         }
     }
 
-    /// The error of the operating system that caused this one. The message already contains its
-    /// text.
+    /// The underlying OS error, whose text is already part of the message.
     pub fn os_error(&self) -> Option<&io::Error> {
         match self {
             Self::Full(fault) | Self::Io(fault) | Self::OpenFiles(fault) => fault.cause.as_deref(),
@@ -107,10 +105,9 @@ impl StorageError {
     }
 }
 
-/// A failed storage operation: its description, and the error of the operating system if there is
-/// one.
+/// A description of a failed operation, with the underlying OS error if any.
 ///
-/// Faults are equal if their descriptions are.
+/// Equality compares only the description.
 #[derive(Clone, Debug)]
 pub struct Fault {
     text: String,
@@ -143,17 +140,17 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Converts an error of the operating system.
+/// Converts an OS error.
 pub fn io_error(error: io::Error) -> StorageError {
     classify(error.to_string(), error)
 }
 
-/// Converts an error of the operating system about this `path`.
+/// Converts an OS error concerning `path`.
 pub fn io_error_at(path: &Path, error: io::Error) -> StorageError {
     io_error_in(path.display(), error)
 }
 
-/// Converts an error of the operating system, and puts `context` before its text.
+/// Converts an OS error, prefixing its message with `context`.
 pub fn io_error_in(context: impl fmt::Display, error: io::Error) -> StorageError {
     classify(format!("{context}: {error}"), error)
 }
@@ -162,6 +159,7 @@ fn classify(text: String, error: io::Error) -> StorageError {
     if let Some(wrapped) = wrapped_open_files(&error) {
         return wrapped.clone();
     }
+
     let variant = match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => StorageError::Full,
         _ if is_out_of_descriptors(&error) => StorageError::OpenFiles,
@@ -175,16 +173,16 @@ fn classify(text: String, error: io::Error) -> StorageError {
 
 /// Whether the process or the system has reached its limit on open files.
 ///
-/// An application that embeds a node can cause this at any time, so it must never count as damage.
+/// An embedding application can cause this at any time, so it must never be treated as damage.
 pub fn is_out_of_descriptors(error: &io::Error) -> bool {
-    /// `ENFILE` and `EMFILE`, on Linux and macOS. The standard library has no stable kind for them.
+    /// `ENFILE` and `EMFILE` on Linux and macOS, which have no stable `ErrorKind`.
     const CODES: [i32; 2] = [23, 24];
     error
         .raw_os_error()
         .is_some_and(|code| CODES.contains(&code))
 }
 
-/// Returns the [`StorageError::OpenFiles`] that a reader of a snapshot has wrapped in `error`.
+/// Extracts a [`StorageError::OpenFiles`] that a snapshot reader wrapped in `error`.
 pub(crate) fn wrapped_open_files(error: &io::Error) -> Option<&StorageError> {
     error
         .get_ref()?

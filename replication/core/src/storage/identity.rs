@@ -1,25 +1,23 @@
-//! Whose data a directory contains: [`Identity`] and [`Data`] (docs/internals/protocol/restart.md).
+//! Ownership of a data directory. See docs/internals/protocol/restart.md.
 
 use crate::id::{ClusterId, GroupId, Incarnation, MemberId};
 use crate::membership::Membership;
 
-/// Identifies the group member that a node is. The identity never changes, and a durable node
-/// stores it with its data.
+/// A node's immutable identity, which a durable node stores with its data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
-    /// Id of the replication group to which the node belongs.
+    /// The node's group.
     pub group: GroupId,
-    /// Id of the group member as which this node runs.
+    /// The node's member id.
     pub member: MemberId,
-    /// Random number that a node draws when it starts without data. It distinguishes this copy of
-    /// the member's state from any other copy (docs/internals/protocol/restart.md).
+    /// Generated when the node starts without data, to tell this copy of the member's state from
+    /// any other.
     pub boot_id: u64,
-    /// Id of the cluster, or `ClusterId::UNKNOWN` if the node did not know the id when it became a
-    /// member. A node that was restored from a backup takes the id from its snapshot instead of
-    /// from this field.
+    /// `ClusterId::UNKNOWN` if the id wasn't known when the node joined. A restored node uses its
+    /// snapshot's id instead.
     pub cluster: ClusterId,
-    /// The membership with which the node's log begins. Later edits of the configuration must not
-    /// change which nodes vote.
+    /// The log's initial membership, stored so that later configuration edits can't change the
+    /// voters.
     pub membership: Membership,
 }
 
@@ -29,12 +27,11 @@ pub enum Data {
     /// The directory is empty or missing.
     #[default]
     None,
-    /// The directory contains the stored data of the cluster member with the given identity.
+    /// The directory holds this member's data.
     Store(Identity),
-    /// The directory has a store that cannot be loaded, so the node's term and vote are lost.
+    /// The store cannot be loaded, so the term and vote are lost.
     Damaged {
-        /// The incarnation to which the damaged store belongs, if that is still readable. A node
-        /// gets a new incarnation number each time it loses its storage.
+        /// The store's incarnation, if still readable.
         owner: Option<Incarnation>,
         /// A description of the damage.
         what: String,

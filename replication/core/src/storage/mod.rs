@@ -1,36 +1,31 @@
-//! Durable state of a node, and the [`Storage`] trait that keeps it
-//! (docs/internals/protocol/invariants.md#rafts-guarantees,
-//! docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body,
-//! docs/internals/protocol/restart.md).
+//! A node's durable state and the [`Storage`] trait. See docs/internals/protocol/restart.md.
 //!
 //! # Contract
-//! With a durable policy the node core hands out [`crate::Output::Persist`] batches, numbered from
-//! 1 without gaps. The driver passes them to a [`Storage`] in this order. When a batch is as safe
-//! as the policy demands, the driver reports it with [`crate::Node::handle_persisted`]. A report
-//! covers all earlier batches, so one [`Storage::sync`] can serve many of them (group commit).
+//! A durable core emits [`crate::Output::Persist`] batches, numbered consecutively from 1, which
+//! the driver writes to a [`Storage`] in order. Once a batch is as durable as the policy requires,
+//! the driver calls [`crate::Node::handle_persisted`]. That covers all earlier batches too, so one
+//! [`Storage::sync`] can serve many (group commit).
 //!
-//! The numbers continue when the node restarts. The other members remember them, and so recognise a
-//! node whose data was replaced by an old copy (docs/internals/protocol/restart.md).
+//! Numbering continues across restarts, which lets peers detect a node whose data was replaced by a
+//! stale copy.
 //!
-//! Until the report arrives, the core lets no other node rely on the contents of the batch:
+//! Until a batch is persisted, the core doesn't let peers rely on it:
 //!
-//! - it holds back votes and vote requests until term and vote are safe;
-//! - acknowledgements, and the leader's own count, cover only entries that are safe;
-//! - only such entries are executed.
+//! - Votes and vote requests wait for the term and vote.
+//! - Acknowledgements, the leader's own match index and execution cover only persisted entries.
 //!
-//! The core waits for nothing else.
+//! Nothing else waits for the disk.
 //!
-//! After a crash [`Storage::load`] returns everything up to the last sync. Of the batches written
-//! later it may return any *prefix*. Each batch is complete or absent, with one exception. If its
-//! compaction replaces the whole log, that may be stored first, with the hard state and the boot
-//! ids.
+//! After a crash, [`Storage::load`] returns everything synced, plus any *prefix* of the later
+//! batches. Batches are atomic, except that a compaction which replaces the whole log may be stored
+//! first, along with the hard state and boot ids.
 //!
-//! Loading returns only the terms of the records. The node reads the records from a [`Journal`].
+//! Loading returns only the records' terms; the records are read from a [`Journal`].
 //!
 //! # Damage
-//! If the disk has damaged a safe batch, loading either fails or returns the same term, vote and
-//! terms as without the damage. The journal then lacks the records of that batch. The node fetches
-//! them from other members, and stores them again ([`Persist::is_repair`]).
+//! If a persisted batch is corrupted, loading either fails or returns the correct hard state and
+//! terms. In the latter case the node fetches the lost records from its peers and rewrites them
+//! ([`Persist::is_repair`]).
 
 mod disk_space;
 pub(crate) mod error;
@@ -58,34 +53,30 @@ use crate::storage::snapshot_info::SnapshotInfo;
 use crate::storage::starts::Starts;
 pub use crate::storage::terms::Terms;
 
-/// Term and vote, which Raft must never forget. They always change together.
+/// The term and vote, which Raft must never forget and which are always written together.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HardState {
     /// The current term.
     pub term: Term,
-    /// The candidate for which this node has voted in this term.
+    /// The candidate voted for in this term.
     pub vote: Option<MemberId>,
 }
 
-/// Progress of another member's storage, as far as a node knows
-/// (docs/internals/protocol/restart.md).
+/// How much a peer is known to have persisted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PeerStorage {
-    /// The member whose storage progress this is.
+    /// The peer.
     pub member: MemberId,
-    /// Identifies the run of the member that sent the latest message. A node draws this random id
-    /// each time its process starts.
+    /// The random process id in the peer's latest message.
     pub process: u32,
-    /// Sequence number of the last journal write (batch) that the member is known to have
-    /// persisted.
+    /// Number of the last batch that the peer persisted.
     pub stored: u64,
 }
 
 impl PeerStorage {
-    /// Merges `news` into `all`, which records for each member how much it has written to its disk.
-    /// A new record replaces the old record of the same member.
-    pub fn update(all: &mut Vec<Self>, news: &[Self]) {
-        for new in news {
+    /// Merges `updates` into `all`, replacing existing records for the same member.
+    pub fn update(all: &mut Vec<Self>, updates: &[Self]) {
+        for new in updates {
             match all.iter_mut().find(|known| known.member == new.member) {
                 Some(known) => *known = *new,
                 None => all.push(*new),
@@ -94,54 +85,41 @@ impl PeerStorage {
     }
 }
 
-/// One batch of changes to a node's durable state, such as term, vote and log entries, that the
-/// storage must persist next.
+/// A batch of changes to a node's durable state.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Persist {
-    /// Sequence number of this batch: the previous batch's number plus one.
+    /// The batch's sequence number.
     pub number: u64,
     /// Term and vote, if they have changed.
     pub hard_state: Option<HardState>,
-    /// The members that this node has heard from for the first time, each with the random id that
-    /// identifies that member's stored data (docs/internals/protocol/restart.md).
+    /// Boot ids of members heard from for the first time.
     pub boot_ids: Vec<(MemberId, u64)>,
-    /// For other members, the last write that each is known to have persisted. Each item replaces
-    /// the stored item for the same member.
+    /// Updates to [`Stored::peers`].
     pub peers: Vec<PeerStorage>,
-    /// The record of this node's process starts, which replaces the stored one. It is empty except
-    /// in the first batch of a process.
+    /// Replaces [`Stored::starts`]. Empty except in a process's first batch.
     pub starts: Starts,
-    /// Hashes of the replicated state that a quorum has confirmed since the last batch
-    /// (docs/internals/protocol/divergence.md#replicas-that-differ). Each hash belongs to a log
-    /// entry, and is removed from storage when that entry is compacted.
+    /// State hashes confirmed since the last batch. Each is dropped when its entry is compacted.
     pub hashes: ConfirmedHashes,
-    /// Index and term of the last entry of a persisted snapshot. The log up to there may be
-    /// removed. If the stored entry at this index has another term, the whole log must be removed.
+    /// Index and term of a persisted snapshot, up to which the log may be removed. If the stored
+    /// entry there has a different term, the whole log must be removed.
     pub compacted: Option<(LogIndex, Term)>,
-    /// Whether this batch begins a fresh part of the journal, because the earlier part is damaged.
-    /// The storage keeps this batch and all later ones apart from the earlier ones. Once their
-    /// records are compacted, a restart reads nothing of the earlier batches. The flag itself is
-    /// not stored.
+    /// Set when the WAL is damaged, to keep this and later batches apart from earlier ones. Once
+    /// the earlier records are compacted, a restart never reads those batches. Not stored.
     pub starts_afresh: bool,
-    /// Whether the node has saved its replicated state to disk (a checkpoint) since the previous
-    /// batch. A restart then needs few of the earlier log records. The storage may note where those
-    /// records are, so that it need not read them at a restart. This flag itself is not stored.
+    /// Hints that a checkpoint was taken since the previous batch, so a restart needs few of the
+    /// earlier records. The storage may index them to avoid reading them at startup. Not stored.
     pub follows_checkpoint: bool,
-    /// Whether this batch is a repair, which rewrites log records that the storage has lost. A
-    /// repair changes no term. A repair with records removes none. A repair without records
-    /// truncates the log so that it ends before the index `first`.
+    /// Whether the batch rewrites lost records, without changing any term or removing any record. A
+    /// repair without records instead truncates the log at `first`.
     pub is_repair: bool,
-    /// Index of the first record. Except in a repair, the records replace everything stored from
-    /// there on.
+    /// Index of the first record. Except in a repair, everything from there on is replaced.
     pub first: LogIndex,
-    /// The log entries to persist, in log order. If there are none, the batch leaves the stored log
-    /// unchanged, unless it is a repair (`is_repair`).
+    /// The records, in log order.
     pub records: Vec<StoredRecord>,
 }
 
 impl Persist {
-    /// Whether this batch truncates the log, discarding the entries from [`Self::first`] on. Such a
-    /// batch has `is_repair` set and contains no records.
+    /// Whether the batch discards the entries from [`Self::first`] on.
     pub fn is_truncation(&self) -> bool {
         self.is_repair && self.records.is_empty()
     }
@@ -150,85 +128,70 @@ impl Persist {
 /// The durable state of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Stored {
-    /// Sequence number of the last batch of changes that was completely written to storage; 0 if
-    /// there is none.
+    /// Number of the last complete batch, or 0.
     pub number: u64,
     /// Term and vote.
     pub hard_state: HardState,
-    /// Boot id of each member, as received in its first message. It is a random number that a node
-    /// draws when it starts without data.
+    /// Each member's boot id, from its first message.
     pub boot_ids: Vec<(MemberId, u64)>,
-    /// For each other member, the last write to its write-ahead log that this node knows to be
-    /// persisted.
+    /// How much each peer is known to have persisted.
     pub peers: Vec<PeerStorage>,
-    /// Records of the most recent starts of this node's process. They show which process has
-    /// written each batch of the write-ahead log.
+    /// Recent process starts, which identify the writer of each batch.
     pub starts: Starts,
-    /// Hashes of the replicated state that a quorum has confirmed. After a restart, the replay of
-    /// the log is checked against them.
+    /// Confirmed state hashes, against which the replay is checked.
     pub hashes: ConfirmedHashes,
-    /// The Raft terms of the stored log entries. They begin after the last compacted entry; a
-    /// snapshot contains the state up to that entry.
+    /// Terms of the entries after the base.
     pub log: Terms,
-    /// The newest intact snapshot and its metadata. The storage leaves this empty, and the driver
-    /// fills it in ([`crate::table::load_newest`]).
+    /// The newest intact snapshot and its metadata. Filled in by [`crate::table::load_newest`], not
+    /// by the storage.
     pub snapshot: Option<(SnapshotInfo, Bytes)>,
-    /// Newer snapshots in the snapshot store that cannot be read.
+    /// Newer snapshots that are unreadable.
     pub damaged_snapshots: Vec<SnapshotInfo>,
 }
 
 impl Stored {
-    /// Whether no intact snapshot or checkpoint reaches the start of the log.
+    /// Whether there is a gap between the newest intact snapshot or checkpoint and the log.
     pub fn has_lost_state(&self) -> bool {
         self.snapshot_index() < self.log.base().0
     }
 
-    /// Index of the last entry in the snapshot; 0 if there is none.
+    /// The snapshot's index, or 0 if there is none.
     pub fn snapshot_index(&self) -> LogIndex {
         self.snapshot.as_ref().map_or(0, |(info, _)| info.index)
     }
 }
 
-/// Keeps the durable state of a node. See the module documentation for the contract.
+/// Persists a node's durable state. See the [module documentation](self) for the contract.
 pub trait Storage {
-    /// Writes a batch. Until the next sync it may exist only in the memory of this process.
+    /// Writes a batch, which may stay buffered in this process until the next sync.
     ///
     /// # Errors
-    /// See [`StorageError`]. The node must stop. The stored state is then unspecified beyond the
-    /// last sync.
+    /// Any error is fatal, and leaves the state after the last sync unspecified.
     fn write(&mut self, batch: &Persist) -> Result<(), StorageError>;
 
-    /// Makes everything written survive a crash of the machine.
+    /// Makes all writes survive a machine crash.
     ///
     /// # Errors
-    /// See [`StorageError`]. A failed sync must not be repeated: the operating system may have
-    /// dropped the data that it could not write.
+    /// A failed sync must not be retried, because the OS may have dropped the unwritten data.
     fn sync(&mut self) -> Result<(), StorageError>;
 
-    /// Notes on the disk that the last sync has succeeded, so that later damage to its batches is
-    /// not mistaken for an incomplete write. Called after a sync, unless the next batch follows
-    /// immediately and so makes the same statement. The note itself is not synced.
+    /// Records on disk that the last sync succeeded, so later corruption isn't mistaken for a torn
+    /// write. The marker itself is not synced.
     ///
-    /// # Errors
-    /// See [`StorageError`].
+    /// Called after a sync unless another batch follows immediately, which implies the same.
     fn mark_safe(&mut self) -> Result<(), StorageError> {
         Ok(())
     }
 
-    /// Does background work that no write waits for. Called when no batch has arrived for a while
-    /// after a sync.
-    ///
-    /// # Errors
-    /// See [`StorageError`].
+    /// Does background work. Called when the storage has been idle for a while after a sync.
     fn rest(&mut self) -> Result<(), StorageError> {
         Ok(())
     }
 
-    /// Returns the stored state, which must be as safe as after [`Storage::sync`], because the node
-    /// relies on all of it at once. So data that a crash of the process has left unsynced must be
-    /// synced first.
+    /// Returns the stored state. The node relies on it immediately, so anything that a crashed
+    /// process left unsynced must be synced first.
     ///
     /// # Errors
-    /// See [`StorageError`]. Damaged data is never repaired by guessing.
+    /// Damage is reported, never repaired by guessing.
     fn load(&mut self) -> Result<Stored, StorageError>;
 }

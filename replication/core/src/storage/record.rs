@@ -1,14 +1,13 @@
-//! A log entry as disks keep it, and as nodes send it for a repair.
+//! The encoding of log records on disk and in repair messages.
 
 use bytes::{Buf, Bytes};
 
 use crate::id::Term;
 
-/// Length of an entry in bytes, in the log and in an Append. If a body travels with the entry, it
-/// follows.
+/// Encoded size of an entry in bytes, excluding its body.
 pub const ENTRY_LEN: usize = 80;
 
-/// Upper bound on the lengths of requests and replies, in bytes.
+/// Maximum size of a request or reply, in bytes.
 pub const MESSAGE_LEN_MAX: usize = 16 << 20;
 
 /// A log entry with its body.
@@ -18,7 +17,7 @@ pub struct StoredRecord {
     pub term: Term,
     /// The encoded entry; see [`crate::log::entry::Entry::parse`].
     pub entry: [u8; ENTRY_LEN],
-    /// The request's body; empty if there is none.
+    /// The body, which may be empty.
     pub body: Bytes,
 }
 
@@ -29,7 +28,7 @@ impl StoredRecord {
     /// Maximum length of an encoded record.
     pub const LEN_MAX: usize = Self::HEAD_LEN + MESSAGE_LEN_MAX;
 
-    /// The encoded record without its body: term, entry and length of the body, big-endian.
+    /// Encodes the term, entry and body length, big-endian.
     pub fn head(&self) -> [u8; Self::HEAD_LEN] {
         let mut head = [0; Self::HEAD_LEN];
         head[..8].copy_from_slice(&self.term.to_be_bytes());
@@ -38,7 +37,8 @@ impl StoredRecord {
         head
     }
 
-    /// Appends the encoded record from byte `offset` on to `piece`, until that has `len_max` bytes.
+    /// Appends the encoded record from `offset` on to `piece`, until `piece` is `len_max` bytes
+    /// long.
     pub(crate) fn write_piece(&self, mut offset: usize, len_max: usize, piece: &mut Vec<u8>) {
         for part in [&self.head()[..], &self.body] {
             let rest = part.get(offset..).unwrap_or_default();
@@ -47,8 +47,7 @@ impl StoredRecord {
         }
     }
 
-    /// Takes a [head](Self::head) and its body from the start of `from`. Returns `None` and takes
-    /// nothing if they are incomplete.
+    /// Consumes a [head](Self::head) and its body, or nothing if they are incomplete.
     pub fn parse(from: &mut impl Buf) -> Option<Self> {
         let mut head = from.chunk().get(..Self::HEAD_LEN)?;
         let term = head.get_u64();
@@ -58,6 +57,7 @@ impl StoredRecord {
         if from.remaining() - Self::HEAD_LEN < len {
             return None;
         }
+
         from.advance(Self::HEAD_LEN);
         Some(Self {
             term,

@@ -1,4 +1,4 @@
-//! The identification of a [snapshot](crate::snapshot), as disks and messages have it.
+//! Identifies a [snapshot](crate::snapshot) on disk and in messages.
 
 use crate::id::{LogIndex, Term};
 
@@ -8,8 +8,7 @@ pub const CHUNK_LEN: usize = 8 << 10;
 /// Identifies a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotInfo {
-    /// Hash over the whole snapshot. It is 0 only for a [checkpoint](crate::table), which is an
-    /// incremental save of the state to the node's own disk.
+    /// Hash of the whole snapshot, or 0 for a [checkpoint](crate::table).
     pub id: u64,
     /// Index of the last entry in the snapshot.
     pub index: LogIndex,
@@ -25,17 +24,15 @@ impl SnapshotInfo {
 
     /// Encodes the fields in network byte order.
     pub fn emit(&self) -> [u8; Self::LEN] {
+        let fields = [self.id, self.index, self.term, self.len];
         let mut bytes = [0; Self::LEN];
-        for (to, value) in bytes
-            .chunks_exact_mut(8)
-            .zip([self.id, self.index, self.term, self.len])
-        {
-            to.copy_from_slice(&value.to_be_bytes());
+        for (word, field) in bytes.chunks_exact_mut(8).zip(fields) {
+            word.copy_from_slice(&field.to_be_bytes());
         }
         bytes
     }
 
-    /// Decodes the fields. Any bytes are valid, whether or not such a snapshot exists.
+    /// Decodes the fields without validating them.
     pub fn parse(bytes: &[u8; Self::LEN]) -> Self {
         let (words, _) = bytes.as_chunks();
         let word = |at: usize| u64::from_be_bytes(words[at]);
@@ -47,26 +44,25 @@ impl SnapshotInfo {
         }
     }
 
-    /// Whether this names the state that a node has saved in place in its on-disk tables
-    /// ([`Store`](crate::table::Store)), instead of a separate snapshot. Such a checkpoint is in no
-    /// snapshot store, and no other node can fetch it.
+    /// Whether this is a checkpoint in the local [`Store`](crate::table::Store), which peers can't
+    /// fetch.
     pub fn is_checkpoint(&self) -> bool {
         self.id == 0
     }
 
-    /// Number of chunks. They are numbered from 0.
+    /// Number of chunks.
     pub fn chunks(&self) -> u64 {
         chunks_of(self.len)
     }
 
-    /// Length of chunk `number` in bytes; 0 if there is no such chunk.
+    /// Length of a chunk in bytes, or 0 if it's out of range.
     pub fn chunk_len(&self, number: u64) -> usize {
         let before = number.saturating_mul(CHUNK_LEN as u64);
         self.len.saturating_sub(before).min(CHUNK_LEN as u64) as usize
     }
 }
 
-/// Number of chunks of a stream of `len` bytes.
+/// Number of chunks in a stream of `len` bytes.
 pub fn chunks_of(len: u64) -> u64 {
     len.div_ceil(CHUNK_LEN as u64)
 }

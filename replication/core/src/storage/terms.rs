@@ -2,19 +2,17 @@
 
 use crate::id::{LogIndex, Term};
 
-/// The terms of the log entries after the base (the last compacted entry). They are stored as runs
-/// of equal terms, which are few however long the log is.
+/// The run-length encoded terms of the entries after the base (the last compacted entry).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Terms {
-    /// Index and term of the last compacted entry.
     base: (LogIndex, Term),
-    /// Index and term of the first entry of each run of equal terms. All runs begin after `base`.
+    /// First index and term of each run, all after `base`.
     runs: Vec<(LogIndex, Term)>,
     last: LogIndex,
 }
 
 impl Terms {
-    /// Creates the terms of an empty log that starts after the entry with this index and term.
+    /// Creates an empty sequence after `base`.
     pub fn after(base: (LogIndex, Term)) -> Self {
         Self {
             base,
@@ -23,28 +21,28 @@ impl Terms {
         }
     }
 
-    /// Index and term of the last compacted entry; (0, 0) if nothing was removed.
+    /// Index and term of the last compacted entry, or `(0, 0)`.
     pub fn base(&self) -> (LogIndex, Term) {
         self.base
     }
 
-    /// Index of the last entry, or of the last compacted entry if the log is empty.
+    /// Index of the last entry, or of the base if there is none.
     #[inline]
     pub fn last(&self) -> LogIndex {
         self.last
     }
 
-    /// Term of the last entry, or of the last compacted entry if the log is empty.
+    /// Term of the last entry, or of the base if there is none.
     pub fn last_term(&self) -> Term {
         self.runs.last().map_or(self.base.1, |(_, term)| *term)
     }
 
-    /// Index and term of the first entry of each run of equal terms.
+    /// First index and term of each run.
     pub fn runs(&self) -> &[(LogIndex, Term)] {
         &self.runs
     }
 
-    /// Appends entries of one term up to the index `last`, in constant time.
+    /// Appends entries of one term up to `last`, in constant time.
     pub fn extend_to(&mut self, last: LogIndex, term: Term) {
         if last > self.last {
             self.put(self.last + 1, [term]);
@@ -52,31 +50,33 @@ impl Terms {
         }
     }
 
-    /// Term of the entry at `index`, which may also be the last compacted entry. `None` outside the
-    /// log.
+    /// Term of the entry or base at `index`.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
-        let run = self
-            .runs
-            .partition_point(|(first, _)| *first <= index)
-            .checked_sub(1);
-        (self.base.0..=self.last)
-            .contains(&index)
-            .then(|| run.map_or(self.base.1, |at| self.runs[at].1))
+        let (base, base_term) = self.base;
+        if !(base..=self.last).contains(&index) {
+            return None;
+        }
+
+        let started = self.runs.partition_point(|(first, _)| *first <= index);
+        match self.runs[..started].last() {
+            Some((_, term)) => Some(*term),
+            None => Some(base_term),
+        }
     }
 
-    /// Writes entries with these terms from the index `first` on, and removes all entries that were
-    /// there or later. `first` must be after the last compacted entry, and leave no gap after the
-    /// last entry.
+    /// Writes `terms` starting at `first`, replacing everything from there on. `first` must be
+    /// after the base and leave no gap.
     pub fn put(&mut self, first: LogIndex, terms: impl IntoIterator<Item = Term>) {
         for (index, term) in (first..).zip(terms) {
             if index <= self.last {
-                self.runs
-                    .truncate(self.runs.partition_point(|(run, _)| *run < index));
+                let kept = self.runs.partition_point(|(start, _)| *start < index);
+                self.runs.truncate(kept);
             }
             if self.runs.last().is_none_or(|(_, last)| *last != term) {
                 self.runs.push((index, term));
             }
             self.last = index;
+
             verify!(
                 self.last_term() == term && self.is_ordered(),
                 "entry {index} replaces all entries from there on"
@@ -84,65 +84,78 @@ impl Terms {
         }
     }
 
-    /// Removes the entries from `first` on. Compacted entries are not affected.
+    /// Removes the entries from `first` on, but never the base.
     pub fn truncate(&mut self, first: LogIndex) {
         self.last = first.saturating_sub(1).clamp(self.base.0, self.last);
-        self.runs
-            .truncate(self.runs.partition_point(|(run, _)| *run <= self.last));
+        let kept = self.runs.partition_point(|(start, _)| *start <= self.last);
+        self.runs.truncate(kept);
         verify!(
             self.last < first.max(self.base.0 + 1) && self.is_ordered(),
             "no entry from {first} on is left"
         );
     }
 
-    /// Returns whether a compaction up to this entry makes the whole log obsolete, because the log
-    /// does not contain the entry.
+    /// Whether compacting up to this entry would discard the whole log, because the log doesn't
+    /// contain it.
     pub fn is_replaced_by(&self, (index, term): (LogIndex, Term)) -> bool {
         index > self.base.0 && self.term_at(index) != Some(term)
     }
 
-    /// Discards the entries up to and including the one with this `index` and `term`. Discards all
-    /// entries if the log does not contain that one. Does nothing if `index` has already been
-    /// compacted.
+    /// Makes this entry the base, discarding everything if the log doesn't contain it. A no-op if
+    /// `index` is already compacted.
     pub fn compact(&mut self, (index, term): (LogIndex, Term)) {
         if index <= self.base.0 {
             return;
         }
-        let before = r2p2::verify::is_on().then(|| self.clone());
+
+        let before = if r2p2::verify::is_on() {
+            Some(self.clone())
+        } else {
+            None
+        };
         if index == self.last || self.is_replaced_by((index, term)) {
             guard!("journal-tail-diverges-from-snapshot", index < self.last);
             *self = Self::after((index, term));
         } else {
             self.base = (index, term);
-            // Run of the first remaining entry.
-            let at = self.runs.partition_point(|(first, _)| *first <= index + 1) - 1;
-            self.runs.drain(..at);
+            // Keep the run that contains the first remaining entry.
+            let first_kept = self.runs.partition_point(|(first, _)| *first <= index + 1) - 1;
+            self.runs.drain(..first_kept);
             self.runs[0].0 = index + 1;
         }
+
         if let Some(before) = before {
-            let last = if before.term_at(index) == Some(term) {
-                before.last
-            } else {
-                index
-            };
-            verify!(
-                (self.base, self.last) == ((index, term), last),
-                "a log stays only if it has the compacted entry"
-            );
-            let is_same = |at| self.term_at(at) == before.term_at(at);
-            verify!(
-                self.is_ordered() && (last == index || is_same(index + 1) && is_same(last)),
-                "a compaction changes no term"
-            );
+            self.verify_compaction(&before, index, term);
         }
     }
 
-    /// Whether the runs of equal terms are in order, and cover exactly the entries after `base`.
+    fn verify_compaction(&self, before: &Self, index: LogIndex, term: Term) {
+        let last = if before.term_at(index) == Some(term) {
+            before.last
+        } else {
+            index
+        };
+        verify!(
+            self.base == (index, term) && self.last == last,
+            "the log is kept only if it contains the compacted entry"
+        );
+
+        let is_same = |at| self.term_at(at) == before.term_at(at);
+        verify!(
+            self.is_ordered() && (last == index || (is_same(index + 1) && is_same(last))),
+            "a compaction changes no term"
+        );
+    }
+
+    /// Whether the runs are sorted and cover exactly the entries after the base.
     fn is_ordered(&self) -> bool {
         let starts = || self.runs.iter().map(|(first, _)| *first);
-        starts()
-            .next()
-            .map_or(self.last == self.base.0, |first| first - 1 == self.base.0)
+        let begins_at_base = match starts().next() {
+            Some(first) => first - 1 == self.base.0,
+            None => self.last == self.base.0,
+        };
+
+        begins_at_base
             && starts().is_sorted_by(|a, b| a < b)
             && starts().all(|first| first <= self.last)
     }
@@ -165,7 +178,10 @@ mod tests {
     proptest! {
         #[test]
         fn terms_match_those_of_a_plain_list(
-            steps in prop::collection::vec((any::<bool>(), 0..20u64, prop::collection::vec(0..2u64, 1..5)), 0..30),
+            steps in prop::collection::vec(
+                (any::<bool>(), 0..20u64, prop::collection::vec(0..2u64, 1..5)),
+                0..30,
+            ),
         ) {
             // The list begins with the term of the base.
             let mut terms = Terms::default();
@@ -179,7 +195,11 @@ mod tests {
                     let is_replaced = known != Some(compacted.1);
                     prop_assert_eq!(terms.is_replaced_by(compacted), is_replaced);
                     terms.compact(compacted);
-                    list = if is_replaced { vec![compacted.1] } else { list.split_off(at as usize) };
+                    list = if is_replaced {
+                        vec![compacted.1]
+                    } else {
+                        list.split_off(at as usize)
+                    };
                     base += at;
                 } else {
                     list.truncate(1 + at as usize);
@@ -187,6 +207,7 @@ mod tests {
                     terms.put(base + list.len() as u64, new.iter().copied());
                     list.extend(new);
                 }
+
                 let mut plain = Terms::after((base, list[0]));
                 plain.put(base + 1, list[1..].iter().copied());
                 prop_assert_eq!(&terms, &plain);

@@ -1,31 +1,30 @@
-//! Checkpoints and snapshots of the tables of a service
-//! (docs/internals/protocol/snapshots.md#tables).
+//! Checkpoints and snapshots of a service's tables. See
+//! docs/internals/protocol/snapshots.md#tables.
 //!
-//! The tables themselves are in `service::table`. Other crates find both parts here.
+//! The tables themselves live in `service::table` and are re-exported here.
 //!
-//! | module | task |
+//! | Module | Purpose |
 //! |---|---|
-//! | `store`, `saved`, `record` | checkpoints: [`Store`] writes and loads them |
-//! | `stream` | the pairs in a snapshot, for other nodes and for backups |
-//! | `snapshot_store`, `view`, `import` | send and receive such snapshots without a copy |
-//! | `work` | carries out the node's work for snapshot store, journal and store |
+//! | `store`, `saved`, `record` | Writing and loading checkpoints ([`Store`]) |
+//! | `stream` | The tables' encoding in snapshots and backups |
+//! | `snapshot_store`, `view`, `import` | Sending and receiving snapshots without a copy |
+//! | `work` | Executing the core's storage commands |
 //!
 //! # Contract
-//! A *checkpoint* is one transaction of the engine. It has the changes of all tables since the last
-//! one, and everything else that a snapshot of its index would have. The node core decides when one
-//! is due, the applier freezes the state, and the driver calls
-//! [`Frozen::save`](crate::applier::Frozen::save) on another thread.
-//! Nothing else writes to a file that has a checkpoint.
+//! A *checkpoint* is one engine transaction that holds all table changes since the previous one,
+//! plus everything else a snapshot at its index would. The core schedules it, the applier freezes
+//! the state, and the driver calls [`Frozen::save`](crate::applier::Frozen::save) on another
+//! thread. Nothing else writes to a file that has a checkpoint.
 //!
 //! # Invariants
-//! 1. A file holds the state of exactly one index, for the service and the sessions alike.
-//! 2. Changes leave the memory only after their checkpoint is synced.
-//! 3. The results of a table never depend on checkpoints, on the cache or on reads ahead.
-//! 4. A failed read never returns to the service. [`Store::check`] fails from then on, and no
-//!    further checkpoint is written.
-//! 5. A received snapshot goes into a new file. So no checkpoint of the old state can overwrite it.
-//!    That file gets its checkpoint only when the whole snapshot has matched its id.
-//! 6. A file with a checkpoint is removed only when a newer one is synced, or after it was set
+//! 1. A file holds the state at exactly one index, for both the service and the sessions.
+//! 2. Changes stay in memory until their checkpoint is synced.
+//! 3. Table results never depend on checkpoints, caching or read-ahead.
+//! 4. A failed read never returns to the service. It makes [`Store::check`] fail, and blocks all
+//!    further checkpoints.
+//! 5. A received snapshot goes into a new file, so a checkpoint of the old state can't overwrite
+//!    it. The file only gets its checkpoint once the snapshot's id has been verified.
+//! 6. A file with a checkpoint is only removed after a newer one is synced, or it has been set
 //!    aside.
 
 mod import;

@@ -1,10 +1,9 @@
-//! The state outside the tables, as a checkpoint stores it: in *pieces*.
+//! Splits the state outside the tables (sessions, timers, the service's other fields and so on)
+//! into content-addressed *pieces*.
 //!
-//! That state has the sessions, replies, timers, events, idempotency keys and the service's other
-//! fields. Each piece is stored under its hash, so a checkpoint writes only those that have
-//! changed. The contents decide where a piece ends, as in FastCDC (USENIX ATC 2016), so an
-//! insertion changes only the pieces around it. Both directions stream, because the state can take
-//! much of a node's memory.
+//! A checkpoint only writes the pieces that changed. Boundaries are content-defined, as in FastCDC
+//! (USENIX ATC 2016), so an insertion only affects nearby pieces. Both directions stream, because
+//! this state can fill much of a node's memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -12,43 +11,40 @@ use std::io::{self, Write};
 use bytes::Bytes;
 use siphasher::sip128::SipHasher13;
 
-/// Minimum and maximum size of a piece in bytes. The average is about 12 KiB.
+/// In bytes. The average is about 12 KiB.
 const PIECE_LEN: std::ops::Range<usize> = 4 << 10..48 << 10;
-/// Number of leading zero bits in the rolling hash that mark the end of a piece.
+/// A piece ends where the rolling hash has this many leading zeros.
 const BOUNDARY_BITS: u32 = 13;
 
 pub(super) type PieceHash = [u8; 16];
 
-/// Cuts the bytes that are written to it into pieces, and keeps those that the file does not have.
+/// Splits its input into pieces, and buffers those that aren't stored yet.
 #[derive(Default)]
 pub(super) struct PieceWriter {
-    /// The pieces of the previous checkpoint that have not occurred again yet.
+    /// The previous checkpoint's pieces that haven't reappeared so far.
     unused: BTreeSet<PieceHash>,
     distinct: BTreeSet<PieceHash>,
     distinct_bytes: u64,
     hashes: Vec<PieceHash>,
     len: u64,
-    /// The pieces that are yet to be stored.
     new: BTreeMap<PieceHash, Bytes>,
     new_bytes: usize,
     uncut: Vec<u8>,
 }
 
-/// The result of a [`PieceWriter`].
 pub(super) struct Pieces {
-    /// The hashes of all pieces, in the order of the state.
+    /// In stream order.
     pub(super) hashes: Vec<PieceHash>,
     /// Length of the state in bytes.
     pub(super) len: u64,
-    /// Number and total length of the distinct pieces.
     pub(super) distinct: u64,
     pub(super) distinct_bytes: u64,
-    /// The pieces to store, and those to delete.
+    /// Pieces to store (`Some`) or delete (`None`).
     pub(super) changes: BTreeMap<Vec<u8>, Option<Bytes>>,
 }
 
 impl PieceWriter {
-    /// Creates a writer for a file that has the pieces `stored`.
+    /// `stored` lists the pieces already in the file.
     pub(super) fn new(stored: &[PieceHash]) -> Self {
         Self {
             unused: stored.iter().copied().collect(),
@@ -61,18 +57,18 @@ impl PieceWriter {
             let (head, rest) = bytes.split_at(bytes.len().min(PIECE_LEN.end - self.uncut.len()));
             self.uncut.extend_from_slice(head);
             bytes = rest;
+
             if self.uncut.len() == PIECE_LEN.end {
                 self.cut();
             }
         }
     }
 
-    /// Size of the pieces that are yet to be stored.
     pub(super) fn new_bytes(&self) -> usize {
         self.new_bytes
     }
 
-    /// Returns the new pieces so far as changes of their table. The caller must store them.
+    /// Drains the new pieces, which the caller must store.
     pub(super) fn take_new(&mut self) -> BTreeMap<Vec<u8>, Option<Bytes>> {
         self.new_bytes = 0;
         std::mem::take(&mut self.new)
@@ -126,16 +122,19 @@ impl Write for PieceWriter {
     }
 }
 
-/// Within the bounds of [`PIECE_LEN`], the end of a piece depends only on the 64 bytes before it.
+/// Within [`PIECE_LEN`], a boundary depends only on the preceding 64 bytes.
 fn first_piece_len(bytes: &[u8]) -> usize {
     let mut hash = 0_u64;
-    let end = (PIECE_LEN.start - 64..bytes.len()).find(|at| {
-        let spread = (u64::from(bytes[*at]) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        hash =
-            (hash << 1).wrapping_add((spread ^ spread >> 29).wrapping_mul(0xbf58_476d_1ce4_e5b9));
-        *at >= PIECE_LEN.start && hash.leading_zeros() >= BOUNDARY_BITS
-    });
-    end.unwrap_or(bytes.len())
+    for (position, &byte) in bytes.iter().enumerate().skip(PIECE_LEN.start - 64) {
+        let spread = (u64::from(byte) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let gear = (spread ^ spread >> 29).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        hash = (hash << 1).wrapping_add(gear);
+
+        if position >= PIECE_LEN.start && hash.leading_zeros() >= BOUNDARY_BITS {
+            return position;
+        }
+    }
+    bytes.len()
 }
 
 #[cfg(test)]
@@ -151,11 +150,12 @@ mod tests {
         let before = writer.finish();
         assert!(before.hashes.len() > 50 && before.changes.len() == before.hashes.len());
 
-        // The insertion moves all later bytes, and they arrive in other portions.
+        // The insertion shifts all later bytes, and the writes are split differently.
         let mut writer = PieceWriter::new(&before.hashes);
-        encode(&[&field[..1000], &[7], &field[1000..]].concat())
-            .chunks(1000)
-            .for_each(|bytes| writer.push(bytes));
+        let changed = encode(&[&field[..1000], &[7], &field[1000..]].concat());
+        for bytes in changed.chunks(1000) {
+            writer.push(bytes);
+        }
         assert!(writer.new_bytes() <= 2 * PIECE_LEN.end);
         let changes = writer.finish().changes;
         let deleted = changes.values().filter(|piece| piece.is_none()).count();

@@ -1,27 +1,24 @@
-//! One checkpoint in its file: [`Saved`], and the [`PieceReader`] of its state outside the tables.
+//! Handles to committed checkpoints.
 
 use std::io::{self, Read};
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 
-use super::record::Record;
+use super::record::{Record, StoredTable};
 use super::{ByteTable, Version};
 use crate::service::table::file::{Base, TableFile};
 use crate::service::table::layers::Layers;
 
-/// A checkpoint (the replicated state, saved together with the service's tables) and the file that
-/// stores it. It holds no `Version`, the storage engine's read snapshot of the file. That would
-/// keep compactions from freeing the disk space of replaced data.
+/// A checkpoint and its file. Deliberately holds no `Version`, which would stop compactions from
+/// freeing replaced data.
 pub(super) struct Saved {
     record: Record,
     file: Arc<TableFile>,
 }
 
 impl Saved {
-    /// Creates a handle for the checkpoint (a saved replicated state) that the last transaction on
-    /// `file` has written, and that `record` describes. From now on, closing the file does not
-    /// delete it.
+    /// `record` must be the file's last commit. From now on, closing the file doesn't delete it.
     pub(super) fn new(file: Arc<TableFile>, record: Record) -> Arc<Self> {
         file.set_obsolete(false);
         Arc::new(Self { record, file })
@@ -35,20 +32,20 @@ impl Saved {
         &self.file
     }
 
-    /// Returns the tables of this checkpoint. They always read the file's newest contents, so this
-    /// checkpoint must be the latest in the file.
+    /// The tables read the file's newest contents, so this must be its latest checkpoint.
     pub(super) fn tables(&self) -> Vec<ByteTable> {
-        let table = |&(id, totals): &(_, _)| {
-            ByteTable::of(Layers::stored(Base::new(&self.file, id), totals))
+        let open = |table: &StoredTable| {
+            let base = Base::new(&self.file, table.id);
+            ByteTable::of(Layers::stored(base, table.totals))
         };
-        self.record.tables().iter().map(table).collect()
+        self.record.tables().iter().map(open).collect()
     }
 }
 
-/// Reads the pieces of a checkpoint as one stream. After an error,
-/// [`Store::check`](super::Store::check) returns its cause.
+/// Reads a checkpoint's pieces as one stream. Errors are also reported by
+/// [`Store::check`](super::Store::check).
 pub(crate) struct PieceReader {
-    /// Declared before `saved`, which holds the file, so that it is dropped first.
+    /// Declared before `saved` so that it's dropped before the file.
     version: Arc<dyn Version>,
     saved: Arc<Saved>,
     next: usize,
@@ -56,7 +53,7 @@ pub(crate) struct PieceReader {
 }
 
 impl PieceReader {
-    /// Starts to read `saved`, which must be the latest checkpoint in its file.
+    /// `saved` must be the latest checkpoint in its file.
     pub(super) fn new(saved: Arc<Saved>) -> Self {
         Self {
             version: saved.file().engine().version(),
@@ -68,7 +65,7 @@ impl PieceReader {
 }
 
 impl Read for PieceReader {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let record = self.saved.record();
         if self.piece.is_empty() && self.next < record.pieces().len() {
             let piece = record.piece(&*self.version, self.next);
@@ -76,8 +73,8 @@ impl Read for PieceReader {
             self.next += 1;
         }
 
-        let len = to.len().min(self.piece.len());
-        self.piece.copy_to_slice(&mut to[..len]);
+        let len = buf.len().min(self.piece.len());
+        self.piece.copy_to_slice(&mut buf[..len]);
         Ok(len)
     }
 }

@@ -1,5 +1,4 @@
-//! The [`SnapshotStore`] of a durable node: snapshots without tables are files, and those with
-//! tables are [views](super::view) of its [`Store`] (docs/internals/protocol/snapshots.md#tables).
+//! A durable node's [`SnapshotStore`].
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,7 +7,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::import::Import;
-use super::view::View;
 use super::{Store, stream};
 use crate::id::{LogIndex, Term};
 use crate::service::SnapshotView;
@@ -19,45 +17,41 @@ use crate::snapshot::{
 };
 use crate::storage::{StorageError, wrapped_open_files};
 
-/// Size in chunks of the reorder buffer of a received snapshot. A chunk is accepted only if it is
-/// less than this far ahead of the first missing chunk.
+/// Size of the reorder buffer: chunks must be less than this far past the first gap.
 pub(crate) const EARLY_CHUNKS_MAX: u64 = 1024;
 
-/// The snapshot store of a durable node. Besides snapshot files, it serves the key-value tables of
-/// a [`Store`] as snapshots. When it receives a snapshot with tables, it writes them into that
-/// `Store`.
+/// Keeps snapshots without tables as files, and those with tables in a [`Store`].
 pub struct DurableSnapshotStore {
     files: Box<dyn SnapshotStore>,
     store: Arc<Store>,
-    /// The snapshot that is being received from another node. It becomes `None` if the snapshot
-    /// turns out to contain no key-value tables, because `files` then receives it.
+    /// Becomes `None` if the snapshot turns out to have no tables, and `files` takes over.
     incoming: Option<Incoming>,
 }
 
-/// A snapshot that is parsed in order while it arrives.
+/// A snapshot that is parsed as it arrives.
 struct Incoming {
     reception: Reception,
-    /// The received chunks of the snapshot that are not parsed yet, by chunk number.
+    /// Unparsed chunks by number.
     waiting: BTreeMap<u64, Chunk>,
-    /// Number of the next chunk of the incoming snapshot to parse.
+    /// The next chunk to parse.
     next: u64,
     hasher: SnapshotHasher,
     target: Target,
 }
 
 enum Target {
-    /// The bytes received so far, which do not show yet whether the snapshot has tables.
+    /// The bytes so far, which don't yet reveal whether there are tables.
     Unknown(Vec<u8>),
-    /// The incoming snapshot contains key-value tables of the service. Holds the snapshot's
-    /// metadata, and the importer that writes the tables into a new file.
-    Tables(Bytes, Box<Import>),
-    /// The received chunks match their checksums, but do not form a valid snapshot.
+    Tables {
+        meta: Bytes,
+        import: Box<Import>,
+    },
+    /// The checksums match, but the contents are invalid.
     Malformed,
 }
 
 impl DurableSnapshotStore {
-    /// Creates a snapshot store that keeps snapshots without tables in `files`, and serves those
-    /// with tables from the node's table storage `store`.
+    /// Combines a file-based snapshot store with the node's table store.
     pub fn new(files: impl SnapshotStore + 'static, store: &Arc<Store>) -> Self {
         Self {
             files: Box::new(files),
@@ -66,49 +60,58 @@ impl DurableSnapshotStore {
         }
     }
 
-    /// Parses the buffered chunks in order, up to the first missing one.
+    /// Parses buffered chunks up to the first gap.
     fn parse(&mut self, mut incoming: Incoming) -> Result<(), StorageError> {
         while let Some(chunk) = incoming.waiting.get(&incoming.next).cloned() {
             incoming.next += 1;
             incoming.hasher.add(chunk.checksum);
+
             let pushed = match &mut incoming.target {
                 Target::Malformed => Ok(()),
-                Target::Tables(_, import) => import.push(&chunk.bytes),
+                Target::Tables { import, .. } => import.push(&chunk.bytes),
                 Target::Unknown(start) => {
                     start.extend_from_slice(&chunk.bytes);
                     let is_whole = incoming.next == incoming.reception.info().chunks();
-                    match split_meta(start).filter(|(_, state)| state.len() >= size_of::<u16>()) {
+                    let parts =
+                        split_meta(start).filter(|(_, state)| state.len() >= size_of::<u16>());
+                    match parts {
                         Some((meta, state)) if stream::has_tables(state) => {
                             let meta = Bytes::copy_from_slice(meta);
                             let mut import = self.store.begin_import()?;
                             let pushed = import.push(state);
-                            incoming.target = Target::Tables(meta, Box::new(import));
+                            incoming.target = Target::Tables {
+                                meta,
+                                import: Box::new(import),
+                            };
                             pushed
                         }
                         None if !is_whole && start.len() < 2 * META_MAX => continue,
-                        _ => {
-                            self.files.begin(incoming.reception.info())?;
-                            return incoming
-                                .waiting
-                                .values()
-                                .try_for_each(|chunk| self.files.receive(chunk).map(drop));
-                        }
+                        _ => return self.hand_over_to_files(&incoming),
                     }
                 }
             };
+
             match pushed {
                 Err(StorageError::Damaged(_)) => incoming.target = Target::Malformed,
                 pushed => pushed?,
             }
             incoming.waiting = incoming.waiting.split_off(&incoming.next);
         }
+
         self.incoming = Some(incoming);
+        Ok(())
+    }
+
+    fn hand_over_to_files(&mut self, incoming: &Incoming) -> Result<(), StorageError> {
+        self.files.begin(incoming.reception.info())?;
+        for chunk in incoming.waiting.values() {
+            self.files.receive(chunk)?;
+        }
         Ok(())
     }
 }
 
-/// Splits the first bytes of a snapshot into its length-prefixed metadata and the beginning of the
-/// serialized state. `None` if the metadata is incomplete.
+/// Splits a snapshot's prefix into metadata and state, once the metadata is complete.
 fn split_meta(start: &[u8]) -> Option<(&[u8], &[u8])> {
     let (len, rest) = start.split_first_chunk()?;
     rest.split_at_checked(u32::from_be_bytes(*len) as usize)
@@ -134,18 +137,16 @@ impl SnapshotStore for DurableSnapshotStore {
     }
 
     fn read(&mut self, id: u64, number: u64) -> Result<Option<Chunk>, StorageError> {
-        let read = |view: &mut View| {
-            (number < view.info().chunks())
-                .then(|| view.chunk(number))
-                .transpose()
-        };
-        self.store
-            .with_view(id, read)
-            .unwrap_or_else(|| self.files.read(id, number))
+        let from_view = self.store.with_view(id, |view| {
+            if number >= view.info().chunks() {
+                return Ok(None);
+            }
+            view.chunk(number).map(Some)
+        });
+        from_view.unwrap_or_else(|| self.files.read(id, number))
     }
 
-    /// Checks the snapshot `id` for damage, if it is stored in its own file. Other snapshots are
-    /// generated from the file of the key-value tables, which is checked separately.
+    /// Only covers snapshot files, since the tables are scrubbed separately.
     fn scrub(&mut self, id: u64, first: u64, count: u64) -> Result<(), StorageError> {
         self.files.scrub(id, first, count)
     }
@@ -154,10 +155,12 @@ impl SnapshotStore for DurableSnapshotStore {
         let Some(mut view) = self.store.with_view(id, |view| view.reopen()) else {
             return self.files.open(id);
         };
+
         let info = view.info();
         let mut state = Joined::new(info, move |number| {
             view.chunk(number).map_err(io::Error::other)
         });
+
         let meta = state.meta().map_err(|error| {
             wrapped_open_files(&error)
                 .cloned()
@@ -171,19 +174,18 @@ impl SnapshotStore for DurableSnapshotStore {
     }
 
     fn begin(&mut self, info: SnapshotInfo) -> Result<(), StorageError> {
-        if self.receiving() != Some(info) {
-            self.abandon()?;
-            let reception = Reception::new(info);
-            let hasher = SnapshotHasher::new(info.index, info.term);
-            let target = Target::Unknown(Vec::new());
-            self.incoming = Some(Incoming {
-                reception,
-                waiting: BTreeMap::new(),
-                next: 0,
-                hasher,
-                target,
-            });
+        if self.receiving() == Some(info) {
+            return Ok(());
         }
+
+        self.abandon()?;
+        self.incoming = Some(Incoming {
+            reception: Reception::new(info),
+            waiting: BTreeMap::new(),
+            next: 0,
+            hasher: SnapshotHasher::new(info.index, info.term),
+            target: Target::Unknown(Vec::new()),
+        });
         Ok(())
     }
 
@@ -191,65 +193,64 @@ impl SnapshotStore for DurableSnapshotStore {
         let Some(mut incoming) = self.incoming.take() else {
             return self.files.receive(chunk);
         };
-        let is_near = chunk.number < incoming.next + EARLY_CHUNKS_MAX;
-        let received = if is_near {
+
+        let received = if chunk.number < incoming.next + EARLY_CHUNKS_MAX {
             incoming.reception.judge(chunk)
         } else {
             Received::Refused(Refusal::Mismatch)
         };
+
         if received == Received::New {
             incoming.reception.insert(chunk.number);
             incoming.waiting.insert(chunk.number, chunk.clone());
         }
-        self.parse(incoming).map(|()| received)
+
+        self.parse(incoming)?;
+        Ok(received)
     }
 
     fn receiving(&self) -> Option<SnapshotInfo> {
-        self.incoming
-            .as_ref()
-            .map(|incoming| incoming.reception.info())
-            .or_else(|| self.files.receiving())
+        match &self.incoming {
+            Some(incoming) => Some(incoming.reception.info()),
+            None => self.files.receiving(),
+        }
     }
 
     fn missing(&self, from: u64) -> Option<u64> {
-        self.incoming.as_ref().map_or_else(
-            || self.files.missing(from),
-            |incoming| incoming.reception.missing(from),
-        )
+        match &self.incoming {
+            Some(incoming) => incoming.reception.missing(from),
+            None => self.files.missing(from),
+        }
     }
 
     fn seal(&mut self) -> Result<Sealed, StorageError> {
         if let Some(first) = self.missing(0) {
             return Ok(Sealed::Missing(first));
         }
-        let Some(Incoming {
-            reception,
-            hasher,
-            target,
-            ..
-        }) = self.incoming.take()
-        else {
+        let Some(incoming) = self.incoming.take() else {
             return self.files.seal();
         };
-        let info = reception.info();
-        let is_announced = !guard!(
+
+        let info = incoming.reception.info();
+        if guard!(
             "tables-not-as-announced",
-            hasher.finish(info.len) != info.id
-        );
-        let (Target::Tables(meta, import), true) = (target, is_announced) else {
+            incoming.hasher.finish(info.len) != info.id
+        ) {
+            return Ok(Sealed::Another);
+        }
+        let Target::Tables { meta, import } = incoming.target else {
             return Ok(Sealed::Another);
         };
-        match self.store.finish_import(
-            *import,
-            &SnapshotWanted {
-                index: info.index,
-                term: info.term,
-                meta,
-            },
-            info.id,
-        ) {
+
+        let wanted = SnapshotWanted {
+            index: info.index,
+            term: info.term,
+            meta,
+        };
+        match self.store.finish_import(*import, &wanted, info.id) {
+            Ok(()) => Ok(Sealed::Whole(info)),
             Err(StorageError::Damaged(_)) => Ok(Sealed::Another),
-            finished => finished.map(|()| Sealed::Whole(info)),
+            Err(error) => Err(error),
         }
     }
 

@@ -1,4 +1,4 @@
-//! [`Store`]: the checkpoints of a durable node, and the views that present them as snapshots.
+//! A durable node's checkpoints, and the views that present them as snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::import::Import;
 use super::pieces::PieceWriter;
-use super::record::Record;
+use super::record::{Record, StoredTable};
 use super::saved::{PieceReader, Saved};
 use super::stream::Image;
 use super::view::{Export, Step, View};
@@ -20,65 +20,70 @@ use crate::service::table::file::{Base, Directory, TableFile};
 use crate::snapshot::{SnapshotInfo, SnapshotStoreEvent, SnapshotWanted};
 use crate::storage::StorageError;
 
-/// Number of pairs that a checkpoint buffers in memory at a time when it writes a whole table to
-/// the engine.
-const COPIED_PAIRS_MAX: usize = 256;
+/// Rows buffered at a time when a checkpoint writes a whole table.
+const COPIED_ROWS_MAX: usize = 256;
 
-/// The tables of a durable node on its disk. See the [module](super) for the contract.
+/// A durable node's on-disk tables. See the [module documentation](super) for the contract.
 ///
-/// All threads of a node share it. It creates its first file with the first checkpoint, so a
-/// service without tables has none.
+/// The store is shared by all of a node's threads. It creates no file until the first checkpoint,
+/// so a service without tables has none.
 pub struct Store {
     directory: Arc<Directory>,
-    /// Boot id of the node's journal: the random number that the node drew when it started without
-    /// data. It ties the stored checkpoints to that journal.
+    /// Boot id of the WAL that the checkpoints belong to.
     owner: u64,
-    /// The current checkpoint, files and tables. No thread holds this lock while it waits for the
-    /// disk.
+    /// Never held while waiting for the disk.
     state: Mutex<State>,
-    /// Lock that is held while the tables are committed to disk, so that the replica's state is not
-    /// replaced meanwhile.
+    /// Held during a commit, so that the replica's state can't be replaced meanwhile.
     committing: Mutex<()>,
-    /// The saved states of the on-disk tables that can be read as snapshots. A state is listed if
-    /// it was received as a snapshot, or once it has been converted to one. The second element is
-    /// the conversion in progress, if any. The threads that execute log entries need this lock only
-    /// to install a snapshot.
-    views: Mutex<(Vec<View>, Option<Box<Export>>)>,
+    /// The applier only needs this lock to install a snapshot.
+    views: Mutex<Views>,
+}
+
+#[derive(Default)]
+struct Views {
+    /// Checkpoints that were received or have been exported.
+    ready: Vec<View>,
+    export: Option<Box<Export>>,
+}
+
+/// Where a checkpoint stores one table.
+struct Placement<'a> {
+    image: &'a Image,
+    id: TableId,
+    /// The file doesn't have the table yet, so it must be written in full.
+    is_new: bool,
 }
 
 #[derive(Default)]
 struct State {
-    /// The newest checkpoint: the replicated state as it was last saved to disk.
+    /// The newest checkpoint.
     saved: Option<Arc<Saved>>,
-    /// The file to which the node next saves its replicated state; `None` if that save must create
-    /// a new file.
+    /// The file for the next checkpoint, or `None` if it must create one.
     live: Option<Arc<TableFile>>,
-    /// Weak handles to the service's in-memory key-value tables, by table id. It lists the tables
-    /// that are saved in the current on-disk file, `live`.
+    /// The service's tables that are stored in `live`.
     tables: BTreeMap<TableId, WeakTable>,
-    /// Number of times that the node's whole replicated state has been replaced, for example by a
-    /// snapshot.
+    /// Incremented whenever the whole state is replaced, such as by a snapshot.
     generation: u64,
-    /// Highest number assigned to a file of key-value tables so far.
+    /// The highest file number so far.
     last_number: u64,
-    /// Numbers of the table files that earlier runs of this node have left behind, and that can be
-    /// removed.
+    /// Files left behind by earlier processes, which can be removed.
     leftovers: Vec<u64>,
 }
 
-/// Opening the store when a node starts.
 impl Store {
-    /// Finds the newest intact checkpoint (a save of the service's tables) in `files` that belongs
-    /// to the journal with the id `owner`. It reads no table contents, and removes only unfinished
-    /// imports. The other files stay until there are newer tables.
+    /// Finds the newest intact checkpoint in `files` for the boot id `owner`.
+    ///
+    /// This reads no rows and removes only unfinished imports. Other files stay until they are
+    /// superseded.
     ///
     /// # Errors
     ///
-    /// The files cannot be opened, are in use, or have the format of another version. A damaged
-    /// file is logged and left out.
+    /// Fails if the files can't be opened, are in use, or have an unsupported format. Damaged files
+    /// are logged and skipped.
     pub fn open(files: Box<dyn EngineFiles>, owner: u64) -> Result<Arc<Self>, StorageError> {
         let mut numbers = files.list()?;
         numbers.sort_unstable();
+
         let directory = Arc::new(Directory {
             files,
             failure: OnceLock::new(),
@@ -88,24 +93,11 @@ impl Store {
             last_number: numbers.last().copied().unwrap_or(0),
             ..State::default()
         };
+
+        let index =
+            |saved: &Option<Arc<Saved>>| saved.as_ref().map(|saved| saved.record().info().index);
         for &number in &numbers {
-            let load = || {
-                let file = TableFile::open(&directory, number)?;
-                // No import outlasts its process, and the next one needs the space.
-                file.set_obsolete(file.engine().is_unfinished_import());
-                let version = file.engine().version();
-                let Some(record) = Record::read(&*version, owner)? else {
-                    return Ok(None);
-                };
-                file.reserve(record.last_id());
-                record
-                    .check_pieces(&*version)
-                    .map(|()| Some(Saved::new(file, record)))
-            };
-            let index = |saved: &Option<Arc<Saved>>| {
-                saved.as_ref().map(|saved| saved.record().info().index)
-            };
-            match load() {
+            match Self::load(&directory, number, owner) {
                 Ok(found) if index(&found) >= index(&state.saved) => state.saved = found,
                 Ok(_) => {}
                 Err(error @ StorageError::Damaged(_)) => {
@@ -118,12 +110,10 @@ impl Store {
                 Err(error) => return Err(error),
             }
         }
-        numbers.retain(|number| {
-            state
-                .saved
-                .as_ref()
-                .is_none_or(|saved| saved.file().number() != *number)
-        });
+
+        if let Some(saved) = &state.saved {
+            numbers.retain(|number| *number != saved.file().number());
+        }
         state.leftovers = numbers;
         Ok(Arc::new(Self {
             directory,
@@ -134,8 +124,26 @@ impl Store {
         }))
     }
 
-    /// The newest checkpoint (the replicated state as last saved with the tables on disk), with the
-    /// metadata that the node stored in it.
+    fn load(
+        directory: &Arc<Directory>,
+        number: u64,
+        owner: u64,
+    ) -> Result<Option<Arc<Saved>>, StorageError> {
+        let file = TableFile::open(directory, number)?;
+        // An import can't be resumed after a restart, and the next one needs the space.
+        file.set_obsolete(file.engine().is_unfinished_import());
+
+        let version = file.engine().version();
+        let Some(record) = Record::read(&*version, owner)? else {
+            return Ok(None);
+        };
+
+        file.reserve(record.last_id());
+        record.check_pieces(&*version)?;
+        Ok(Some(Saved::new(file, record)))
+    }
+
+    /// The newest checkpoint and its metadata.
     pub fn checkpoint(&self) -> Option<(SnapshotInfo, Bytes)> {
         self.state()
             .saved
@@ -143,26 +151,27 @@ impl Store {
             .map(|saved| (saved.record().info(), saved.record().wanted().meta))
     }
 
-    /// Checks that no read of the service's on-disk tables has failed. Call it before sending the
-    /// service's replies or reporting a panic of the service. A failed read unwinds through the
-    /// service, and so looks like a panic.
+    /// Checks that no table read has failed.
+    ///
+    /// Call this before sending replies or reporting a service panic, because a failed read unwinds
+    /// through the service and looks like one.
     ///
     /// # Errors
-    /// The error of the failed read. The node must stop. If the file was damaged, its next start
-    /// fetches the state from another member.
+    /// The read's error, which is fatal. If the file was damaged, the node fetches the state from a
+    /// peer when it restarts.
     #[inline]
     pub fn check(&self) -> Result<(), StorageError> {
-        self.directory
-            .failure
-            .get()
-            .map_or(Ok(()), |error| Err(error.clone()))
+        match self.directory.failure.get() {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
-    /// Frees disk space at a start: removes the files that the newest checkpoint has superseded,
-    /// and [reclaims](super::Engine::reclaim) its garbage.
+    /// Frees disk space at startup by removing superseded files and
+    /// [reclaiming](super::Engine::reclaim) garbage.
     ///
     /// # Errors
-    /// A file cannot be removed.
+    /// Fails if a file can't be removed.
     pub fn reclaim(&self) -> Result<(), StorageError> {
         let Some(saved) = self.state().saved.clone() else {
             return Ok(());
@@ -181,12 +190,12 @@ impl Store {
     }
 }
 
-/// Writing and loading checkpoints, which save the replicated state to disk.
 impl Store {
-    /// Saves the replicated state to disk as a checkpoint, and blocks until it is synced.
-    /// `write_rest` writes the state outside the tables, and returns frozen copies of the tables.
-    /// Returns `None` if the node's state has been replaced since the caller read the counter
-    /// `generation`.
+    /// Writes a checkpoint and blocks until it's synced, or returns `None` if `generation` is
+    /// stale.
+    ///
+    /// `write_rest` serializes the state outside the tables, and returns frozen copies of the
+    /// tables.
     pub(crate) fn commit(
         &self,
         wanted: &SnapshotWanted,
@@ -199,229 +208,223 @@ impl Store {
             guard!("checkpoint-of-replaced-state");
             return Ok(None);
         }
+
         let live = self.state().live.clone();
         let is_in_live = |saved: &Arc<Saved>| {
             live.as_ref()
                 .is_some_and(|live| Arc::ptr_eq(saved.file(), live))
         };
         let previous = self.state().saved.clone().filter(is_in_live);
-        let mut rest = PieceWriter::new(
-            previous
-                .as_ref()
-                .map_or(&[], |saved| saved.record().pieces()),
-        );
+        let stored_pieces = previous
+            .as_ref()
+            .map_or(&[][..], |saved| saved.record().pieces());
+
+        let mut rest = PieceWriter::new(stored_pieces);
         let images =
             write_rest(&mut rest).map_err(|error| StorageError::State(error.to_string()))?;
         let pieces = rest.finish();
 
-        let file = live.map_or_else(|| self.create_file(), Ok)?;
-        let mut state = self.state();
-        state.live = Some(Arc::clone(&file));
-
-        // A table that the file does not have yet is written completely.
-        let mut unused = BTreeSet::from_iter(state.tables.keys().copied());
-        let mut stored_id = |image: &Image| {
-            image
-                .origin
-                .read()
-                .base()?
-                .id_in(&file)
-                .filter(|id| unused.remove(id))
+        let file = match live {
+            Some(file) => file,
+            None => self.create_file()?,
         };
-        let places: Vec<_> = images
-            .iter()
-            .map(|image| (image, stored_id(image)))
-            .collect();
-        let mut places: Vec<_> = places
-            .into_iter()
-            .map(|(image, id)| (image, id.unwrap_or_else(|| file.new_id()), id.is_none()))
-            .collect();
-        // The service may keep a table outside of its state.
-        let kept = unused.iter().filter_map(|id| state.tables[id].upgrade());
-        kept.for_each(|table| table.write().pin());
-        drop(state);
+        let mut placements = self.place_tables(&file, &images);
 
         // The commit may wait for a merge, which frees nothing while these copies pin its input.
-        for (image, ..) in places.iter().filter(|(_, _, is_new)| !is_new) {
-            image.copy.write().drop_base();
+        for placement in placements.iter().filter(|placement| !placement.is_new) {
+            placement.image.copy.write().drop_base();
         }
 
-        let totals = places
+        let tables = placements
             .iter()
-            .map(|(image, id, _)| (*id, image.copy.read().totals()))
+            .map(|placement| StoredTable {
+                id: placement.id,
+                totals: placement.image.copy.read().totals(),
+            })
             .collect();
-        let record = Record::new((self.owner, wanted), (totals, file.last_id()), &pieces);
-        places.sort_by_key(|(_, id, _)| *id);
+        let record = Record::new(self.owner, wanted, tables, file.last_id(), &pieces);
+        placements.sort_by_key(|placement| placement.id);
+
         let committed = file.engine().commit(&mut |batch| {
             record.write(batch, &pieces)?;
-            places.iter().try_for_each(|(image, id, is_new)| {
-                self.write_table(batch, &image.copy, *id, *is_new)
-            })
-        });
-        // Another thread may have found damage and renamed the file. The node must then stop with
-        // that error, after which it repairs itself, and not with the error of a missing path.
-        committed.map_err(|error| {
-            if matches!(error, StorageError::Full(_)) {
-                error
-            } else {
-                file.fail(&error)
+            for placement in &placements {
+                self.write_table(batch, placement)?;
             }
-        })?;
+            Ok(())
+        });
+        match committed {
+            Ok(()) => {}
+            Err(error @ StorageError::Full(_)) => return Err(error),
+            // Another thread may have found damage and renamed the file. Report that instead of a
+            // missing path, so that the node repairs itself.
+            Err(error) => return Err(file.fail(&error)),
+        }
 
-        for (image, id, _) in &places {
+        for Placement { image, id, .. } in &placements {
             image
                 .origin
                 .write()
                 .settle(&image.copy.read(), Base::new(&file, *id));
         }
         let saved = Saved::new(file, record);
-        self.adopt(
-            &saved,
-            places
-                .iter()
-                .map(|(image, id, _)| (*id, image.origin.downgrade()))
-                .collect(),
-        );
-        self.remove_leftovers()
-            .map(|()| Some(saved.record().info()))
+        let tables = placements
+            .iter()
+            .map(|placement| (placement.id, placement.image.origin.downgrade()));
+        self.adopt(&saved, tables.collect());
+
+        self.remove_leftovers()?;
+        Ok(Some(saved.record().info()))
+    }
+
+    /// Makes `file` the live file, and assigns each table an id in it.
+    fn place_tables<'a>(&self, file: &Arc<TableFile>, images: &'a [Image]) -> Vec<Placement<'a>> {
+        let mut state = self.state();
+        state.live = Some(Arc::clone(file));
+
+        let mut unused = BTreeSet::from_iter(state.tables.keys().copied());
+        let mut placements = Vec::with_capacity(images.len());
+        for image in images {
+            let stored_id = image.origin.read().base().and_then(|base| base.id_in(file));
+            let (id, is_new) = match stored_id {
+                Some(id) if unused.remove(&id) => (id, false),
+                _ => (file.new_id(), true),
+            };
+            placements.push(Placement { image, id, is_new });
+        }
+
+        // The service may still hold a table that's no longer part of its state.
+        for table in unused.iter().filter_map(|id| state.tables[id].upgrade()) {
+            table.write().pin();
+        }
+
+        placements
     }
 
     fn write_table(
         &self,
         batch: &mut dyn Batch,
-        table: &ByteTable,
-        id: TableId,
-        is_new: bool,
+        placement: &Placement<'_>,
     ) -> Result<(), StorageError> {
-        if !is_new {
-            return batch.write(id, &mut table.read().changes());
+        let table = &placement.image.copy;
+        if !placement.is_new {
+            return batch.write(placement.id, &mut table.read().changes());
         }
+
         let mut pairs = table.iter().map(|(key, value)| (key.into(), Some(value)));
         loop {
             // A failed read must not unwind through the engine.
-            let Ok(some) = catch(|| Vec::from_iter(pairs.by_ref().take(COPIED_PAIRS_MAX))) else {
+            let Ok(rows) = catch(|| Vec::from_iter(pairs.by_ref().take(COPIED_ROWS_MAX))) else {
                 return Err(self.check().expect_err("only a failed read unwinds"));
             };
-            if some.is_empty() {
+            if rows.is_empty() {
                 return Ok(());
             }
-            batch.write(id, &mut some.into_iter())?;
+            batch.write(placement.id, &mut rows.into_iter())?;
         }
     }
 
-    /// Makes `saved` the current checkpoint, the on-disk copy of the replicated state. `tables` are
-    /// the service's tables that are stored in its file.
+    /// Makes `saved` the current checkpoint.
     fn adopt(&self, saved: &Arc<Saved>, tables: BTreeMap<TableId, WeakTable>) {
         let mut state = self.state();
-        let before = (
-            state.saved.replace(Arc::clone(saved)),
-            state.live.replace(Arc::clone(saved.file())),
-        );
+        // Hold on to the old handles, so that no file is closed under the lock.
+        let _old_live = state.live.replace(Arc::clone(saved.file()));
+        let old_saved = state.saved.replace(Arc::clone(saved));
         state.tables = tables;
         drop(state);
-        before
-            .0
-            .iter()
-            .filter(|old| !Arc::ptr_eq(old.file(), saved.file()))
-            .for_each(|old| old.file().set_obsolete(true));
+
+        if let Some(old) = &old_saved
+            && !Arc::ptr_eq(old.file(), saved.file())
+        {
+            old.file().set_obsolete(true);
+        }
     }
 
-    /// Checks the next part of the on-disk tables for damage. Returns whether that has completed a
-    /// pass over all of them.
+    /// Checks the next part of the tables for damage, and returns whether that completed a pass.
     ///
     /// # Errors
     ///
     /// As for [`check`](Self::check).
     pub fn scrub(&self) -> Result<bool, StorageError> {
-        let Some(file) = self
-            .state()
-            .saved
-            .as_ref()
-            .map(|saved| Arc::clone(saved.file()))
-        else {
-            return Ok(true);
+        let file = match &self.state().saved {
+            Some(saved) => Arc::clone(saved.file()),
+            None => return Ok(true),
         };
         file.engine().scrub().map_err(|error| file.fail(&error))
     }
 
-    /// Number of times that the replica's state was replaced as a whole. A copy of the state that
-    /// is being saved to disk passes this number to `Self::commit`, which skips the save if the
-    /// copy is outdated.
     pub(crate) fn generation(&self) -> u64 {
         self.state().generation
     }
 
-    /// Whether the tables of the saved state `info` are already in this store. The node can then
-    /// [resume](crate::applier::Applier::resume) from that state without reading its key-value
-    /// pairs from a snapshot.
+    /// Whether the store already holds `info`'s tables, so that the node can
+    /// [resume](crate::applier::Applier::resume) without importing them.
     pub fn has(&self, info: &SnapshotInfo) -> bool {
         info.is_checkpoint() || self.views().contains(info)
     }
 
-    /// Loads the state from which execution continues: the exported or received snapshot `id`, or
-    /// if there is none, the state last saved to disk. Returns the service's key-value tables, and
-    /// a reader of the rest of the state.
+    /// Switches to the view `id`, or failing that the newest checkpoint. Returns its tables and a
+    /// reader for the rest of the state.
     pub(crate) fn resume(&self, id: u64) -> Result<(Vec<ByteTable>, PieceReader), StorageError> {
         let _committing = lock(&self.committing);
         let newest = self.state().saved.clone();
         let saved = self
             .with_view(id, |view| Arc::clone(view.saved()))
             .or(newest.clone());
-        let saved = self
-            .check()
-            .map(|()| saved.expect("the node core knows of a checkpoint"))?;
+        self.check()?;
+        let saved = saved.expect("the core only resumes from an existing checkpoint");
         let is_overwritten = |newest: &Arc<Saved>| {
             Arc::ptr_eq(newest.file(), saved.file())
                 && newest.record().info().index > saved.record().info().index
         };
         assert!(
             !newest.as_ref().is_some_and(is_overwritten),
-            "no applier returns to an earlier checkpoint of its file"
+            "cannot resume from a checkpoint that its file has overwritten"
         );
+
         let tables = saved.tables();
-        let ids = saved.record().tables().iter().map(|(id, _)| *id);
+        let ids = saved.record().tables().iter().map(|table| table.id);
         self.state().generation += 1;
-        self.adopt(
-            &saved,
-            ids.zip(tables.iter().map(ByteTable::downgrade)).collect(),
-        );
+        let handles = ids.zip(tables.iter().map(ByteTable::downgrade)).collect();
+        self.adopt(&saved, handles);
         Ok((tables, PieceReader::new(saved)))
     }
 
-    /// Stops saving to the current table file, because a snapshot file replaces the replicated
-    /// state. The next checkpoint (save of the tables) begins a new file.
+    /// Abandons the live file because a snapshot file is replacing the state. The next checkpoint
+    /// starts a new one.
     pub(crate) fn detach(&self) {
         let _committing = lock(&self.committing);
         let mut state = self.state();
-        (state.generation, state.tables) = (state.generation + 1, BTreeMap::new());
+        state.generation += 1;
+        state.tables = BTreeMap::new();
         let _closed_without_the_lock = state.live.take();
         drop(state);
     }
 
-    /// Creates a new file for the service's tables. It is removed again unless a checkpoint of the
-    /// state is committed to it.
+    /// Creates a table file, which is deleted on close unless a checkpoint is committed to it.
     fn create_file(&self) -> Result<Arc<TableFile>, StorageError> {
         let mut state = self.state();
         state.last_number += 1;
         let number = state.last_number;
         drop(state);
+
         let file = TableFile::open(&self.directory, number)
             .inspect_err(|_| _ = self.directory.files.remove(number))?;
         file.set_obsolete(true);
         Ok(file)
     }
 
-    /// Removes the table files that earlier runs of this node have left behind, or have renamed to
-    /// take them out of use.
+    /// Removes the files that earlier processes left behind or set aside.
     fn remove_leftovers(&self) -> Result<(), StorageError> {
         let files = &self.directory.files;
         let leftovers = std::mem::take(&mut self.state().leftovers);
-        leftovers
-            .into_iter()
-            .try_for_each(|number| files.remove(number))?;
-        // Tables that this process has set aside are the reason why it stops.
+        for number in leftovers {
+            files.remove(number)?;
+        }
+
+        // If this process has set a file aside, that's why it is stopping, so keep the file.
         let _setting_aside = lock(&self.directory.setting_aside);
-        self.check().and_then(|()| files.remove_set_aside())
+        self.check()?;
+        files.remove_set_aside()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -429,83 +432,77 @@ impl Store {
     }
 }
 
-/// Methods that let other nodes and backups read the state saved on disk as if it were a snapshot.
+/// Checkpoints as snapshots, for peers and backups.
 impl Store {
-    /// Performs the next step of turning the newest checkpoint (the state last saved to disk) into
-    /// a snapshot for other nodes and backups. Returns [`SnapshotStoreEvent::Exporting`], or after
-    /// the last step [`SnapshotStoreEvent::Exported`].
-    ///
-    /// # Errors
-    /// As for [`check`](Self::check).
+    /// Does one step of exporting the newest checkpoint. Errors are fatal, as for
+    /// [`check`](Self::check).
     pub(crate) fn export(&self) -> Result<SnapshotStoreEvent, StorageError> {
-        let newest = || {
-            let _committing = lock(&self.committing);
-            let saved = self
-                .state()
-                .saved
-                .clone()
-                .expect("the node core knows of a checkpoint");
-            self.check().map(|()| Export::new(saved))
+        let running = lock(&self.views).export.take();
+        let export = match running {
+            Some(export) => export,
+            None => self.begin_export()?,
         };
-        let begun = lock(&self.views).1.take();
-        let step = begun.map_or_else(newest, Ok)?.step()?;
+        let step = export.step()?;
+
         let mut views = lock(&self.views);
-        Ok(match step {
-            Step::Partial(export, read) => {
-                views.1 = Some(export);
-                SnapshotStoreEvent::Exporting(read)
+        match step {
+            Step::Partial { export, bytes_read } => {
+                views.export = Some(export);
+                Ok(SnapshotStoreEvent::Exporting(bytes_read))
             }
             Step::Complete(view) => {
                 let info = view.info();
-                let is_new = views.0.iter().all(|other| other.info() != info);
-                views.0.extend(is_new.then_some(view));
-                SnapshotStoreEvent::Exported(info)
+                if views.ready.iter().all(|other| other.info() != info) {
+                    views.ready.push(view);
+                }
+                Ok(SnapshotStoreEvent::Exported(info))
             }
-        })
+        }
     }
 
-    /// Cancels the running [export](Self::export), which turns the state last saved to disk into a
-    /// snapshot. Its progress is discarded.
+    fn begin_export(&self) -> Result<Box<Export>, StorageError> {
+        let _committing = lock(&self.committing);
+        let saved = self.state().saved.clone();
+        let saved = saved.expect("the core only exports an existing checkpoint");
+        self.check()?;
+        Ok(Export::new(saved))
+    }
+
     pub(crate) fn cancel_export(&self) {
-        lock(&self.views).1 = None;
+        lock(&self.views).export = None;
     }
 
-    /// Lists the snapshots that have no file of their own, because this store serves them directly
-    /// from saved versions of its on-disk tables. They include both snapshots taken by this node
-    /// and snapshots received from others.
+    /// The snapshots served from checkpoints rather than from files of their own.
     pub(super) fn views(&self) -> Vec<SnapshotInfo> {
-        lock(&self.views).0.iter().map(View::info).collect()
+        lock(&self.views).ready.iter().map(View::info).collect()
     }
 
-    pub(super) fn with_view<T>(&self, id: u64, using: impl FnOnce(&mut View) -> T) -> Option<T> {
-        lock(&self.views)
-            .0
-            .iter_mut()
-            .find(|view| view.info().id == id)
-            .map(using)
+    pub(super) fn with_view<T>(&self, id: u64, f: impl FnOnce(&mut View) -> T) -> Option<T> {
+        let mut views = lock(&self.views);
+        let view = views.ready.iter_mut().find(|view| view.info().id == id)?;
+        Some(f(view))
     }
 
-    /// Removes the views (checkpoints presented as snapshots to other nodes and backups) that
-    /// `is_removed` selects. Their table files are removed too, except the file of this node's
-    /// current checkpoint.
+    /// Removes the matching views, and their files unless the current checkpoint uses them.
     pub(super) fn remove_views(&self, is_removed: impl Fn(&SnapshotInfo) -> bool) {
         let removed: Vec<_> = lock(&self.views)
-            .0
+            .ready
             .extract_if(.., |view| is_removed(&view.info()))
             .collect();
-        let saved = self.state().saved.clone();
-        let files = removed.iter().map(|view| view.saved().file());
-        files
-            .filter(|file| {
-                saved
-                    .as_ref()
-                    .is_none_or(|saved| !Arc::ptr_eq(saved.file(), file))
-            })
-            .for_each(|file| file.set_obsolete(true));
+
+        let current = self.state().saved.clone();
+        for view in &removed {
+            let file = view.saved().file();
+            let is_current = current
+                .as_ref()
+                .is_some_and(|saved| Arc::ptr_eq(saved.file(), file));
+            if !is_current {
+                file.set_obsolete(true);
+            }
+        }
     }
 
-    /// Creates a new file into which the tables of a snapshot are imported. During the import, the
-    /// node keeps its current state and continues to save it to disk.
+    /// Starts an import into a new file. Checkpoints of the current state continue meanwhile.
     pub(super) fn begin_import(&self) -> Result<Import, StorageError> {
         // Files without a checkpoint would otherwise pile up while the node fails to catch up.
         if self.state().saved.is_some() {
@@ -514,8 +511,7 @@ impl Store {
         self.create_file().map(Import::new)
     }
 
-    /// Completes the import of a snapshot's tables into a new file, and offers these tables to
-    /// readers as the snapshot `id`. A restart continues from them if they are the newest.
+    /// Commits an import and lists it as snapshot `id`. A restart uses it if it's the newest.
     pub(super) fn finish_import(
         &self,
         import: Import,
@@ -525,18 +521,21 @@ impl Store {
         if self.with_view(id, |_| ()).is_some() {
             return Ok(());
         }
+
         let saved = import.finish(self.owner, wanted)?;
-        lock(&self.views).0.push(View::new(Arc::clone(&saved), id));
+        lock(&self.views)
+            .ready
+            .push(View::new(Arc::clone(&saved), id));
         self.remove_leftovers()
     }
 
-    /// Writes the `state` of a backup to disk, so that the node's next start continues from it.
-    /// `wanted` describes the snapshot that the state represents. The state must [have
-    /// tables](super::peek_tables). If the backup is damaged, reading `state` must fail before it
-    /// reaches the end.
+    /// Imports a backup's `state` as the checkpoint `wanted`, from which the node next starts.
+    ///
+    /// The state must [have tables](super::peek_tables), and its reader must report any damage
+    /// before reaching the end.
     ///
     /// # Errors
-    /// The backup is damaged, or the disk fails. No partly restored data is left.
+    /// Fails if the backup is damaged or the disk fails, leaving no partial data behind.
     pub fn restore(
         &self,
         wanted: &SnapshotWanted,
@@ -549,6 +548,7 @@ impl Store {
         while let len @ 1.. = state.read(&mut buffer).map_err(unreadable)? {
             import.push(&buffer[..len])?;
         }
+
         let saved = import.finish(self.owner, wanted)?;
         Ok(saved.record().info())
     }

@@ -1,9 +1,8 @@
-//! The tables in a snapshot. Equal tables give equal bytes, wherever their pairs are.
+//! The canonical encoding of tables in a snapshot.
 //!
-//! Numbers are in network byte order. The format version [`VERSION`] is a u16, and the number of
-//! tables a u32. Each table has the number of
-//! its pairs as u64, and then the pairs in the order of their keys. A key and a value each have
-//! their length as u32 in front.
+//! [`VERSION`] (`u16`) and the number of tables (`u32`) come first. Each table is a row count
+//! (`u64`) followed by its rows in key order, with a `u32` length before every key and value. All
+//! numbers are big-endian.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -18,21 +17,17 @@ use crate::session::SnapshotError;
 use crate::snapshot::Opened;
 use crate::storage::StorageError;
 
-/// Format version at the start of a snapshot's serialized state if the snapshot contains key-value
-/// tables. The tables come first. The rest of the state follows, encoded as in a snapshot without
-/// tables.
+/// Marks a state that starts with tables. The rest follows in the usual encoding.
 pub(crate) const VERSION: u16 = 8;
 
-/// Whether a snapshot contains key-value tables. `state` is the first bytes of the snapshot's
-/// serialized state.
 pub(super) fn has_tables(state: &[u8]) -> bool {
     state.starts_with(&VERSION.to_be_bytes())
 }
 
-/// Returns whether the state of `backup` has tables. The state can still be read from its start.
+/// Returns whether `backup`'s state has tables, without consuming it.
 ///
 /// # Errors
-/// [`StorageError::Damaged`] if it cannot be read.
+/// [`StorageError::Damaged`] if the state can't be read.
 pub fn peek_tables(backup: &mut Opened) -> Result<bool, StorageError> {
     let mut start = Vec::new();
     let read = backup
@@ -48,51 +43,48 @@ pub fn peek_tables(backup: &mut Opened) -> Result<bool, StorageError> {
     Ok(found)
 }
 
-/// Encodes the header that precedes the tables in a snapshot: the format version and the number of
-/// `tables`. It is empty if there are no tables.
+/// The header that precedes the tables, or nothing if there are none.
 pub(super) fn head(tables: usize) -> Vec<u8> {
-    let head = [&VERSION.to_be_bytes()[..], &(tables as u32).to_be_bytes()].concat();
-    if tables == 0 { Vec::new() } else { head }
+    if tables == 0 {
+        return Vec::new();
+    }
+    [&VERSION.to_be_bytes()[..], &(tables as u32).to_be_bytes()].concat()
 }
 
-/// The length prefix of a key or a value in a snapshot.
 pub(super) fn len_prefix(part: &[u8]) -> [u8; 4] {
     (part.len() as u32).to_be_bytes()
 }
 
-/// Encoded length in a snapshot, in bytes, of a table with these `totals`.
+/// A table's encoded size in bytes.
 pub(super) fn len_of(totals: Totals) -> u64 {
     8 + 8 * totals.len + totals.bytes
 }
 
-/// Takes a length-prefixed key and value from the start of `from`; `None` if they are incomplete.
-pub(super) fn take_pair<'a>(from: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+/// Consumes one key and value, or returns `None` if they are incomplete.
+pub(super) fn parse_row<'a>(from: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
     let mut part = || {
-        from.try_get_u32()
-            .ok()
-            .and_then(|len| from.split_off(..len as usize))
+        let len = from.try_get_u32().ok()?;
+        from.split_off(..len as usize)
     };
     part().zip(part())
 }
 
-/// Where the tables of a restored snapshot are stored.
+/// Where a restored snapshot's tables go.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum Destination {
     #[default]
     Memory,
-    /// The restored tables stay in memory until the node next saves its state to this store. Tables
-    /// received from another node go straight to a file instead.
+    /// Memory, until the next checkpoint to this store. Snapshots from peers bypass this and go
+    /// straight to a file.
     Disk(Arc<Store>),
-    /// The tables are not stored. Only the first key-value pairs of each table are kept, and the
-    /// others only count towards the state hash. That is enough to test whether a program can load
-    /// the snapshot.
+    /// A trial load, to test whether a build can read the snapshot. Only each table's first rows
+    /// are kept; the rest are just hashed.
     Nowhere,
 }
 
-/// A frozen copy of a table's contents, which another thread can save to a snapshot or a
-/// checkpoint.
+/// A frozen copy of a table, which another thread can save.
 pub(crate) struct Image {
-    /// The service's live table, which continues to change.
+    /// The live table.
     pub(super) origin: ByteTable,
     pub(super) copy: ByteTable,
 }
@@ -104,8 +96,7 @@ impl Image {
     }
 }
 
-/// Writes the key-value pairs of `tables` to `to`, in the snapshot format. Unwinds like a panic if
-/// the file that stores the tables cannot be read.
+/// Encodes `tables`. Unwinds if their file can't be read.
 pub(crate) fn write(tables: &[Image], to: &mut dyn Write) -> io::Result<()> {
     to.write_all(&head(tables.len()))?;
     for Image { copy, .. } in tables {
@@ -118,57 +109,64 @@ pub(crate) fn write(tables: &[Image], to: &mut dyn Write) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads the tables that [`write()`] has written. The format version must already be consumed. The
-/// input need not be trusted.
+/// Decodes untrusted output of [`write()`], after the format version.
 pub(crate) fn read(
     from: &mut dyn Read,
     destination: &Destination,
 ) -> Result<Vec<ByteTable>, RestoreError> {
     let mut tables = Vec::new();
     for _ in 0..u32::from_be_bytes(array(from)?) {
-        let mut table = ByteTable::new();
-        let mut totals = Totals::default();
-        let mut last = None;
-        for _ in 0..u64::from_be_bytes(array(from)?) {
-            let mut part =
-                || array(from).and_then(|len| read_exactly(from, u32::from_be_bytes(len).into()));
-            let key = part()?;
-            let value = part()?;
-            match destination {
-                Destination::Nowhere => {
-                    totals.add(&key, &value);
-                    if totals.len <= ROWS_CHECKED as u64 {
-                        table.set(&key, &value);
-                    }
-                }
-                Destination::Memory | Destination::Disk(_) => table.set(&key, &value),
-            }
-            if last.replace(key) >= last {
-                return Err(SnapshotError::Damaged("the keys of a table are not in order").into());
-            }
-        }
-        if matches!(destination, Destination::Nowhere) {
-            table.write().set_totals(totals);
-        }
-        tables.push(table);
+        tables.push(read_table(from, destination)?);
     }
     Ok(tables)
 }
 
-/// Returns a function that recomputes the count, size and hash of `tables` from the key-value pairs
-/// that they really hold. The function does nothing unless `destination` is `Destination::Nowhere`,
-/// a trial load that discards most pairs.
+fn read_table(from: &mut dyn Read, destination: &Destination) -> Result<ByteTable, RestoreError> {
+    let mut table = ByteTable::new();
+    let mut totals = Totals::default();
+    let mut last_key = None;
+
+    for _ in 0..u64::from_be_bytes(array(from)?) {
+        let mut part =
+            || array(from).and_then(|len| read_exactly(from, u32::from_be_bytes(len).into()));
+        let key = part()?;
+        let value = part()?;
+
+        match destination {
+            Destination::Nowhere => {
+                totals.add(&key, &value);
+                if totals.len <= ROWS_CHECKED as u64 {
+                    table.set(&key, &value);
+                }
+            }
+            Destination::Memory | Destination::Disk(_) => table.set(&key, &value),
+        }
+
+        let previous_key = last_key.replace(key);
+        if previous_key >= last_key {
+            return Err(SnapshotError::Damaged("the keys of a table are not in order").into());
+        }
+    }
+
+    if matches!(destination, Destination::Nowhere) {
+        table.write().set_totals(totals);
+    }
+    Ok(table)
+}
+
+/// Returns a closure that recomputes the tables' totals from the rows actually kept. A no-op except
+/// in a trial load.
 pub(crate) fn recounter(tables: &[ByteTable], destination: &Destination) -> impl FnOnce() + use<> {
-    let counted = tables
-        .iter()
-        .filter(|_| matches!(destination, Destination::Nowhere));
-    let counted = Vec::from_iter(counted.map(ByteTable::downgrade));
+    let counted = match destination {
+        Destination::Nowhere => tables.iter().map(ByteTable::downgrade).collect(),
+        Destination::Memory | Destination::Disk(_) => Vec::new(),
+    };
     move || {
         for table in counted.iter().filter_map(|table| table.upgrade()) {
             let mut totals = Totals::default();
-            table
-                .iter()
-                .for_each(|(key, value)| _ = totals.add(&key, &value));
+            for (key, value) in table.iter() {
+                totals.add(&key, &value);
+            }
             table.write().set_totals(totals);
         }
     }

@@ -1,11 +1,10 @@
-//! A checkpoint that can be read as a snapshot, without a copy: [`View`]
-//! (docs/internals/protocol/snapshots.md#tables).
+//! Presents a checkpoint as a snapshot without copying it.
 //!
-//! The stream of a view has the bytes that a snapshot of the same state would have. They are
-//! generated in *blocks* of whole chunks. A view remembers the keys at which some blocks begin, so
-//! any chunk costs only a short scan.
+//! The snapshot's bytes are generated on demand in *blocks* of whole chunks. A view remembers seek
+//! points along the stream, so any chunk costs only a short scan.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,96 +16,74 @@ use crate::snapshot::stream::SnapshotHasher;
 use crate::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo, chunk_checksum};
 use crate::storage::StorageError;
 
-/// Maximum number of snapshot chunks in a block; that many chunks are 1 MiB. A block is the unit in
-/// which a snapshot's bytes are generated from the on-disk tables. A small snapshot is divided into
-/// about 64 shorter blocks, each of at least one chunk.
+/// 1 MiB. Smaller snapshots are split into about 64 blocks of at least one chunk.
 const BLOCK_CHUNKS_MAX: u64 = 128;
-/// Number of generated blocks of a snapshot's byte stream that stay in memory, for retransmissions
-/// and for several readers.
+/// Blocks cached for retransmissions and concurrent readers.
 const BLOCKS_KEPT: usize = 6;
-/// Maximum number of seek points that are remembered when the on-disk tables are streamed as a
-/// snapshot. Each is a position in the snapshot's byte stream from which a table scan can resume.
-const PLACES_MAX: u64 = 4096;
-/// Number of blocks read in one step of an [`Export`], which presents the saved on-disk tables as a
-/// snapshot. Reads of snapshot chunks for other nodes wait during a step.
+const SEEK_POINTS_MAX: u64 = 4096;
+/// Blocks per [`Export`] step. Peers' chunk reads wait while a step runs.
 const STEP_BLOCKS: usize = 4;
 
-/// A position in a snapshot's stream at which an item begins: a header, a key-value pair or a piece
-/// of the remaining state.
+/// The start of an [`Item`] in the stream.
 #[derive(Clone, Debug, Default)]
-struct Place {
+struct SeekPoint {
     offset: u64,
-    /// Index of the section of the serialized snapshot in which this position lies. The header is
-    /// section 0. One section follows for each table, and then one for each piece of the state
-    /// outside the tables.
+    /// 0 for the header, followed by one section per table and then one per piece.
     section: usize,
-    /// Key of the table's key-value pair that begins at this position of the snapshot stream;
-    /// `None` at the beginning of a section.
+    /// The row's key, or `None` at the start of a section.
     key: Option<Vec<u8>>,
 }
 
-/// A sequence of consecutive, complete chunks of a snapshot, generated on demand from the key-value
-/// tables on disk.
 struct Block {
     number: u64,
     bytes: Bytes,
-    /// The position of the item that contains the first byte of the next block.
-    next: Place,
+    /// The item that contains the next block's first byte.
+    next: SeekPoint,
 }
 
-/// Presents a checkpoint (the replicated state as saved in the tables' file) as a snapshot that can
-/// be read chunk by chunk, without a copy. See the [module](self).
 pub(super) struct View {
     info: SnapshotInfo,
-    /// A fixed version of the tables' file, as it was when the state was saved. This field is
-    /// declared before `saved`, which holds the file, so that it is dropped first.
+    /// Declared before `saved` so that it's dropped before the file.
     version: Arc<dyn Version>,
     saved: Arc<Saved>,
-    /// Known positions in the snapshot's byte stream, at about equal distances and in ascending
-    /// order. To generate a block of the stream, the tables are scanned from the nearest preceding
-    /// one.
-    places: Vec<Place>,
-    /// Cache of the most recently generated blocks (runs of chunks) of the snapshot's byte stream,
-    /// the newest first.
+    /// Ascending, and roughly evenly spaced.
+    seek_points: Vec<SeekPoint>,
+    /// Most recently generated first.
     blocks: VecDeque<Block>,
 }
 
 impl View {
-    /// Presents a checkpoint (the state saved in the table file) as a snapshot with the id `id`,
-    /// without copying it. The checkpoint must be the last commit of its file, and no other commit
-    /// may be under way.
+    /// `saved` must be the last commit of its file, with no other commit in progress.
     pub(super) fn new(saved: Arc<Saved>, id: u64) -> Self {
         let record = saved.record();
-        let tables: u64 = record
+        let tables_len: u64 = record
             .tables()
             .iter()
-            .map(|(_, totals)| stream::len_of(*totals))
+            .map(|table| stream::len_of(table.totals))
             .sum();
         let info = SnapshotInfo {
             id,
-            len: head(&saved).len() as u64 + tables + record.state_len(),
+            len: head(&saved).len() as u64 + tables_len + record.state_len(),
             ..record.info()
         };
+
         let version = saved.file().engine().version();
         Self {
             info,
             version,
             saved,
-            places: vec![Place::default()],
+            seek_points: vec![SeekPoint::default()],
             blocks: VecDeque::new(),
         }
     }
 
-    /// Returns a second, independent reader that streams the same saved state as a snapshot. The
-    /// new reader starts at the beginning.
+    /// Returns an independent reader of the same snapshot.
     pub(super) fn reopen(&self) -> Self {
-        let version = Arc::clone(&self.version);
-        let saved = Arc::clone(&self.saved);
         Self {
             info: self.info,
-            version,
-            saved,
-            places: vec![Place::default()],
+            version: Arc::clone(&self.version),
+            saved: Arc::clone(&self.saved),
+            seek_points: vec![SeekPoint::default()],
             blocks: VecDeque::new(),
         }
     }
@@ -119,21 +96,20 @@ impl View {
         &self.saved
     }
 
-    /// Returns the chunk `number` of the snapshot that this view generates on demand from the
-    /// tables on disk.
-    ///
-    /// # Errors
-    /// The tables cannot be read, and the node must stop.
+    /// Errors are fatal to the node.
     pub(super) fn chunk(&mut self, number: u64) -> Result<Chunk, StorageError> {
-        let block = number / self.block_chunks();
-        let at = (number % self.block_chunks()) as usize * CHUNK_LEN;
-        let kept = self
+        let block_number = number / self.block_chunks();
+        let block = match self
             .blocks
             .iter()
-            .find(|kept| kept.number == block)
-            .map(|kept| kept.bytes.clone());
-        let bytes = kept.map_or_else(|| self.make_block(block, |_, _, _| ()), Ok)?;
-        let bytes = bytes.slice(at..at + self.info.chunk_len(number));
+            .find(|block| block.number == block_number)
+        {
+            Some(cached) => cached.bytes.clone(),
+            None => self.make_block(block_number, |_, _, _| ())?,
+        };
+
+        let start = (number % self.block_chunks()) as usize * CHUNK_LEN;
+        let bytes = block.slice(start..start + self.info.chunk_len(number));
         Ok(Chunk {
             number,
             checksum: chunk_checksum(number, &bytes),
@@ -145,74 +121,55 @@ impl View {
         (self.info.chunks() / 64).clamp(1, BLOCK_CHUNKS_MAX)
     }
 
-    /// Generates the block `number` of the snapshot's byte stream from the on-disk tables, and
-    /// caches it. Calls `see` for each key-value pair that begins in the block, with the index of
-    /// the pair's table, the key and the value.
+    /// Generates and caches a block. Calls `visit_row` with the table's position, the key and the
+    /// value of each row that starts in it.
     fn make_block(
         &mut self,
         number: u64,
-        mut see: impl FnMut(usize, &[u8], &[u8]),
+        mut visit_row: impl FnMut(usize, &[u8], &[u8]),
     ) -> Result<Bytes, StorageError> {
         let block_len = self.block_chunks() * CHUNK_LEN as u64;
-        let wanted = number * block_len..self.info.len.min((number + 1) * block_len);
-        let known = &self.places[self
-            .places
-            .partition_point(|place| place.offset <= wanted.start)
-            - 1];
-        let recent = self
-            .blocks
-            .iter()
-            .map(|block| &block.next)
-            .filter(|place| place.offset <= wanted.start);
-        let from = recent
-            .fold(known, |best, place| {
-                if place.offset > best.offset {
-                    place
-                } else {
-                    best
-                }
-            })
-            .clone();
+        let range = number * block_len..self.info.len.min((number + 1) * block_len);
+        let from = self.seek(range.start).clone();
 
-        let distance = block_len.max(self.info.len / PLACES_MAX);
-        let places = &mut self.places;
-        let mut bytes = Vec::with_capacity((wanted.end - wanted.start) as usize);
+        let spacing = block_len.max(self.info.len / SEEK_POINTS_MAX);
+        let seek_points = &mut self.seek_points;
+        let mut bytes = Vec::with_capacity((range.end - range.start) as usize);
         let mut offset = from.offset;
         let mut next = None;
-        let walked = walk(
-            (&self.saved, &*self.version),
-            &from,
-            &mut |section, pair, parts| {
-                let place = |offset| Place {
-                    offset,
-                    section,
-                    key: pair.map(|(key, _)| key.to_vec()),
-                };
-                if places
-                    .last()
-                    .is_some_and(|last| offset >= last.offset + distance)
-                {
-                    places.push(place(offset));
-                }
-                let begin = offset;
-                pair.filter(|_| wanted.contains(&begin))
-                    .into_iter()
-                    .for_each(|(key, value)| see(section - 1, key, value));
-                for part in parts {
-                    let cut = |at: u64| at.saturating_sub(offset).min(part.len() as u64) as usize;
-                    bytes.extend_from_slice(&part[cut(wanted.start)..cut(wanted.end)]);
-                    offset += part.len() as u64;
-                }
-                next = (offset > wanted.end).then(|| place(begin));
-                next.is_none()
-            },
-        );
+
+        let walked = walk(&self.saved, &*self.version, &from, &mut |item| {
+            let start = offset;
+            if seek_points
+                .last()
+                .is_some_and(|last| start >= last.offset + spacing)
+            {
+                seek_points.push(item.seek_point(start));
+            }
+            if let Some((key, value)) = item.row
+                && range.contains(&start)
+            {
+                visit_row(item.section - 1, key, value);
+            }
+
+            for part in item.parts {
+                bytes.extend_from_slice(overlap(part, offset, &range));
+                offset += part.len() as u64;
+            }
+
+            if offset > range.end {
+                next = Some(item.seek_point(start));
+                return false;
+            }
+            true
+        });
         walked.map_err(|error| self.saved.file().fail(&error))?;
-        if bytes.len() as u64 != wanted.end - wanted.start
-            || next.is_some() == (wanted.end == self.info.len)
-        {
-            return Err(self.contradiction());
+
+        let is_last = range.end == self.info.len;
+        if bytes.len() as u64 != range.end - range.start || next.is_some() == is_last {
+            return Err(self.totals_mismatch());
         }
+
         let bytes = Bytes::from(bytes);
         self.blocks.truncate(BLOCKS_KEPT - 1);
         self.blocks.push_front(Block {
@@ -223,16 +180,34 @@ impl View {
         Ok(bytes)
     }
 
-    fn contradiction(&self) -> StorageError {
+    /// The closest known seek point at or before `offset`.
+    fn seek(&self, offset: u64) -> &SeekPoint {
+        let preceding = self
+            .seek_points
+            .partition_point(|point| point.offset <= offset);
+        let mut best = &self.seek_points[preceding - 1];
+        for Block { next, .. } in &self.blocks {
+            if next.offset <= offset && next.offset > best.offset {
+                best = next;
+            }
+        }
+        best
+    }
+
+    fn totals_mismatch(&self) -> StorageError {
         self.saved.file().fail(&StorageError::Damaged(
-            "its pairs do not match their hash and their number".to_owned(),
+            "its rows do not match their recorded hash and count".to_owned(),
         ))
     }
 }
 
-/// Returns the first bytes of the snapshot for `saved`, a state stored in the on-disk key-value
-/// tables. These bytes are the snapshot's metadata, followed by the header that precedes the first
-/// table.
+/// The portion of `part`, which starts at `offset` in the stream, that lies within `range`.
+fn overlap<'a>(part: &'a [u8], offset: u64, range: &Range<u64>) -> &'a [u8] {
+    let clamp = |bound: u64| bound.saturating_sub(offset).min(part.len() as u64) as usize;
+    &part[clamp(range.start)..clamp(range.end)]
+}
+
+/// The snapshot's metadata, followed by the tables' header.
 fn head(saved: &Saved) -> Vec<u8> {
     let meta = saved.record().wanted().meta;
     let tables = saved.record().tables().len();
@@ -244,72 +219,104 @@ fn head(saved: &Saved) -> Vec<u8> {
     .concat()
 }
 
-/// Callback for each item of a checkpoint that is serialized as a snapshot. It gets the number of
-/// the item's section, such as the header or one table. It also gets the key and value if the item
-/// is a table row, and the item's encoded bytes. It returns whether to continue.
-type ItemCallback<'a> = dyn FnMut(usize, Option<(&[u8], &[u8])>, &[&[u8]]) -> bool + 'a;
+/// A unit of the stream: a header, a row or a piece.
+struct Item<'a> {
+    section: usize,
+    /// The key and value, if this is a row.
+    row: Option<(&'a [u8], &'a [u8])>,
+    /// The encoding, to be concatenated.
+    parts: &'a [&'a [u8]],
+}
 
-/// Serializes a checkpoint in the snapshot format, starting at the position `from`. Passes each
-/// header, each key-value pair and each piece of the remaining state to `each`, until that returns
-/// false.
+impl<'a> Item<'a> {
+    fn raw(section: usize, parts: &'a [&'a [u8]]) -> Self {
+        Self {
+            section,
+            row: None,
+            parts,
+        }
+    }
+
+    fn seek_point(&self, offset: u64) -> SeekPoint {
+        SeekPoint {
+            offset,
+            section: self.section,
+            key: self.row.map(|(key, _)| key.to_vec()),
+        }
+    }
+}
+
+/// Passes the items starting at `from` to `visit`, until it returns `false`.
 fn walk(
-    (saved, version): (&Saved, &dyn Version),
-    from: &Place,
-    each: &mut ItemCallback<'_>,
+    saved: &Saved,
+    version: &dyn Version,
+    from: &SeekPoint,
+    visit: &mut dyn FnMut(Item<'_>) -> bool,
 ) -> Result<(), StorageError> {
     let record = saved.record();
-    let mut goes_on = from.section > 0 || each(0, None, &[&head(saved)]);
-    for (section, (id, totals)) in (1..)
+    if from.section == 0 && !visit(Item::raw(0, &[&head(saved)])) {
+        return Ok(());
+    }
+
+    for (section, table) in (1..)
         .zip(record.tables())
         .skip(from.section.saturating_sub(1))
     {
-        let first = from.key.as_deref().filter(|_| section == from.section);
-        goes_on = goes_on && (first.is_some() || each(section, None, &[&totals.len.to_be_bytes()]));
-        if !goes_on {
+        let first_key = if section == from.section {
+            from.key.as_deref()
+        } else {
+            None
+        };
+        if first_key.is_none() && !visit(Item::raw(section, &[&table.totals.len.to_be_bytes()])) {
             return Ok(());
         }
-        version.scan(*id, Scan::from(first), &mut |key, value| {
+
+        let mut wants_more = true;
+        version.scan(table.id, Scan::from(first_key), &mut |key, value| {
             let Some(value) = value else { return true };
             let [key_len, value_len] = [key, value].map(stream::len_prefix);
-            goes_on = each(
+            wants_more = visit(Item {
                 section,
-                Some((key, value)),
-                &[&key_len, key, &value_len, value],
-            );
-            goes_on
+                row: Some((key, value)),
+                parts: &[&key_len, key, &value_len, value],
+            });
+            wants_more
         })?;
+        if !wants_more {
+            return Ok(());
+        }
     }
+
     let first_piece = record.tables().len() + 1;
-    for piece in from.section.saturating_sub(first_piece)..record.pieces().len() {
-        goes_on = goes_on && each(first_piece + piece, None, &[&record.piece(version, piece)?]);
+    for position in from.section.saturating_sub(first_piece)..record.pieces().len() {
+        let piece = record.piece(version, position)?;
+        if !visit(Item::raw(first_piece + position, &[&piece])) {
+            break;
+        }
     }
     Ok(())
 }
 
-/// A running conversion of a checkpoint (the state saved in the service's on-disk tables) into a
-/// snapshot. It reads the checkpoint once, in steps, to compute the snapshot's id. It also checks
-/// the key-value pairs against the hashes of their tables.
+/// An incremental pass over a checkpoint that computes its snapshot id and verifies the tables'
+/// hashes.
 pub(super) struct Export {
     view: View,
     hasher: SnapshotHasher,
-    /// For each table, the count, size and hash of the key-value pairs read so far while the saved
-    /// tables are exported as a snapshot.
+    /// Per table, for the rows read so far.
     totals: Vec<Totals>,
     next_chunk: u64,
 }
 
-/// The result of one step of an [`Export`], the incremental job that makes a saved state of the
-/// on-disk tables readable as a snapshot.
 pub(super) enum Step {
-    /// More steps are needed before the saved on-disk tables can be read as a snapshot. Holds the
-    /// state with which to continue, and the number of bytes read so far.
-    Partial(Box<Export>, u64),
+    Partial {
+        export: Box<Export>,
+        bytes_read: u64,
+    },
     Complete(View),
 }
 
 impl Export {
-    /// Begins to turn `saved`, the state that was saved in the table file, into a snapshot that
-    /// other nodes can read; see [`View::new`].
+    /// Has the same requirements as [`View::new`].
     pub(super) fn new(saved: Arc<Saved>) -> Box<Self> {
         let totals = vec![Totals::default(); saved.record().tables().len()];
         let view = View::new(saved, 0);
@@ -321,33 +328,28 @@ impl Export {
         })
     }
 
-    /// Reads and hashes the next few blocks of the saved state that is being turned into a
-    /// snapshot. The result says whether the snapshot is complete.
-    ///
-    /// # Errors
-    /// As for [`View::chunk`].
+    /// Hashes the next few blocks. Errors are fatal to the node.
     pub(super) fn step(mut self: Box<Self>) -> Result<Step, StorageError> {
-        let Self {
-            view,
-            hasher,
-            totals,
-            next_chunk,
-        } = &mut *self;
         for _ in 0..STEP_BLOCKS {
-            let see = |table: usize, key: &[u8], value: &[u8]| _ = totals[table].add(key, value);
-            for chunk in view
-                .make_block(*next_chunk / view.block_chunks(), see)?
-                .chunks(CHUNK_LEN)
-            {
-                hasher.add(chunk_checksum(*next_chunk, chunk));
-                *next_chunk += 1;
+            let number = self.next_chunk / self.view.block_chunks();
+            let block = self.view.make_block(number, |table, key, value| {
+                self.totals[table].add(key, value);
+            })?;
+
+            for chunk in block.chunks(CHUNK_LEN) {
+                self.hasher.add(chunk_checksum(self.next_chunk, chunk));
+                self.next_chunk += 1;
             }
-            if *next_chunk == view.info.chunks() {
+            if self.next_chunk == self.view.info.chunks() {
                 return self.finish().map(Step::Complete);
             }
         }
-        let read = *next_chunk * CHUNK_LEN as u64;
-        Ok(Step::Partial(self, read))
+
+        let bytes_read = self.next_chunk * CHUNK_LEN as u64;
+        Ok(Step::Partial {
+            export: self,
+            bytes_read,
+        })
     }
 
     fn finish(self) -> Result<View, StorageError> {
@@ -357,15 +359,15 @@ impl Export {
             totals,
             ..
         } = self;
-        if !view
+
+        let recorded = view
             .saved
             .record()
             .tables()
             .iter()
-            .map(|(_, stated)| stated)
-            .eq(&totals)
-        {
-            return Err(view.contradiction());
+            .map(|table| &table.totals);
+        if !recorded.eq(&totals) {
+            return Err(view.totals_mismatch());
         }
         view.info.id = hasher.finish(view.info.len);
         Ok(view)

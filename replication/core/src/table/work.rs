@@ -1,5 +1,4 @@
-//! Carries out the node core's work for the snapshot store, the journal and the [`Store`] of the
-//! tables.
+//! Executes the core's commands for the snapshot store, the WAL and the table [`Store`].
 
 use super::Store;
 use crate::snapshot::{
@@ -7,15 +6,13 @@ use crate::snapshot::{
 };
 use crate::storage::{Journal, StorageError, Stored};
 
-/// Performs one storage operation that the node has requested, and returns the event to report
-/// back, if any. `store` holds the service's on-disk tables, and is `None` unless the node keeps
-/// its data on disk.
+/// Executes one command and returns the event to report, if any. `store` is `None` on a diskless
+/// node.
 ///
 /// # Errors
-/// The node must stop after any error. A full disk while receiving a snapshot is an event, not an
-/// error. So is a failure to read a requested chunk or the journal, or to scrub a snapshot or the
-/// journal, unless the process is out of file descriptors: the node would take that event for
-/// damage.
+/// Every error is fatal. A full disk while receiving a snapshot is reported as an event instead, as
+/// is a failure to read or scrub a snapshot or the WAL. Running out of file descriptors is always
+/// an error, because the node would mistake the event for damage.
 pub fn carry_out(
     snapshot_store: &mut dyn SnapshotStore,
     (journal, store): (&mut dyn Journal, Option<&Store>),
@@ -23,6 +20,7 @@ pub fn carry_out(
 ) -> Result<Option<SnapshotStoreEvent>, StorageError> {
     let receiving = snapshot_store.receiving();
     let store = || store.expect("only a durable node has checkpoints");
+
     let event = match work {
         SnapshotStoreWork::Export => return store().export().map(Some),
         SnapshotStoreWork::CancelExport => {
@@ -30,9 +28,8 @@ pub fn carry_out(
             Ok(None)
         }
         SnapshotStoreWork::ScrubTables => {
-            return store()
-                .scrub()
-                .map(|ends_pass| Some(SnapshotStoreEvent::TablesScrubbed(ends_pass)));
+            let completed_pass = store().scrub()?;
+            return Ok(Some(SnapshotStoreEvent::TablesScrubbed(completed_pass)));
         }
         SnapshotStoreWork::Read { to, id, number } => {
             Ok(Some(read(snapshot_store, to, id, number)))
@@ -53,56 +50,53 @@ pub fn carry_out(
             snapshot_store.remove_before(index).map(|()| None)
         }
         SnapshotStoreWork::Remove(id) => snapshot_store.remove(id).map(|()| None),
-        SnapshotStoreWork::Scrub { id, first } => Ok(Some(SnapshotStoreEvent::Scrubbed(
-            id,
-            snapshot_store.scrub(id, first, SCRUB_STEP_CHUNKS),
-        ))),
-        SnapshotStoreWork::ReadJournal { first, bytes_max } => Ok(Some(
-            SnapshotStoreEvent::JournalRead(first, journal.read(first, bytes_max)),
-        )),
+        SnapshotStoreWork::Scrub { id, first } => {
+            let result = snapshot_store.scrub(id, first, SCRUB_STEP_CHUNKS);
+            Ok(Some(SnapshotStoreEvent::Scrubbed(id, result)))
+        }
+        SnapshotStoreWork::ReadJournal { first, bytes_max } => {
+            let result = journal.read(first, bytes_max);
+            Ok(Some(SnapshotStoreEvent::JournalRead(first, result)))
+        }
         SnapshotStoreWork::ScrubJournal => {
             Ok(Some(SnapshotStoreEvent::JournalScrubbed(journal.scrub())))
         }
     };
-    match (event, receiving) {
-        (Err(StorageError::Full(_)), Some(info)) => Ok(Some(SnapshotStoreEvent::NotReceived(info))),
-        (
-            Ok(Some(
-                SnapshotStoreEvent::Unreadable {
-                    error: error @ StorageError::OpenFiles(_),
-                    ..
-                }
-                | SnapshotStoreEvent::Scrubbed(_, Err(error @ StorageError::OpenFiles(_)))
-                | SnapshotStoreEvent::JournalRead(_, Err(error @ StorageError::OpenFiles(_)))
-                | SnapshotStoreEvent::JournalScrubbed(Err(error @ StorageError::OpenFiles(_))),
-            )),
-            _,
-        ) => Err(error),
-        (event, _) => event,
+
+    if let Err(StorageError::Full(_)) = event
+        && let Some(info) = receiving
+    {
+        return Ok(Some(SnapshotStoreEvent::NotReceived(info)));
+    }
+
+    match event? {
+        Some(
+            SnapshotStoreEvent::Unreadable { error, .. }
+            | SnapshotStoreEvent::Scrubbed(_, Err(error))
+            | SnapshotStoreEvent::JournalRead(_, Err(error))
+            | SnapshotStoreEvent::JournalScrubbed(Err(error)),
+        ) if matches!(error, StorageError::OpenFiles(_)) => Err(error),
+        event => Ok(event),
     }
 }
 
-/// Finds the newest intact saved state, and records it in `stored`, along with any newer snapshots
-/// that are damaged. That state is either a snapshot or the checkpoint, which is the state last
-/// committed to the on-disk tables in `store`. The checkpoint supersedes all snapshots up to its
-/// index.
+/// Records the newest intact snapshot or checkpoint in `stored`, along with any newer damaged
+/// snapshots. A checkpoint supersedes all snapshots up to its index.
 ///
 /// # Errors
-/// [`StorageError::Version`] if another version has written a snapshot.
+/// [`StorageError::Version`] if a snapshot is in an unsupported format.
 pub fn load_newest(
     snapshot_store: &mut dyn SnapshotStore,
     store: &Store,
     stored: &mut Stored,
 ) -> Result<(), StorageError> {
     stored.snapshot = store.checkpoint();
-    let saved = stored.snapshot.as_ref().map(|(info, _)| info.index);
-    for info in snapshot_store
-        .list()
-        .into_iter()
-        .rev()
-        .take_while(|info| Some(info.index) > saved)
-    {
-        // A scrub would bypass the cache and the read-ahead, and the service reads the file next.
+    let checkpoint_index = stored.snapshot.as_ref().map(|(info, _)| info.index);
+
+    let newest_first = snapshot_store.list().into_iter().rev();
+    for info in newest_first.take_while(|info| Some(info.index) > checkpoint_index) {
+        // Read rather than scrub, which would bypass the cache and read-ahead just before the
+        // service loads the file.
         let checked = (0..info.chunks())
             .try_for_each(|number| snapshot_store.read(info.id, number).map(drop));
         match checked.and_then(|()| snapshot_store.open(info.id)) {
@@ -120,6 +114,7 @@ pub fn load_newest(
             }
         }
     }
+
     Ok(())
 }
 
@@ -129,11 +124,14 @@ fn read(
     id: u64,
     number: u64,
 ) -> SnapshotStoreEvent {
-    let info = snapshot_store.list().into_iter().find(|info| info.id == id);
-    match info.map(|info| (info, snapshot_store.read(id, number))) {
-        Some((info, Ok(Some(chunk)))) => SnapshotStoreEvent::Read { to, info, chunk },
-        Some((_, Err(error))) => SnapshotStoreEvent::Unreadable { to, id, error },
-        Some((_, Ok(None))) | None => SnapshotStoreEvent::NotHere { to, id, number },
+    let Some(info) = snapshot_store.list().into_iter().find(|info| info.id == id) else {
+        return SnapshotStoreEvent::NotHere { to, id, number };
+    };
+
+    match snapshot_store.read(id, number) {
+        Ok(Some(chunk)) => SnapshotStoreEvent::Read { to, info, chunk },
+        Ok(None) => SnapshotStoreEvent::NotHere { to, id, number },
+        Err(error) => SnapshotStoreEvent::Unreadable { to, id, error },
     }
 }
 

@@ -1,4 +1,4 @@
-//! The order of keys: it is that of a `BTreeMap`, or the type is refused.
+//! A table orders its keys like a `BTreeMap`, or rejects the key type.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ fn refusal<K: Message + Ord>() -> Option<String> {
     Typed::<Shop<K, ()>>::versions("shop").err()
 }
 
-/// A type with random values, which know nothing of the made-up ones.
+/// Generates random values, independently of the synthetic ones that the key check uses.
 trait Draw: Message + Ord + Clone + Debug {
     fn draw(rng: &mut SmallRng) -> Self;
 }
@@ -71,7 +71,7 @@ enum Either<T> {
     Both { first: u8, second: T },
 }
 
-/// Implements the traits of an order by a function of the value.
+/// Implements `Ord` and its supertraits in terms of a key function.
 macro_rules! ordered_by {
     ($type:ty, $key:expr) => {
         impl Ord for $type {
@@ -122,15 +122,17 @@ impl<T: Draw> Draw for (Option<T>, Vec<T>) {
     }
 }
 
-/// Returns whether the type is accepted, and then compares a table with a map.
+/// Returns whether the key type is accepted, and if so checks a table against a map.
 fn is_accepted<K: Draw>(rng: &mut SmallRng) -> bool {
     if refusal::<K>().is_some() {
         return false;
     }
+
     let pairs = Vec::from_iter((0..40_u8).map(|row| (K::draw(rng), row)));
     let table = Table::from_iter(pairs.clone());
     let map = BTreeMap::from_iter(pairs);
     assert_eq!(Vec::from_iter(table.iter()), Vec::from_iter(map.clone()));
+
     let from = K::draw(rng);
     assert!(
         table
@@ -150,20 +152,31 @@ macro_rules! types {
             }
         })*
 
-        /// Whether each type must be accepted, and its test: alone, and within other types.
-        const TYPES: &[(bool, [fn(&mut SmallRng) -> bool; 3])] =
-            &[$(($accepted, [is_accepted::<$type>, is_accepted::<Either<$type>>, is_accepted::<(Option<$type>, Vec<$type>)>])),*];
+        /// Whether each type should be accepted, and its tests: alone and nested in other types.
+        const TYPES: &[(bool, [fn(&mut SmallRng) -> bool; 3])] = &[$((
+            $accepted,
+            [
+                is_accepted::<$type>,
+                is_accepted::<Either<$type>>,
+                is_accepted::<(Option<$type>, Vec<$type>)>,
+            ],
+        )),*];
     };
 }
 
 types! { rng;
     true i128 = number(rng);
-    true (i16, char, bool) = (number(rng) as i16 >> 14, text(rng).pop().unwrap_or('z'), rng.random());
+    true (i16, char, bool) =
+        (number(rng) as i16 >> 14, text(rng).pop().unwrap_or('z'), rng.random());
     true String = text(rng);
     true Box<[u8]> = text(rng).into_bytes().into();
     true std::ffi::CString = Self::new(text(rng).replace('\0', "")).unwrap();
     true Uuid = Self::from_u128(number(rng) as u128);
-    true IpAddr = if rng.random() { rng.random::<[u8; 4]>().into() } else { number(rng).to_be_bytes().into() };
+    true IpAddr = if rng.random() {
+        rng.random::<[u8; 4]>().into()
+    } else {
+        number(rng).to_be_bytes().into()
+    };
     true SocketAddr = Self::new([10, 0, 0, rng.random_range(0..3)].into(), rng.random());
     true Duration = Self::from_nanos(number(rng) as u64);
     true Micros = Self(time(rng));
@@ -201,11 +214,13 @@ fn a_refusal_names_the_table_the_type_and_a_remedy() {
         why.contains("by its `Ord`, but not in its stored form") && why.contains("use a number"),
         "{why}"
     );
+
     assert!(
         refusal::<BTreeMap<u8, u8>>()
             .unwrap()
             .contains("a key cannot contain a map")
     );
+
     let why = Typed::<Shop<u8, Decimal>>::versions("shop").unwrap_err();
     assert!(
         why.contains("The type `Decimal`")
@@ -233,12 +248,12 @@ fn an_audit_finds_real_keys_that_no_made_up_one_resembles() {
     struct Wrapping(u32);
     ordered_by!(Wrapping, |it: &Self| it.0 as i32);
     assert_eq!(refusal::<Wrapping>(), None);
+
     let mut table = Table::new();
     let mut put = |number| audited(|| table.put(&Wrapping(number), &())).1;
     assert_eq!([5, 1, 3, 3].map(&mut put), [None, None, None, None]);
-    assert!(
-        matches!(put(u32::MAX), Some(Mistake::KeyOrder(why)) if why.contains("`Table<Wrapping, ()>`"))
-    );
+    let name = "`Table<Wrapping, ()>`";
+    assert!(matches!(put(u32::MAX), Some(Mistake::KeyOrder(why)) if why.contains(name)));
 }
 
 #[test]
@@ -262,6 +277,7 @@ fn a_page_continues_behind_a_key_within_a_prefix_of_any_length() {
     for cut in keys().chain([(0, 9, 9), (9, 0, 0)]) {
         let one = || table.with_prefix(&1);
         let two = || table.with_prefix(&(1, 1));
+
         assert!(
             one()
                 .after(cut)
@@ -270,6 +286,7 @@ fn a_page_continues_behind_a_key_within_a_prefix_of_any_length() {
         );
         let below = keys().filter(|key| (key.0, key.1) == (1, 1) && *key < cut);
         assert!(two().before(cut).rev().map(|pair| pair.0).eq(below.rev()));
+
         let mut begun = one();
         begun.next();
         assert!(

@@ -30,11 +30,11 @@ type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 type Failed = Result<(), StorageError>;
 
 thread_local! {
-    /// Number of entries that the scans of this thread have read from a file.
+    /// Entries that this thread's scans have read from a file.
     static VISITED: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Files in memory.
+/// An in-memory directory of table files.
 #[derive(Clone, Debug, Default)]
 struct Disk(Arc<Mutex<BTreeMap<u64, Arc<MemoryEngine>>>>);
 
@@ -43,15 +43,22 @@ struct MemoryEngine {
     contents: Mutex<MemoryVersion>,
     is_full: AtomicBool,
     is_damaged: Arc<AtomicBool>,
-    /// A store whose scrub finds damage during the next commit, which then misses its files.
+    /// If set, the next commit scrubs this store, which finds damage and renames the file under it.
     scrubbed: Mutex<Option<Arc<Store>>>,
     written: AtomicUsize,
 }
 
-/// Contents whose reads fail while the flag is set.
-struct Fallible(MemoryVersion, Arc<AtomicBool>);
+/// A version whose reads fail while `is_damaged` is set.
+struct Fallible {
+    contents: MemoryVersion,
+    is_damaged: Arc<AtomicBool>,
+}
 
-struct Counted<'a>(MemoryVersion, &'a AtomicUsize);
+/// A batch that counts the bytes of the values written.
+struct Counted<'a> {
+    contents: MemoryVersion,
+    written: &'a AtomicUsize,
+}
 
 impl EngineFiles for Disk {
     fn list(&self) -> Result<Vec<u64>, StorageError> {
@@ -78,15 +85,19 @@ impl EngineFiles for Disk {
 
 impl Engine for MemoryEngine {
     fn version(&self) -> Arc<dyn Version> {
-        Arc::new(Fallible(
-            self.contents.lock().unwrap().clone(),
-            Arc::clone(&self.is_damaged),
-        ))
+        Arc::new(Fallible {
+            contents: self.contents.lock().unwrap().clone(),
+            is_damaged: Arc::clone(&self.is_damaged),
+        })
     }
 
     fn commit(&self, write: &mut dyn FnMut(&mut dyn Batch) -> Failed) -> Failed {
-        let mut batch = Counted(self.contents.lock().unwrap().clone(), &self.written);
+        let mut batch = Counted {
+            contents: self.contents.lock().unwrap().clone(),
+            written: &self.written,
+        };
         write(&mut batch)?;
+
         if self.is_full.load(Ordering::Relaxed) {
             return Err(StorageError::Full("no room".into()));
         }
@@ -97,7 +108,8 @@ impl Engine for MemoryEngine {
                 .map(drop)
                 .map_err(|_| StorageError::Io("no such file".into()));
         }
-        *self.contents.lock().unwrap() = batch.0;
+
+        *self.contents.lock().unwrap() = batch.contents;
         Ok(())
     }
 
@@ -108,12 +120,10 @@ impl Engine for MemoryEngine {
 
 impl Fallible {
     fn contents(&self) -> Result<&MemoryVersion, StorageError> {
-        let is_damaged = self.1.load(Ordering::Relaxed);
-        if is_damaged {
-            Err(StorageError::Damaged("a sector is bad".to_owned()))
-        } else {
-            Ok(&self.0)
+        if self.is_damaged.load(Ordering::Relaxed) {
+            return Err(StorageError::Damaged("a sector is bad".to_owned()));
         }
+        Ok(&self.contents)
     }
 }
 
@@ -136,20 +146,19 @@ impl Batch for Counted<'_> {
         table: TableId,
         changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>,
     ) -> Failed {
-        let count = |value: &Option<Bytes>| {
-            self.1
-                .fetch_add(value.as_ref().map_or(0, Bytes::len), Ordering::Relaxed)
-        };
-        self.0
-            .write(table, &mut changes.inspect(|(_, value)| _ = count(value)))
+        let mut counted = changes.inspect(|(_, value)| {
+            let len = value.as_ref().map_or(0, Bytes::len);
+            self.written.fetch_add(len, Ordering::Relaxed);
+        });
+        self.contents.write(table, &mut counted)
     }
 
     fn retain(&mut self, tables: &[TableSize]) {
-        self.0.retain(tables);
+        self.contents.retain(tables);
     }
 }
 
-/// A service that only has a table, which the tests change through a second handle.
+/// A service without requests. The tests change its table through a second handle.
 #[derive(Default, Serialize, Deserialize)]
 struct Holder {
     field: Vec<u64>,
@@ -160,7 +169,7 @@ impl Service for Holder {
     unit_requests!();
 }
 
-/// The parts of a durable node that concern tables.
+/// The table-related parts of a durable node.
 struct Replica {
     applier: Applier,
     store: Arc<Store>,
@@ -187,16 +196,7 @@ impl Replica {
     }
 
     fn save(&self, frozen: Frozen) -> SnapshotStoreEvent {
-        frozen
-            .save(
-                &self.store,
-                &SnapshotWanted {
-                    index: 1,
-                    term: 1,
-                    meta: Bytes::new(),
-                },
-            )
-            .unwrap()
+        frozen.save(&self.store, &wanted_at(1)).unwrap()
     }
 
     /// Returns a snapshot store with a view of the newest checkpoint.
@@ -226,7 +226,15 @@ impl Disk {
     }
 }
 
-/// Returns the state in a view, and removes the view.
+fn wanted_at(index: u64) -> SnapshotWanted {
+    SnapshotWanted {
+        index,
+        term: 1,
+        meta: Bytes::new(),
+    }
+}
+
+/// Reads a view's state, then removes the view.
 fn bytes_of((mut snapshot_store, info): (DurableSnapshotStore, SnapshotInfo)) -> Vec<u8> {
     let mut bytes = Vec::new();
     snapshot_store
@@ -252,7 +260,7 @@ enum Step {
     /// Enough changes that a copy shares their layer.
     PutMany(u8),
     Delete(Vec<u8>),
-    /// Each flag says from which end the next pair is taken.
+    /// Each flag selects the end from which the next row is taken.
     Range(Bound<Vec<u8>>, Bound<Vec<u8>>, Vec<bool>),
     Copy,
     DropCopy,
@@ -281,7 +289,8 @@ fn any_step() -> impl Strategy<Value = Step> {
         8 => (key(), end()).prop_map(|(key, value)| Step::Put(key, value)),
         1 => any::<u8>().prop_map(Step::PutMany),
         6 => key().prop_map(Step::Delete),
-        4 => (bound(), bound(), prop::collection::vec(any::<bool>(), 0..40)).prop_map(|(a, b, ends)| Step::Range(a, b, ends)),
+        4 => (bound(), bound(), prop::collection::vec(any::<bool>(), 0..40))
+            .prop_map(|(start, end, ends)| Step::Range(start, end, ends)),
         2 => prop::sample::select(vec![Step::Copy, Step::DropCopy]),
         2 => Just(Step::Freeze),
         2 => prop::bool::weighted(0.2).prop_map(|is_full| Step::Save { is_full }),
@@ -293,60 +302,89 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(256, 32)))]
 
     #[test]
-    fn a_table_behaves_like_a_map_whenever_it_is_copied_saved_or_restored(steps in prop::collection::vec(any_step(), 0..120)) {
+    fn a_table_behaves_like_a_map_whenever_it_is_copied_saved_or_restored(
+        steps in prop::collection::vec(any_step(), 0..120),
+    ) {
         let disk = Disk::default();
         let mut replica = Replica::start(&disk, Holder::default());
         let mut map = Map::new();
         let mut saved = Map::new();
         let mut copies = Vec::new();
         let mut frozen: Option<(Frozen, Map, Vec<u8>)> = None;
+
         for step in steps {
             let mut table = replica.table();
             match step {
                 Step::Put(key, value) => {
                     prop_assert_eq!(table.put(&key, &value).map(Vec::from), map.insert(key, value));
                 }
-                Step::PutMany(value) => (0..130).for_each(|key| {
-                    table.put(&[1, key], &[value]);
-                    map.insert(vec![1, key], vec![value]);
-                }),
+                Step::PutMany(value) => {
+                    for key in 0..130 {
+                        table.put(&[1, key], &[value]);
+                        map.insert(vec![1, key], vec![value]);
+                    }
+                }
                 Step::Delete(key) => {
                     prop_assert_eq!(table.get(&key).map(Vec::from), map.get(&key).cloned());
                     prop_assert_eq!(table.delete(&key).map(Vec::from), map.remove(&key));
                 }
                 Step::Range(start, end, ends) => {
                     let range = (start.clone(), end.clone());
-                    let mut expected = map.clone().into_iter().filter(|(key, _)| std::ops::RangeBounds::contains(&range, key));
-                    let mut found = table.between(start, end).map(|(key, value)| (key.into(), value.into()));
+                    let mut expected = map
+                        .clone()
+                        .into_iter()
+                        .filter(|(key, _)| std::ops::RangeBounds::contains(&range, key));
+                    let mut found = table
+                        .between(start, end)
+                        .map(|(key, value)| (key.into(), value.into()));
+
                     for is_back in ends {
-                        prop_assert_eq!(
-                            if is_back { found.next_back() } else { found.next() },
-                            if is_back { expected.next_back() } else { expected.next() }
-                        );
+                        if is_back {
+                            prop_assert_eq!(found.next_back(), expected.next_back());
+                        } else {
+                            prop_assert_eq!(found.next(), expected.next());
+                        }
                     }
                 }
                 Step::Copy => copies.push((table.clone(), map.clone())),
                 Step::DropCopy => _ = copies.pop(),
-                Step::Freeze => _ = frozen.get_or_insert((replica.applier.freeze(), map.clone(), replica.applier.snapshot())),
+                Step::Freeze => {
+                    let state = (replica.applier.freeze(), map.clone(), replica.applier.snapshot());
+                    frozen.get_or_insert(state);
+                }
                 Step::Save { is_full } => {
                     let Some((frozen, state, snapshot)) = frozen.take() else { continue };
-                    disk.0.lock().unwrap().values().for_each(|engine| engine.is_full.store(is_full, Ordering::Relaxed));
+                    for engine in disk.0.lock().unwrap().values() {
+                        engine.is_full.store(is_full, Ordering::Relaxed);
+                    }
+
                     if let SnapshotStoreEvent::Saved { .. } = replica.save(frozen) {
                         saved = state;
                         prop_assert_eq!(bytes_of(replica.export()), snapshot);
                         prop_assert!(disk.list().unwrap().len() == 1 || !copies.is_empty());
                     }
                 }
-                Step::Restart => (replica, map, frozen, copies) = (Replica::start(&disk, Holder::default()), saved.clone(), None, Vec::new()),
+                Step::Restart => {
+                    replica = Replica::start(&disk, Holder::default());
+                    map = saved.clone();
+                    frozen = None;
+                    copies.clear();
+                }
                 Step::Install => {
                     map.insert(vec![9], vec![map.len() as u8]);
                     let mut other = Holder::default();
-                    map.iter().for_each(|(key, value)| _ = other.table.put(key, value));
-                    let snapshot = Applier::new(other.into_state_machine(), ApplierConfig::new(NodeId(2))).snapshot();
+                    for (key, value) in &map {
+                        other.table.put(key, value);
+                    }
+
+                    let config = ApplierConfig::new(NodeId(2));
+                    let snapshot = Applier::new(other.into_state_machine(), config).snapshot();
                     replica.applier.restore(&mut &snapshot[..]).unwrap();
                 }
             }
-            for (table, map) in copies.iter().map(|(table, map)| (table, map)).chain([(&replica.table(), &map)]) {
+
+            let copies = copies.iter().map(|(table, map)| (table, map));
+            for (table, map) in copies.chain([(&replica.table(), &map)]) {
                 prop_assert_eq!(map_of(table.iter()), Vec::from_iter(map.clone()));
                 let size = map.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum();
                 prop_assert_eq!((table.len(), table.size()), (map.len() as u64, size));
@@ -355,15 +393,20 @@ proptest! {
     }
 
     #[test]
-    fn typed_keys_sort_as_their_values_do(keys: Vec<(i16, String, Option<u64>, Vec<i8>, bool, i128)>) {
+    fn typed_keys_sort_as_their_values_do(
+        keys: Vec<(i16, String, Option<u64>, Vec<i8>, bool, i128)>,
+    ) {
         let table = Table::from_iter(keys.iter().map(|key| (key.clone(), ())));
-        prop_assert!(table.iter().eq(BTreeMap::from_iter(keys.into_iter().map(|key| (key, ())))));
+        let map = BTreeMap::from_iter(keys.into_iter().map(|key| (key, ())));
+        prop_assert!(table.iter().eq(map));
     }
 
     #[test]
     fn no_snapshot_makes_a_restore_panic(at: prop::sample::Index, byte: u8) {
         let mut replica = Replica::start(&Disk::default(), Holder::default());
-        (0..5).for_each(|key| _ = replica.table().put(&[key], b"value"));
+        for key in 0..5 {
+            replica.table().put(&[key], b"value");
+        }
         let mut snapshot = replica.applier.snapshot();
         snapshot[at.index(90)] = byte;
         _ = replica.applier.restore(&mut &snapshot[..]);
@@ -385,6 +428,7 @@ fn structs_and_enums_are_keys_and_a_prefix_selects_the_first_part() {
             code: [0, 1],
         },
     ];
+
     let keys = ["", "a", "a\0", "ab"]
         .iter()
         .flat_map(|name| ids.iter().map(|id| (name.to_string(), id.clone())));
@@ -406,12 +450,16 @@ fn a_checkpoint_writes_only_what_has_changed() {
             ..Holder::default()
         },
     );
-    (0..1000_u32).for_each(|key| _ = replica.table().put(&key.to_be_bytes(), &[1; 1000]));
+    for key in 0..1000_u32 {
+        replica.table().put(&key.to_be_bytes(), &[1; 1000]);
+    }
     replica.checkpoint();
     assert!(disk.engine().written.swap(0, Ordering::Relaxed) > 1_900_000);
+
     replica.checkpoint();
     assert!(disk.engine().written.swap(0, Ordering::Relaxed) < 3000);
-    // The piece with the hash of the state changes too.
+
+    // The piece that holds the state hash changes too.
     replica.table().put(b"one", &[2; 1000]);
     replica.checkpoint();
     assert!(disk.engine().written.load(Ordering::Relaxed) < 4000 + (48 << 10));
@@ -431,23 +479,15 @@ fn a_large_state_outside_the_tables_is_imported_in_batches() {
     let disk = Disk::default();
     let store = Store::open(Box::new(disk.clone()), 7).unwrap();
     let mut import = store.begin_import().unwrap();
-    snapshot
-        .chunks(8 << 10)
-        .for_each(|chunk| import.push(chunk).unwrap());
+    for chunk in snapshot.chunks(8 << 10) {
+        import.push(chunk).unwrap();
+    }
     assert!(
         disk.engine().written.load(Ordering::Relaxed) >= 8 << 20,
-        "the import keeps it all in memory"
+        "the import buffered the whole state in memory"
     );
-    import
-        .finish(
-            7,
-            &SnapshotWanted {
-                index: 0,
-                term: 1,
-                meta: Bytes::new(),
-            },
-        )
-        .unwrap();
+
+    import.finish(7, &wanted_at(0)).unwrap();
     assert!(Replica::start(&disk, Holder::default()).applier.snapshot() == snapshot);
 }
 
@@ -458,6 +498,7 @@ fn a_failed_read_reaches_no_service_and_ends_all_checkpoints() {
     replica.table().put(b"key", b"value");
     replica.checkpoint();
     let frozen = replica.applier.freeze();
+
     disk.engine().is_damaged.store(true, Ordering::Relaxed);
     assert_eq!(
         catch(|| replica.table().get(b"key")),
@@ -467,21 +508,12 @@ fn a_failed_read_reaches_no_service_and_ends_all_checkpoints() {
         catch(|| replica.table().iter().count()),
         Err(UNREADABLE.to_owned())
     );
+
     let error = replica.store.check().unwrap_err();
-    assert!(
-        matches!(&error, StorageError::Damaged(what) if what.ends_with("a sector is bad; it is now elsewhere"))
-    );
-    assert_eq!(
-        frozen.save(
-            &replica.store,
-            &SnapshotWanted {
-                index: 1,
-                term: 1,
-                meta: Bytes::new()
-            }
-        ),
-        Err(error)
-    );
+    let expected = "a sector is bad; it is now elsewhere";
+    assert!(matches!(&error, StorageError::Damaged(what) if what.ends_with(expected)));
+    assert_eq!(frozen.save(&replica.store, &wanted_at(1)), Err(error));
+
     assert_eq!(
         Replica::start(&disk, Holder::default()).store.checkpoint(),
         None
@@ -494,16 +526,12 @@ fn a_checkpoint_whose_file_is_renamed_meanwhile_fails_with_the_damage() {
     let replica = Replica::start(&disk, Holder::default());
     replica.checkpoint();
     *disk.engine().scrubbed.lock().unwrap() = Some(Arc::clone(&replica.store));
-    let wanted = SnapshotWanted {
-        index: 2,
-        term: 1,
-        meta: Bytes::new(),
-    };
-    let saved = replica.applier.freeze().save(&replica.store, &wanted);
+
+    let saved = replica.applier.freeze().save(&replica.store, &wanted_at(2));
     assert!(matches!(saved, Err(StorageError::Damaged(_))), "{saved:?}");
 }
 
-/// A state machine whose view encodes its table later, on the thread that writes the snapshot.
+/// A state machine whose view encodes its table lazily, on the snapshot thread.
 #[derive(Default)]
 struct Lazy(ByteTable);
 
@@ -553,9 +581,11 @@ fn a_table_that_a_view_encodes_later_is_restored_too() {
 fn a_checkpoint_of_a_replaced_state_is_dropped() {
     let [mut replica, source] =
         [(); 2].map(|()| Replica::start(&Disk::default(), Holder::default()));
+
     replica.table().put(b"key", b"old");
     source.table().put(b"key", b"received");
     let frozen = replica.applier.freeze();
+
     replica
         .applier
         .restore(&mut &source.applier.snapshot()[..])
@@ -572,12 +602,13 @@ fn a_scrub_finds_damage_that_no_request_reads() {
     let disk = Disk::default();
     let replica = Replica::start(&disk, Holder::default());
     replica.checkpoint();
+
     assert_eq!(replica.store.scrub(), Ok(true));
     disk.engine().is_damaged.store(true, Ordering::Relaxed);
     assert!(replica.store.scrub().is_err() && replica.store.check().is_err());
 }
 
-/// Returns a replica with a checkpoint of several megabytes, in pairs of all sizes.
+/// Returns a replica with a multi-megabyte checkpoint and rows of all sizes.
 fn large_replica(disk: &Disk) -> Replica {
     let replica = Replica::start(
         disk,
@@ -586,11 +617,10 @@ fn large_replica(disk: &Disk) -> Replica {
             ..Holder::default()
         },
     );
-    (0..600_u32).for_each(|key| {
-        _ = replica
-            .table()
-            .put(&key.to_be_bytes(), &vec![key as u8; 1 << (key % 17)])
-    });
+    for key in 0..600_u32 {
+        let value = vec![key as u8; 1 << (key % 17)];
+        replica.table().put(&key.to_be_bytes(), &value);
+    }
     replica.checkpoint();
     replica
 }
@@ -603,6 +633,7 @@ fn a_view_is_received_in_any_order_while_its_source_goes_on_and_nothing_is_writt
     let mut receiver = Replica::start(&to, Holder::default());
     receiver.table().put(b"old", b"pair");
     receiver.checkpoint();
+
     let snapshot = source.applier.snapshot();
     let written = from.engine().written.load(Ordering::Relaxed);
     let (mut view, info) = source.export();
@@ -614,6 +645,7 @@ fn a_view_is_received_in_any_order_while_its_source_goes_on_and_nothing_is_writt
             .unwrap(),
         info
     );
+
     source.table().delete(&7_u32.to_be_bytes());
     source.checkpoint();
 
@@ -624,12 +656,13 @@ fn a_view_is_received_in_any_order_while_its_source_goes_on_and_nothing_is_writt
         assert_eq!(
             Replica::start(&to, Holder::default()).table().len(),
             1,
-            "a start ignores a part"
+            "a restart ignores a partial import"
         );
         snapshot_store
             .receive(&view.read(info.id, number).unwrap().unwrap())
             .unwrap();
     }
+
     assert_eq!(snapshot_store.seal(), Ok(Sealed::Whole(info)));
     assert!(to.engine().written.load(Ordering::Relaxed) <= written);
     assert!(Replica::start(&to, Holder::default()).applier.snapshot() == snapshot);
@@ -642,15 +675,18 @@ fn tables_that_are_not_the_announced_ones_leave_no_file() {
     let to = Disk::default();
     let (mut view, info) = large_replica(&Disk::default()).export();
     let mut snapshot_store = Replica::start(&to, Holder::default()).snapshot_store();
-    // The first two are lengths, and the last one is in a value.
+
+    // The first two corrupt a length, the last one a value.
     for (changed, at) in [(0, 9), (0, 21), (info.chunks() / 2, 100)] {
         snapshot_store.begin(info).unwrap();
-        for mut chunk in
-            (0..info.chunks()).map(|number| view.read(info.id, number).unwrap().unwrap())
-        {
+        for number in 0..info.chunks() {
+            let mut chunk = view.read(info.id, number).unwrap().unwrap();
             let mut bytes = chunk.bytes.to_vec();
-            bytes[at] ^= u8::from(chunk.number == changed);
-            (chunk.checksum, chunk.bytes) = (chunk_checksum(chunk.number, &bytes), bytes.into());
+            if number == changed {
+                bytes[at] ^= 1;
+            }
+            chunk.checksum = chunk_checksum(number, &bytes);
+            chunk.bytes = bytes.into();
             snapshot_store.receive(&chunk).unwrap();
         }
         assert_eq!(
@@ -668,6 +704,7 @@ fn a_pair_that_the_engine_has_changed_is_in_no_view() {
     disk.engine()
         .commit(&mut |batch| batch.write(1, &mut [changed.clone()].into_iter()))
         .unwrap();
+
     let store = Replica::start(&disk, Holder::default()).store;
     let last = std::iter::repeat_with(|| store.export())
         .find(|step| !matches!(step, Ok(SnapshotStoreEvent::Exporting(_))));
@@ -734,6 +771,7 @@ fn stored_pairs_get_new_variants_but_no_new_fields() {
         )
         .err()
     }
+
     assert_eq!(difference::<Table<One, One>, Table<Two, Two>>(), None);
     assert_eq!(
         difference::<(Row, Table<u8, u8>), (LongerRow, Table<u8, u8>)>(),
@@ -743,6 +781,7 @@ fn stored_pairs_get_new_variants_but_no_new_fields() {
         difference::<(Row, Table<u8, Row>), (LongerRow, Table<u8, LongerRow>)>(),
         None
     );
+
     let in_key = difference::<Table<Row, Row>, Table<LongerRow, LongerRow>>();
     assert!(
         in_key
@@ -751,6 +790,7 @@ fn stored_pairs_get_new_variants_but_no_new_fields() {
     );
     let merged = difference::<(Table<u8, Row>, Table<u8, LongerRow>), [Table<u8, LongerRow>; 2]>();
     assert!(merged.unwrap().contains("keep a type of row for each"));
+
     #[derive(Serialize, Deserialize)]
     struct S<T>(T);
     let wider = difference::<S<Table<u8, u32>>, S<Table<u8, u64>>>();
@@ -776,9 +816,12 @@ fn a_migration_takes_steps_and_shows_the_new_type_throughout() {
     let mut at = QueryContext::at(1);
     table.put(&999, &5);
     assert_eq!(table.delete(&500), Some(1));
+
     for remaining in [870, 742, 614, 486, 358, 230, 102, 0] {
-        // The second call stands for a write, which finds the timer pending.
-        (0..2).for_each(|_| table.migrate(&mut Context::<()>::new(at, &mut effects)));
+        // The second call simulates a write, which finds the timer already pending.
+        for _ in 0..2 {
+            table.migrate(&mut Context::<()>::new(at, &mut effects));
+        }
         assert_eq!(
             (table.remaining(), table.len(), table.get(&999)),
             (remaining, 999, Some(5))
@@ -788,6 +831,7 @@ fn a_migration_takes_steps_and_shows_the_new_type_throughout() {
                 .range(..999)
                 .eq((0..999).filter(|key| *key != 500).map(|key| (key, 1)))
         );
+
         let mut pairs = table.range(200..800);
         let mut expected = (200..800).filter(|key| *key != 500);
         for step in 0..600 {
@@ -798,6 +842,7 @@ fn a_migration_takes_steps_and_shows_the_new_type_throughout() {
             };
             assert_eq!(found, key.map(|key| (key, 1)));
         }
+
         at = at.with_time(effects.timers.next().unwrap_or_default());
         assert_eq!(
             effects.timers.take_due(at.now()),

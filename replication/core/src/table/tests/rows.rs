@@ -1,4 +1,4 @@
-//! Rows across versions of a service, and transactions.
+//! Row compatibility across service versions, and transactions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::service::{
 };
 use crate::table::{Table, copy_state};
 
-/// A request stores the row that [`Row::of`] makes of its number. Number 0 replaces the table.
+/// Request `n` stores [`Row::of`]`(n)`. Request 0 first replaces the table.
 #[derive(Serialize, Deserialize)]
 #[serde(bound = "R: Message")]
 struct Store<R> {
@@ -45,9 +45,12 @@ impl<R: Row> Service for Store<R> {
     fn query(&self, _: u8, _: &QueryContext) {}
 }
 
-/// Defines a version whose rows have a name and a list of items, and further fields.
+/// Defines a service version from the fields of `Entry` and `Item`, and the variants of `Kind`.
 macro_rules! version {
-    ($name:ident $version:literal {$($row:tt)*} {$($item:tt)*} {$($kind:tt)*} |$number:ident| $of:expr) => {
+    (
+        $name:ident $version:literal {$($row:tt)*} {$($item:tt)*} {$($kind:tt)*}
+        |$number:ident| $of:expr
+    ) => {
         #[allow(dead_code, reason = "not every version has items")]
         mod $name {
             use super::*;
@@ -82,37 +85,42 @@ version!(v2 2 { #[serde(default)] first: Item, #[serde(alias = "name")] id: u8, 
 |id| Self {
     first: Item::default(),
     id,
-    kind: if id == 9 { Kind::Gift } else { Kind::Items(vec![Item { currency: "CHF".into(), price: 300 }]) },
+    kind: if id == 9 {
+        Kind::Gift
+    } else {
+        Kind::Items(vec![Item { currency: "CHF".into(), price: 300 }])
+    },
 });
 version!(v3 3 { first: Item, id: u8, kind: Kind }
-    { #[serde(default = "dollar")] currency: String, price: u64, tax: Option<u8> } { Items(Vec<Item>), Gift }
+    { #[serde(default = "dollar")] currency: String, price: u64, tax: Option<u8> }
+    { Items(Vec<Item>), Gift }
     |id| Self { first: Item::default(), id, kind: Kind::Gift });
 
-type Program = Box<dyn Machine>;
+type Build = Box<dyn Machine>;
 
 fn descriptor<R: Row>() -> Descriptor {
     Descriptor::clone(
-        program::<R>(&Descriptor::default())
+        build::<R>(&Descriptor::default())
             .versions("store")
             .unwrap()
             .own(),
     )
 }
 
-/// A program whose initial state has row 1.
-fn program<R: Row>(in_force: &Descriptor) -> Program {
-    let mut machine: Program = Store {
+/// Starts a build whose initial state contains row 1.
+fn build<R: Row>(active: &Descriptor) -> Build {
+    let mut machine: Build = Store {
         rows: Table::from_iter([(1, R::of(1))]),
     }
     .into_state_machine()
     .into();
-    assert_eq!(machine.versions("store").unwrap().check(in_force), Ok(()));
-    machine.follow(in_force);
+    assert_eq!(machine.versions("store").unwrap().check(active), Ok(()));
+    machine.follow(active);
     machine
 }
 
-fn restarted<R: Row>(from: &Program, in_force: &Descriptor) -> Program {
-    let mut machine = program::<R>(in_force);
+fn restarted<R: Row>(from: &Build, active: &Descriptor) -> Build {
+    let mut machine = build::<R>(active);
     copy_state(&**from, &mut *machine).unwrap();
     assert_eq!(
         machine.tables(true).map(|it| it.hash),
@@ -121,27 +129,26 @@ fn restarted<R: Row>(from: &Program, in_force: &Descriptor) -> Program {
     machine
 }
 
-fn put(program: &mut Program, number: u8) {
-    program.apply(
+fn put(build: &mut Build, number: u8) {
+    build.apply(
         &encode(&number),
         &mut Context::new(QueryContext::at(1), &mut Effects::default()),
         &mut Reply::new(9),
     );
 }
 
-fn table<R: Row>(program: &Program) -> &Table<u8, R> {
-    &program.downcast::<Typed<Store<R>>>().0.rows
+fn table<R: Row>(build: &Build) -> &Table<u8, R> {
+    &build.downcast::<Typed<Store<R>>>().0.rows
 }
 
 #[test]
 fn until_the_change_both_programs_store_the_same_bytes() {
     let first = descriptor::<v1::Entry>();
-    let mut old = program::<v1::Entry>(&first);
-    let mut new = program::<v2::Entry>(&first);
+    let mut old = build::<v1::Entry>(&first);
+    let mut new = build::<v2::Entry>(&first);
     for number in [2, 1, 0, 3] {
-        [&mut old, &mut new]
-            .into_iter()
-            .for_each(|program| put(program, number));
+        put(&mut old, number);
+        put(&mut new, number);
         assert_eq!(new.tables(true), old.tables(true));
         assert_eq!(
             table::<v2::Entry>(&new).size(),
@@ -162,14 +169,14 @@ fn old_rows_keep_their_bytes_and_the_defaults_of_their_change() {
         descriptor::<v3::Entry>,
     ]
     .map(|it| it());
-    let mut running = program::<v2::Entry>(&first);
-    [2, 3]
-        .into_iter()
-        .for_each(|number| put(&mut running, number));
+    let mut running = build::<v2::Entry>(&first);
+    put(&mut running, 2);
+    put(&mut running, 3);
     let size = table::<v2::Entry>(&running).size();
     running.upgrade(&second, &QueryContext::at(1)).unwrap();
     assert_eq!(table::<v2::Entry>(&running).size(), size);
     put(&mut running, 2);
+
     let mut running = restarted::<v3::Entry>(&running, &second);
     for version in [second, third] {
         running = restarted::<v3::Entry>(&running, &version);
@@ -189,6 +196,7 @@ fn old_rows_keep_their_bytes_and_the_defaults_of_their_change() {
                 item(currency, 300)
             )
         };
+
         assert_eq!(texts, [text(3, "EUR"), text(2, "CHF"), text(1, "EUR")]);
         assert!(
             rows.len() == 3
@@ -196,6 +204,7 @@ fn old_rows_keep_their_bytes_and_the_defaults_of_their_change() {
                     .iter()
                     .all(|(key, row)| rows.contains(&key) && rows.get(&key) == Some(row))
         );
+
         let mut view = rows.read_view().unwrap();
         assert_eq!((view.delete(&3), view.len()), (rows.get(&3), 2));
         if version.version() == 2 {
@@ -209,13 +218,14 @@ fn old_rows_keep_their_bytes_and_the_defaults_of_their_change() {
 #[test]
 fn a_pair_that_the_version_in_force_cannot_decode_is_reported_until_it_can() {
     let first = descriptor::<v1::Entry>();
-    let premature = |of: &Program| of.tables(true).unwrap().premature;
-    let mut running = program::<v2::Entry>(&first);
+    let premature = |of: &Build| of.tables(true).unwrap().premature;
+    let mut running = build::<v2::Entry>(&first);
     put(&mut running, 9);
     let mut running = restarted::<v2::Entry>(&running, &first);
     let expected =
         "a pair in the table `Store::rows`, because it contains the new variant `Kind::Gift`";
     assert_eq!(premature(&running).as_deref(), Some(expected));
+
     running
         .upgrade(&descriptor::<v2::Entry>(), &QueryContext::at(1))
         .unwrap();
@@ -225,7 +235,7 @@ fn a_pair_that_the_version_in_force_cannot_decode_is_reported_until_it_can() {
     );
 }
 
-/// A row that few made-up values fit.
+/// A row type that rejects most synthetic values.
 #[derive(Serialize, Deserialize)]
 struct Strict(
     chrono::NaiveDate,
@@ -235,21 +245,32 @@ struct Strict(
     chrono::NaiveDateTime,
 );
 
-version!(w1 1 { kinds: Vec<Kind> } {} { Open, Sent { at: Option<u8>, number: u8 } } |_number| Self { kinds: vec![Kind::Open] });
-version!(w2 2 { kinds: Vec<Kind> } {} { Open, Sent { at: Option<u8>, number: u8, #[serde(default = "euro")] by: String }, Lost }
+version!(w1 1 { kinds: Vec<Kind> } {} { Open, Sent { at: Option<u8>, number: u8 } }
+    |_number| Self { kinds: vec![Kind::Open] });
+version!(w2 2 { kinds: Vec<Kind> } {}
+    { Open, Sent { at: Option<u8>, number: u8, #[serde(default = "euro")] by: String }, Lost }
     |number| Self { kinds: vec![if number == 9 { Kind::Lost } else { Kind::Open }] });
 version!(w3 3 { #[serde(default)] last: Option<Kind>, kinds: Vec<Kind> } {}
-    { Open, Sent { at: Option<u8>, number: u8, #[serde(default = "euro")] by: String }, Lost, Found }
-    |number| Self { last: None, kinds: vec![if number == 9 { Kind::Found } else { Kind::Open }] });
+{
+    Open,
+    Sent { at: Option<u8>, number: u8, #[serde(default = "euro")] by: String },
+    Lost,
+    Found,
+}
+|number| Self {
+    last: None,
+    kinds: vec![if number == 9 { Kind::Found } else { Kind::Open }],
+});
 
 #[test]
 fn a_later_program_makes_a_change_as_its_own_program_did() {
     let first = descriptor::<w1::Entry>();
     let second = descriptor::<w2::Entry>();
-    let [mut own, mut later] = [program::<w2::Entry>(&first), program::<w3::Entry>(&first)];
-    [&mut own, &mut later]
-        .into_iter()
-        .for_each(|program| program.upgrade(&second, &QueryContext::at(1)).unwrap());
+    let mut own = build::<w2::Entry>(&first);
+    let mut later = build::<w3::Entry>(&first);
+
+    own.upgrade(&second, &QueryContext::at(1)).unwrap();
+    later.upgrade(&second, &QueryContext::at(1)).unwrap();
     assert_eq!(own.tables(true), later.tables(true));
 }
 
@@ -264,6 +285,7 @@ fn a_default_is_found_behind_many_parts_that_validate_their_input() {
         Schema::of::<Row<v1::Item>>().unwrap(),
         Schema::of::<Row<v2::Item>>().unwrap(),
     ];
+
     let mapping = compare(&schemas[0], &schemas[1], Rules::State).unwrap();
     let change = Defaults::of::<Row<v2::Item>>(
         mapping.clone(),
@@ -285,12 +307,12 @@ version!(x2 2 { kinds: Vec<Kind> } {} { Open, Sent { at: Option<u8>, number: u8 
 
 #[test]
 fn a_new_variant_is_reported_also_in_a_table_of_the_initial_state() {
-    let mut running = program::<x2::Entry>(&descriptor::<w1::Entry>());
+    let mut running = build::<x2::Entry>(&descriptor::<w1::Entry>());
     put(&mut running, 9);
     assert!(running.tables(true).unwrap().premature.is_some());
 }
 
-/// Accepts no made-up value.
+/// Rejects all synthetic values.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "u32")]
 struct Code(u32);
@@ -299,7 +321,10 @@ impl TryFrom<u32> for Code {
     type Error = &'static str;
 
     fn try_from(code: u32) -> Result<Self, &'static str> {
-        (code == 4711).then_some(Self(code)).ok_or("no such code")
+        match code {
+            4711 => Ok(Self(code)),
+            _ => Err("no such code"),
+        }
     }
 }
 
@@ -309,22 +334,26 @@ fn ticket() -> u8 {
 }
 
 version!(coded 1 { code: Code } {} { Any } |_number| Self { code: Code(4711) });
-version!(priced 2 { code: Code, #[serde(default = "euro")] by: String } {} { Any } |_number| Self { code: Code(4711), by: euro() });
-version!(changed 3 { code: Code, #[serde(default = "dollar")] by: String } {} { Any } |_number| Self { code: Code(4711), by: euro() });
+version!(priced 2 { code: Code, #[serde(default = "euro")] by: String } {} { Any }
+    |_number| Self { code: Code(4711), by: euro() });
+version!(changed 3 { code: Code, #[serde(default = "dollar")] by: String } {} { Any }
+    |_number| Self { code: Code(4711), by: euro() });
 version!(lacking 2 { code: Code, by: u8 } {} { Any } |by| Self { code: Code(4711), by });
-version!(varying 2 { code: Code, #[serde(default = "ticket")] by: u8 } {} { Any } |by| Self { code: Code(4711), by });
+version!(varying 2 { code: Code, #[serde(default = "ticket")] by: u8 } {} { Any }
+    |by| Self { code: Code(4711), by });
 
 #[test]
 fn stored_rows_show_the_defaults_that_no_made_up_one_does() {
     let first = descriptor::<coded::Entry>();
     let second = descriptor::<priced::Entry>();
-    let old = program::<coded::Entry>(&first);
-    let refusal = |mut new: Program| copy_state(&*old, &mut *new).unwrap_err();
+    let old = build::<coded::Entry>(&first);
+    let refusal = |mut new: Build| copy_state(&*old, &mut *new).unwrap_err();
     assert!(
-        refusal(program::<lacking::Entry>(&first))
+        refusal(build::<lacking::Entry>(&first))
             .contains("`Table<u8, Entry>` cannot be read: missing field `by`")
     );
-    assert!(refusal(program::<varying::Entry>(&first)).contains("is another one at each read"));
+    assert!(refusal(build::<varying::Entry>(&first)).contains("is another one at each read"));
+
     let mut running = restarted::<priced::Entry>(&old, &first);
     running.upgrade(&second, &QueryContext::at(1)).unwrap();
     assert_eq!(
@@ -333,7 +362,7 @@ fn stored_rows_show_the_defaults_that_no_made_up_one_does() {
     );
 }
 
-/// Version `N` of a store, whose migration moves the table of the version `FROM`.
+/// Version `N` of a service, whose migration reuses the table of version `FROM`.
 #[derive(Serialize, Deserialize)]
 #[serde(bound = "R: Message")]
 struct Moved<R, const N: u32, const FROM: u32>(Table<u8, R>);
@@ -345,7 +374,13 @@ impl<R: Message, const N: u32, const FROM: u32> Service for Moved<R, N, FROM> {
     const VERSION: u32 = N;
 
     fn migration() -> Option<Migration<Self>> {
-        (FROM > 0).then(|| Migration::new(|| Moved::<R, FROM, 0>(Table::new()), |old| Self(old.0)))
+        if FROM == 0 {
+            return None;
+        }
+        Some(Migration::new(
+            || Moved::<R, FROM, 0>(Table::new()),
+            |old| Self(old.0),
+        ))
     }
     fn classify(_: &u8) -> Class {
         Class::Write
@@ -376,7 +411,7 @@ struct Counted {
 }
 
 proptest::proptest! {
-    /// Each change has a key, and a length or none for a deletion.
+    /// Each change is a key and a value length, or `None` for a deletion.
     #[test]
     fn a_failed_transaction_undoes_exactly_its_own_changes(
         changes: [[(u8, Option<u8>); 4]; 4],
@@ -388,14 +423,18 @@ proptest::proptest! {
                 context.send(ClientId(key.into()), &());
                 if let Some(len) = len {
                     state.rows.put(&key, &"x".repeat(len.into()));
-                    context.set_timer(key.into(), Instant::ZERO + Duration::from_secs(len.into())).unwrap();
+                    let deadline = Instant::ZERO + Duration::from_secs(len.into());
+                    context.set_timer(key.into(), deadline).unwrap();
                 } else {
                     state.rows.delete(&key);
                     context.cancel_timer(key.into());
                 }
             }
         };
-        let [(mut state, mut effects), (mut model, mut expected)] = <[(Counted, Effects); 2]>::default();
+
+        let mut state = Counted::default();
+        let mut effects = Effects::default();
+
         let context = &mut Context::new(QueryContext::at(1), &mut effects);
         change(0, &mut state, context);
         _ = context.transaction(&mut state, |state, context| {
@@ -407,10 +446,16 @@ proptest::proptest! {
             change(3, state, context);
             if outer_fails { Err(()) } else { Ok(()) }
         });
+
+        let mut model = Counted::default();
+        let mut expected = Effects::default();
         for at in (0..4).filter(|at| *at == 0 || !outer_fails && (*at != 2 || !inner_fails)) {
             change(at, &mut model, &mut Context::new(QueryContext::at(1), &mut expected));
         }
-        let facts = |rows: &Table<_, _>| (BTreeMap::from_iter(rows.iter()), rows.len(), rows.size(), rows.state_hash());
+
+        let facts = |rows: &Table<_, _>| {
+            (BTreeMap::from_iter(rows.iter()), rows.len(), rows.size(), rows.state_hash())
+        };
         assert_eq!((facts(&state.rows), effects), (facts(&model.rows), expected));
     }
 }
@@ -432,10 +477,18 @@ fn a_failed_transaction_restores_changed_rows_and_deletes_inserted_ones() {
 #[test]
 fn an_audit_finds_a_failed_transaction_that_has_changed_another_field() {
     let mistake = |write: fn(&mut Counted), result: Result<(), ()>| {
-        let (mut effects, mut state) = Default::default();
+        let mut effects = Effects::default();
+        let mut state = Counted::default();
         let mut context = Context::<()>::new(QueryContext::at(1), &mut effects);
-        audited(|| context.transaction(&mut state, |state, _| (write(state), result).1)).1
+        let (_, mistake) = audited(|| {
+            context.transaction(&mut state, |state, _| {
+                write(state);
+                result
+            })
+        });
+        mistake
     };
+
     assert_eq!(
         mistake(|state| state.count += 1, Err(())),
         Some(Mistake::NotUndone)
@@ -445,6 +498,7 @@ fn an_audit_finds_a_failed_transaction_that_has_changed_another_field() {
         Some(Mistake::NotUndone)
     );
     assert_eq!(mistake(|state| state.count += 1, Ok(())), None);
+
     let mut table = crate::table::MigratingTable::<u8, u8, u16>::new(Table::from_iter([(1, 1)]));
     let step = |table: &mut crate::table::MigratingTable<_, _, _>, context: &mut Context<'_>| {
         table.migrate(context);

@@ -1,4 +1,4 @@
-//! A scan costs what it returns. These tests count the entries that it reads from the file.
+//! Checks that a scan's cost is proportional to its result, by counting the entries read.
 
 use super::*;
 
@@ -8,15 +8,15 @@ fn job(queue: u8, number: u32) -> Vec<u8> {
     [&[queue][..], &number.to_be_bytes()].concat()
 }
 
-/// Returns a replica whose file has [`JOBS`] jobs in each of the queues 0 and 1.
+/// Returns a replica with [`JOBS`] checkpointed jobs in each of queues 0 and 1.
 fn with_backlog(value_len: usize) -> Replica {
     let replica = Replica::start(&Disk::default(), Holder::default());
     for number in 0..JOBS {
-        [0, 1].into_iter().for_each(|queue| {
+        for queue in [0, 1] {
             replica
                 .table()
-                .set(&job(queue, number), &vec![0; value_len])
-        });
+                .set(&job(queue, number), &vec![0; value_len]);
+        }
     }
     replica.checkpoint();
     VISITED.set(0);
@@ -30,25 +30,16 @@ fn a_queue_visits_each_deleted_job_only_a_few_times_from_either_end() {
         let mut table = replica.table();
         for number in 0..JOBS {
             let mut jobs = table.with_prefix(&[1]);
-            let (key, _) = if is_reversed {
-                jobs.next_back()
+            let (next, expected) = if is_reversed {
+                (jobs.next_back(), JOBS - 1 - number)
             } else {
-                jobs.next()
-            }
-            .unwrap();
-            assert_eq!(
-                key,
-                job(
-                    1,
-                    if is_reversed {
-                        JOBS - 1 - number
-                    } else {
-                        number
-                    }
-                )
-            );
+                (jobs.next(), number)
+            };
+            let (key, _) = next.unwrap();
+            assert_eq!(key, job(1, expected));
             table.delete(&key);
         }
+
         let per_job = VISITED.get() / u64::from(JOBS);
         assert!(per_job <= 16, "{per_job} entries for each job");
     }
@@ -58,7 +49,9 @@ fn a_queue_visits_each_deleted_job_only_a_few_times_from_either_end() {
 fn urgent_jobs_among_the_deleted_ones_do_not_bring_those_back() {
     let replica = with_backlog(1);
     let mut table = replica.table();
-    (0..JOBS).for_each(|number| _ = table.delete(&job(0, number)));
+    for number in 0..JOBS {
+        table.delete(&job(0, number));
+    }
     for number in 0..JOBS / 2 {
         table.set(&job(0, JOBS + number), b"urgent");
         for expected in [job(0, JOBS + number), job(1, number)] {
@@ -66,6 +59,7 @@ fn urgent_jobs_among_the_deleted_ones_do_not_bring_those_back() {
             table.delete(&expected);
         }
     }
+
     let per_job = VISITED.get() / u64::from(JOBS);
     assert!(per_job <= 20, "{per_job} entries for each job");
 }
@@ -76,9 +70,11 @@ fn long_reads_on_views_also_learn_where_the_queue_starts() {
     let mut table = replica.table();
     for _ in 0..JOBS / 20 {
         let jobs = Vec::from_iter(table.read_view().unwrap().iter().take(20));
-        jobs.iter()
-            .for_each(|(key, _)| assert!(table.delete(key).is_some()));
+        for (key, _) in &jobs {
+            assert!(table.delete(key).is_some());
+        }
     }
+
     let per_job = VISITED.get() / u64::from(JOBS);
     assert!(per_job <= 8, "{per_job} entries for each job");
 }
@@ -87,7 +83,9 @@ fn long_reads_on_views_also_learn_where_the_queue_starts() {
 fn a_scan_reads_neither_beyond_its_end_nor_far_beyond_what_is_taken() {
     let replica = with_backlog(20_000);
     let mut table = replica.table();
-    (1..JOBS).for_each(|number| _ = table.delete(&job(1, number)));
+    for number in 1..JOBS {
+        table.delete(&job(1, number));
+    }
     assert_eq!(
         table.range(&job(0, JOBS - 1)[..]..&job(1, 0)[..]).count(),
         1
@@ -146,9 +144,12 @@ fn any_step() -> impl Strategy<Value = Step> {
         prop_oneof![0..4_usize, Just(usize::MAX)],
     );
     prop_oneof![
-        4 => (any::<u8>(), prop_oneof![0..2_u8, any::<u8>()]).prop_map(|(first, count)| Step::Set(first, count)),
+        4 => (any::<u8>(), prop_oneof![0..2_u8, any::<u8>()])
+            .prop_map(|(first, count)| Step::Set(first, count)),
         4 => any::<(u8, u8)>().prop_map(|(first, count)| Step::Delete(first, count)),
-        8 => scan.prop_map(|(start, end, is_reversed, count)| Step::Scan { start, end, is_reversed, count }),
+        8 => scan.prop_map(|(start, end, is_reversed, count)| {
+            Step::Scan { start, end, is_reversed, count }
+        }),
         1 => Just(Step::Copy),
         2 => Just(Step::Checkpoint),
     ]
@@ -163,6 +164,7 @@ proptest! {
         let mut table = replica.table();
         let mut map = Map::new();
         let mut copy = (table.clone(), map.clone());
+
         for step in [Step::Set(0, 255), Step::Checkpoint].into_iter().chain(steps) {
             match step {
                 Step::Set(first, count) => {
@@ -180,13 +182,24 @@ proptest! {
                 Step::Scan { start, end, is_reversed, count } => {
                     let keys = (start, end);
                     for (table, map) in [(&table, &map), (&copy.0, &copy.1)] {
-                        let direction = Scan { keys: (Bound::Unbounded, Bound::Unbounded), is_reversed };
+                        let direction = Scan {
+                            keys: (Bound::Unbounded, Bound::Unbounded),
+                            is_reversed,
+                        };
                         let found = direction.direct(table.between(keys.0.clone(), keys.1.clone()));
-                        let expected = map.clone().into_iter().filter(|(key, _)| std::ops::RangeBounds::contains(&keys, key));
-                        prop_assert_eq!(map_of(found.take(count)), Vec::from_iter(direction.direct(expected).take(count)));
+                        let expected = map
+                            .clone()
+                            .into_iter()
+                            .filter(|(key, _)| std::ops::RangeBounds::contains(&keys, key));
+                        prop_assert_eq!(
+                            map_of(found.take(count)),
+                            Vec::from_iter(direction.direct(expected).take(count))
+                        );
                     }
                 }
-                Step::Copy => copy = (table.read_view().unwrap_or_else(|| table.clone()), map.clone()),
+                Step::Copy => {
+                    copy = (table.read_view().unwrap_or_else(|| table.clone()), map.clone());
+                }
                 Step::Checkpoint => replica.checkpoint(),
             }
         }
