@@ -200,7 +200,7 @@ tests:
     input_series:
       - series: 'hovercraft_node_snapshots_damaged_total{job="hovercraft", node="1"}'
         values: 0x19 1x20
-      - series: 'hovercraft_node_journal_damaged_total{job="hovercraft", node="2"}'
+      - series: 'hovercraft_node_wal_damaged_total{job="hovercraft", node="2"}'
         values: 0x19 1x20
     promql_expr_test:
       - *quiet
@@ -252,7 +252,7 @@ tests:
   - name: DiskLacksRoom
     interval: 1m
     input_series:
-      - series: 'hovercraft_node_missing_room_bytes{job="hovercraft", node="1"}'
+      - series: 'hovercraft_node_disk_shortfall_bytes{job="hovercraft", node="1"}'
         values: 0x19 1000000x20
     promql_expr_test:
       - *quiet

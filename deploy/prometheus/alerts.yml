@@ -107,7 +107,7 @@ groups:
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#disknearlyfull'
 
       - alert: HovercraftDiskLacksRoom
-        expr: max_over_time(hovercraft_node_missing_room_bytes[2m]) > 0
+        expr: max_over_time(hovercraft_node_disk_shortfall_bytes[2m]) > 0
         labels: {severity: warning}
         annotations:
           summary: 'The disk of n{{ $labels.node }} lacks at least {{ humanize1024 $value }}B of room.'
@@ -124,7 +124,7 @@ groups:
       - alert: HovercraftDiskDamaged
         expr: |
           increase(hovercraft_node_snapshots_damaged_total[1h]) > 0
-          or increase(hovercraft_node_journal_damaged_total[1h]) > 0
+          or increase(hovercraft_node_wal_damaged_total[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: 'n{{ $labels.node }} has found damaged data on its disk.'

@@ -1,4 +1,4 @@
-//! Opening UDP sockets at configured addresses.
+//! Binds UDP sockets to configured addresses.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -7,71 +7,69 @@ use std::time::Duration;
 use r2p2::Address;
 use socket2::{Domain, Socket, Type};
 
-/// Number of further attempts to bind a port that is in use, and the pause before each. A killed
-/// process keeps its ports until the system has freed its memory and completed its writes.
-const RETRIES: (u32, Duration) = (100, Duration::from_millis(10));
+/// How often to retry a port that is in use. A killed process holds on to its ports until the
+/// kernel has freed its memory and finished its writes.
+const RETRIES: u32 = 100;
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// Reason why no socket can be opened at a configured address.
+/// A socket could not be bound to a configured address.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    /// Another socket uses the port.
+    /// The port is in use.
     #[error(
-        "UDP port {} at {} is already in use; find the process that has it with `ss -ulnp 'sport = \
-         :{}'` and stop it, or change {} in the configuration",
+        "UDP port {} at {} is already in use; find its owner with `ss -ulnp 'sport = :{}'` and \
+         stop it, or change {} in the configuration",
         address.port(),
         address.ip(),
         address.port(),
-        keys_behind(field)
+        keys_for(field)
     )]
     PortInUse {
-        /// Key of the address in the configuration.
+        /// The configuration key.
         field: &'static str,
-        /// The address whose port is in use.
+        /// The configured address.
         address: Address,
     },
-    /// The operating system refuses to bind a socket to the address, for a reason that no other
-    /// variant covers.
+    /// Any other failure.
     #[error(
         "cannot open a UDP socket at {address}: {source}; check that this machine has that \
          address (`ip addr`) and that the port is at least 1024, or change {} in the configuration",
-        keys_behind(field)
+        keys_for(field)
     )]
     Rejected {
-        /// Key of the address in the configuration.
+        /// The configuration key.
         field: &'static str,
-        /// The address that the system rejects.
+        /// The configured address.
         address: Address,
-        /// Error from the operating system.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
-/// Names the keys that can set `field`. Most files have only the shorthand `advertise`.
-fn keys_behind(field: &str) -> String {
+/// Describes the keys that can set `field`. Most files only use the `advertise` shorthand.
+fn keys_for(field: &str) -> String {
     match field {
         "requests" => "the node's `advertise` (or its `requests`)".to_owned(),
         "peers" => {
-            "the node's `advertise`, which also takes the next port (or its `peers`)".to_owned()
+            "the node's `advertise`, which also uses the next port (or its `peers`)".to_owned()
         }
         _ => format!("`{field}`"),
     }
 }
 
-/// Opens a socket at `address`, the value of the configuration key `field`. Waits for up to a
-/// second if the port is in use.
+/// Binds a socket to `address`, waiting up to a second for the port to become free. `field` is the
+/// configuration key to mention in errors.
 pub fn bind(field: &'static str, address: Address) -> Result<UdpSocket, BindError> {
     let mut opened = open(address);
-    for _ in 0..RETRIES.0 {
-        if !opened
-            .as_ref()
-            .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
-        {
+    for _ in 0..RETRIES {
+        if !matches!(&opened, Err(error) if error.kind() == io::ErrorKind::AddrInUse) {
             break;
         }
         #[expect(clippy::disallowed_methods, reason = "no event announces a free port")]
-        std::thread::sleep(RETRIES.1);
+        std::thread::sleep(RETRY_DELAY);
         opened = open(address);
     }
+
     opened.map_err(|source| match source.kind() {
         io::ErrorKind::AddrInUse => BindError::PortInUse { field, address },
         _ => BindError::Rejected {
@@ -82,7 +80,7 @@ pub fn bind(field: &'static str, address: Address) -> Result<UdpSocket, BindErro
     })
 }
 
-/// Opens a socket. At `::` it serves both families, whatever the default of the system is.
+/// Binds a socket. `::` is always dual-stack, regardless of the system default.
 pub(crate) fn open(address: Address) -> io::Result<UdpSocket> {
     let address = SocketAddr::from(address);
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;

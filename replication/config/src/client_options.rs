@@ -1,4 +1,4 @@
-//! [`ClientOptions`]: the part of the configuration that a client needs.
+//! The client's share of the configuration.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::path::PathBuf;
@@ -18,117 +18,107 @@ use crate::datapath;
 use crate::keys::{KeyError, KeySource};
 use crate::names::{Names, host};
 
-/// Options of a client. [`ClusterConfig::client_options`](crate::ClusterConfig::client_options)
-/// derives them from the configuration.
+/// Client options, usually obtained from
+/// [`ClusterConfig::client_options`](crate::ClusterConfig::client_options).
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
-    /// Name of the service for which the requests are meant. A cluster whose service has another
-    /// name refuses them. With `None`, the cluster checks only the message types of a typed client.
+    /// Name of the service to talk to. A cluster that runs a different service rejects the client's
+    /// requests. If `None`, the cluster only checks a typed client's message types.
     ///
-    /// Behind a router there are no sessions, so nothing is checked.
+    /// Nothing is checked behind a router, because there are no sessions.
     pub service: Option<String>,
-    /// Description of the message types that the client exchanges. A typed client of a
-    /// [`Service`](hovercraft_core::Service) sets it automatically. A client that encodes these
-    /// types as bytes itself calls [`with_interface`](Self::with_interface).
+    /// The client's message types. Typed clients set this automatically; those that do their own
+    /// encoding call [`with_interface`](Self::with_interface).
     #[doc(hidden)]
     pub interface: ClientHello,
-    /// The `group` of the configuration. The client ignores nodes of other groups, unless it sends
-    /// through a router.
+    /// The configuration's `group`. Nodes of other groups are ignored, except behind a router.
     pub group_id: u32,
-    /// Known nodes, each with its unicast address for requests. One running node is enough: the
-    /// client learns the other members from it, and later changes too.
+    /// Seed nodes and their `requests` addresses. One running node is enough, because the client
+    /// discovers the other members and follows membership changes.
     pub nodes: Vec<(NodeId, Address)>,
-    /// Destination of requests for the whole group. If it is a list of node addresses, it changes
-    /// with the members.
+    /// Where to send requests for the whole group. A list of nodes tracks the membership.
     #[doc(hidden)]
     pub group: Group,
-    /// Whether requests sent to `group` reach the nodes directly, or go to a gateway or router at a
-    /// fixed address.
     #[doc(hidden)]
     pub frontend: Frontend,
-    /// Number of networks that multicast may cross, including the local one.
+    /// Multicast TTL: the number of networks that a datagram may cross, including the local one.
     pub ttl: u32,
-    /// Host names from which the addresses were resolved. The client looks them up again when
-    /// requests time out.
+    /// The host names behind the addresses, resolved again when requests time out.
     #[doc(hidden)]
     pub names: Names,
-    /// Longest datagram of a request, in bytes of UDP payload; at least 512.
+    /// Maximum UDP payload of a request datagram, in bytes. At least 512.
     pub packet_max: usize,
-    /// Replication mode of the group. It determines where the client first sends a request.
+    /// The group's replication mode, which determines where a request is sent first.
     pub mode: Mode,
-    /// Whether reads may skip the log, so that they sync no disk and spread over the nodes. It has
-    /// no effect in the modes `raft` and `unreplicated`.
+    /// Whether reads may bypass the log, which avoids a disk sync and spreads them across the
+    /// nodes. Ignored in the `raft` and `unreplicated` modes.
     pub direct_reads: bool,
-    /// Whether operations that are queued at the same time are batched into one request (a bundle).
-    /// Set `false` only to measure the protocol of the HovercRaft paper.
+    /// Whether to batch queued operations into a single request (a bundle). Disable this only to
+    /// benchmark the protocol as described in the HovercRaft paper.
     pub bundles: bool,
-    /// The client traces one in every `trace_one_in` operations, or none if this is 0. Use the same
-    /// value as the nodes.
+    /// Traces one in this many operations, or none if 0. Use the same value as the nodes.
     pub trace_one_in: u64,
-    /// Time after which a call without a reply fails. It includes all waiting and all
-    /// retransmissions.
+    /// How long a call waits for its reply, including queueing and retransmissions.
     pub timeout: Duration,
-    /// Maximum number of operations in flight. The client queues up to the same number again before
-    /// `submit` fails with [`QueueFull`](hovercraft_core::client::CallErrorKind::QueueFull).
+    /// Maximum number of operations in flight. As many again can be queued before `submit` fails
+    /// with [`QueueFull`](hovercraft_core::client::CallErrorKind::QueueFull).
     pub outstanding_max: usize,
-    /// Longest request, in bytes.
+    /// Maximum request size, in bytes.
     pub request_max: usize,
-    /// Longest reply, in bytes.
+    /// Maximum reply size, in bytes.
     pub reply_max: usize,
-    /// Time without any request after which the group ends the client's session. It is clamped to
-    /// the range from 100 ms to 120 s. The client keeps the session alive while the caller waits in
-    /// one of its methods, and reports [`Event::ContactLost`](r2p2::client::Event::ContactLost) if
-    /// that fails. `None` for the expiry time of the group, without keep-alives.
+    /// Idle time after which the group expires the client's session, clamped to between 100 ms and
+    /// 120 s.
+    ///
+    /// The client sends keep-alives while the caller is waiting in one of its methods, and reports
+    /// [`Event::ContactLost`](r2p2::client::Event::ContactLost) if they fail. `None` uses the
+    /// group's expiry and sends no keep-alives.
     pub session_expiry: Option<Duration>,
-    /// On whose behalf the client sends operations. A server whose users share one client needs
-    /// [`ActsFor::Anyone`]. Otherwise the service treats all these users as one client, with the
-    /// same locks.
+    /// On whose behalf the client acts. A server whose users share one client needs
+    /// [`ActsFor::Anyone`]; otherwise the service sees them as a single client holding the same
+    /// locks.
     pub acts_for: ActsFor,
-    /// Name of the client's datapath (the implementation that sends and receives datagrams), as in
-    /// `client.datapath` of the configuration. With `xdp` the client bypasses the kernel on the
-    /// configuration's `interface`, which only one process can do.
+    /// The datapath that sends and receives datagrams, as in the `client.datapath` key. `xdp`
+    /// bypasses the kernel on the configured `interface`, which only one process can do at a time.
     pub datapath: String,
-    /// The network interface for a datapath that bypasses the kernel.
+    /// The interface used for kernel bypass.
     #[doc(hidden)]
     pub network_interface: fan_out::Interface,
-    /// Time for which a waiting client polls for replies before it blocks.
+    /// How long to busy-poll for replies before blocking.
     pub spin: Duration,
-    /// Where the client finds its key. The client reads the file again when it is replaced.
+    /// The client's key file, which is reloaded when it changes.
     #[doc(hidden)]
     pub keys: KeySource,
-    /// Whether the client keeps using its old authentication key after the key file is replaced, in
-    /// order to preserve its session. This applies only while a session with
-    /// [`session_expiry`](Self::session_expiry) is alive. A session is tied to the key's name.
-    /// Switching to a key with another name would end the session, together with its locks and
-    /// watches.
+    /// Whether to keep using the old key after the key file is replaced, for as long as a session
+    /// with a [`session_expiry`](Self::session_expiry) is alive.
+    ///
+    /// A session is tied to its key's name, so switching to a differently named key would end it,
+    /// along with its locks and watches.
     pub keeps_session: bool,
-    /// Seed for request ids and the jitter of retransmissions. Clients with the same IP address
-    /// need different seeds. `None` draws one.
+    /// Seed for request ids and retransmission jitter, or `None` for a random one. Clients that
+    /// share an IP address need different seeds.
     pub seed: Option<u64>,
 }
 
-/// Where a client sends its requests: directly to the nodes, or to a gateway or router in front of
-/// them.
+/// Where a client sends its requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Frontend {
-    /// Clients send their requests directly to the nodes, without a gateway or router.
+    /// Directly to the nodes.
     #[default]
     Nodes,
-    /// The gateway, which answers with DROP when the group is overloaded. A client that receives
-    /// nothing from it for a long time sends to the nodes directly.
+    /// To the gateway, which answers with DROP when the group is overloaded. If it stays silent,
+    /// the client falls back to the nodes.
     Gateway,
-    /// The router. Each request may go to a different server, so there are no sessions. The client
-    /// does not retransmit, and a request without a reply ends as unknown.
+    /// To the router. Each request may reach a different server, so there are no sessions or
+    /// retransmissions, and an unanswered request has an unknown outcome.
     Router,
 }
 
 impl ClientOptions {
-    /// Makes the client authenticate with the key in `path` instead of the configuration's
-    /// `key_file`.
+    /// Authenticates with the key in `path` instead of the configuration's `key_file`.
     ///
-    /// A process that embeds a node uses this to give its users a client key, because the node's
-    /// key is also the operator's. The file is read when the client connects, and again when it is
-    /// replaced.
+    /// Use this in a process that embeds a node, because the node's own key has operator
+    /// permissions. The file is read on connecting and whenever it's replaced.
     #[must_use]
     pub fn with_key_file(self, path: impl Into<PathBuf>) -> Self {
         Self {
@@ -137,11 +127,7 @@ impl ClientOptions {
         }
     }
 
-    /// Returns the provider of the client's datapath, ready to open one.
-    ///
-    /// # Errors
-    /// If the datapath is unknown or cannot attach, or if an unauthenticated client would bypass
-    /// the kernel.
+    /// Attaches the client's datapath. Kernel bypass is only allowed with a key.
     #[doc(hidden)]
     pub fn attach_datapath(&self) -> Result<Provider, SetupError> {
         let provider = Provider::named(&self.datapath)?;
@@ -154,11 +140,11 @@ impl ClientOptions {
                     .into(),
             });
         }
+
         datapath::attach(provider, || self.network_interface.clone(), &[])
     }
 
-    /// Replaces a datapath that bypasses the kernel by `auto`, for a client that may run beside a
-    /// node.
+    /// Falls back to `auto` instead of kernel bypass, for a client that may run next to a node.
     #[doc(hidden)]
     #[must_use]
     pub fn without_bypass(self) -> Self {
@@ -168,9 +154,8 @@ impl ClientOptions {
         }
     }
 
-    /// Returns a copy of these options for requesting reports from nodes. It raises `reply_max`,
-    /// because a report may be longer than the replies of the service, and never bypasses the
-    /// kernel.
+    /// Adapts the options for fetching reports, which can be larger than the service's replies.
+    /// Never bypasses the kernel.
     #[doc(hidden)]
     pub fn for_reports(&self) -> Self {
         let reply_max = self
@@ -183,45 +168,37 @@ impl ClientOptions {
         .without_bypass()
     }
 
-    /// Returns a copy of these options for a client that exchanges the message types of `S`.
-    ///
-    /// # Errors
-    /// If the encoding does not support one of these types. The text names the type and the reason.
+    /// Adapts the options to the message types of `S`. Fails if one of them can't be encoded.
     #[doc(hidden)]
     pub fn with_interface<S: Interface>(&self) -> Result<Self, String> {
         let own = S::client_hello()?;
+        let interface = if own == ClientHello::default() {
+            self.interface.clone()
+        } else {
+            own
+        };
         Ok(Self {
-            interface: if own == ClientHello::default() {
-                self.interface.clone()
-            } else {
-                own
-            },
+            interface,
             ..self.clone()
         })
     }
 
-    /// Returns a client state machine without I/O, like the one inside `PipelinedClient`. It is for
-    /// programs that have their own sockets, such as a load generator.
+    /// Creates a sans-I/O client for callers with their own sockets, such as load generators.
     #[doc(hidden)]
     pub fn endpoint(&self, seed: u64) -> Endpoint {
         Endpoint::new(self.core(), self.contacts(), seed)
     }
 
-    /// Opens a socket that can send to the group and to each node. Unless all these addresses are
-    /// on loopback, the socket is bound to the wildcard address, so that the client's IP address
-    /// can change.
-    ///
-    /// # Errors
-    /// If no such socket can be opened. The error says what to do about it.
+    /// Opens a socket that can reach the group and every node. Unless they are all on loopback, it
+    /// binds the wildcard address so that the client's IP address can change.
     #[doc(hidden)]
     pub fn socket(&self) -> Result<UdpSocket, SenderError> {
-        let all = self
+        let mut ips = self
             .nodes
             .iter()
-            .map(|(_, at)| at)
-            .chain(self.group.receivers());
-        let mut ips = all
-            .filter(|at| !host::is_placeholder(**at))
+            .map(|(_, address)| address)
+            .chain(self.group.receivers())
+            .filter(|address| !host::is_placeholder(**address))
             .map(Address::ip);
         let ip: IpAddr = if ips.clone().any(|ip| ip.is_ipv6()) {
             Ipv6Addr::UNSPECIFIED.into()
@@ -230,29 +207,23 @@ impl ClientOptions {
         } else {
             Ipv4Addr::UNSPECIFIED.into()
         };
+
         let socket = crate::bind::open(Address::new(ip, 0))
             .map_err(|source| SenderError::Bind { ip, source })?;
         self.group.configure_sender(&socket, self.ttl)?;
         Ok(socket)
     }
 
-    /// Returns a protector, which encrypts and authenticates packets, for the clients that run on
-    /// one thread. `None` if packets are not authenticated.
-    ///
-    /// # Errors
-    /// If the key file cannot be used.
+    /// Creates a packet protector for the clients on one thread, or `None` with `insecure`.
     #[doc(hidden)]
     pub fn protector(&self) -> Result<Option<PacketProtector>, KeyError> {
-        self.keys
-            .load()?
-            .map(|keys| {
-                keys.client(self.frontend_address())
-                    .map(PacketProtector::new)
-            })
-            .transpose()
+        let Some(keys) = self.keys.load()? else {
+            return Ok(None);
+        };
+        let config = keys.client(self.frontend_address())?;
+        Ok(Some(PacketProtector::new(config)))
     }
 
-    /// Address of the gateway or router, if the client sends to one.
     #[doc(hidden)]
     pub fn frontend_address(&self) -> Option<Address> {
         match (self.frontend, &self.group) {
@@ -263,8 +234,7 @@ impl ClientOptions {
         }
     }
 
-    /// Returns the addresses that the client uses at first. Their membership epoch is 0, so any
-    /// membership that a node reports replaces them.
+    /// The initial contacts. Their epoch is 0, so any reported membership supersedes them.
     fn contacts(&self) -> Contacts {
         let group_stays = self.frontend != Frontend::Nodes;
         let group = match &self.group {
@@ -281,55 +251,59 @@ impl ClientOptions {
     }
 
     fn core(&self) -> ClientConfig {
+        let fan_out = match self.mode {
+            Mode::Hovercraft | Mode::HovercraftPlusPlus => Route::Group,
+            Mode::Raft | Mode::Unreplicated => Route::Sticky,
+        };
+        let remote = self
+            .nodes
+            .iter()
+            .any(|(_, address)| address.ipv4().is_none_or(|ip| !ip.is_loopback()));
+        let bundle_max = if self.bundles {
+            r2p2::wire::BUNDLE_MAX.into()
+        } else {
+            1
+        };
+        let client_hello = match &self.service {
+            Some(name) => self.interface.clone().named(name).emit(),
+            None => self.interface.emit(),
+        };
+        let (nonce_seed, seal_len) = match self.keys {
+            KeySource::Insecure => (None, 0),
+            _ => (
+                Some(hovercraft_platform::entropy::draw()),
+                r2p2::wire::SEAL_LEN,
+            ),
+        };
+
         let config = ClientConfig {
-            fan_out: match self.mode {
-                Mode::Hovercraft | Mode::HovercraftPlusPlus => Route::Group,
-                Mode::Raft | Mode::Unreplicated => Route::Sticky,
-            },
+            fan_out,
             needs_cluster: true,
-            remote: self
-                .nodes
-                .iter()
-                .any(|(_, at)| at.ipv4().is_none_or(|ip| !ip.is_loopback())),
+            remote,
             direct_reads: self.direct_reads && self.mode.is_spread(),
             single_reads_to_group: true,
-            bundle_max: if self.bundles {
-                r2p2::wire::BUNDLE_MAX.into()
-            } else {
-                1
-            },
+            bundle_max,
             timeout: self.timeout,
             session_expiry: self.session_expiry,
             acts_for: self.acts_for,
-            client_hello: match &self.service {
-                Some(name) => self.interface.clone().named(name).emit(),
-                None => self.interface.emit(),
-            },
+            client_hello,
             outstanding_max: self.outstanding_max,
             held_max: self.outstanding_max,
             admin_max: hovercraft_admin::operator::CHUNKS_IN_FLIGHT_MAX,
             request_max: self.request_max,
             reply_max: self.reply_max,
-            nonce_seed: (self.keys != KeySource::Insecure).then(hovercraft_platform::entropy::draw),
+            nonce_seed,
+            packet_max: self.packet_max.max(512) - seal_len,
             ..ClientConfig::default()
         };
-        let seal_len = if self.keys == KeySource::Insecure {
-            0
-        } else {
-            r2p2::wire::SEAL_LEN
-        };
-        let config = ClientConfig {
-            packet_max: self.packet_max.max(512) - seal_len,
-            ..config
-        };
-        // The gateway and router add an extension to each packet, and the result must still fit
-        // into one packet.
         let forwarded = ClientConfig {
             fan_out: Route::Group,
+            // Leave space for the extension that the gateway or router adds.
             packet_max: config.packet_max - r2p2::FORWARDED_LEN,
             unicast_after: AROUND_GATEWAY_AFTER,
             ..config.clone()
         };
+
         match self.frontend {
             Frontend::Nodes => config,
             Frontend::Gateway => forwarded,

@@ -1,5 +1,4 @@
-//! [`ClusterConfig`]: the whole configuration file, how it is read and checked, and the
-//! configurations of nodes, clients and network roles that follow from it.
+//! Parses and validates a [`ClusterConfig`], and derives each component's configuration from it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -41,152 +40,150 @@ use crate::keys::KeySource;
 use crate::names::{Names, host, resolver};
 use crate::trusted::own_uid;
 
-/// Name of the default key file, which the first process of a local cluster creates.
+/// The default key file, created by the first process of a local cluster.
 const KEY_NAME: &str = "key";
-/// Time between two attempts to look up the names of the nodes.
-const LOOK_UP_AGAIN: Duration = Duration::from_millis(500);
-/// Time limit for looking up all host names in one configuration file, unless the caller has set
-/// another limit.
+const LOOK_UP_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Default time limit for resolving all host names in a file.
 const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(12);
 
 section! {
-    /// Configuration of a group: its nodes, their addresses and how they work.
+    /// The configuration of a group: its nodes, their addresses and their behavior.
     ///
-    /// Each field is a key or a table of the configuration file. The default is three nodes on this
-    /// machine, at the default ports.
+    /// Each field is a key or table in the configuration file. The default is three nodes on this
+    /// machine, on the default ports.
     ///
-    /// A configuration means the same whether it is [loaded](Self::load), [parsed](Self::parse), or
-    /// deserialized as a part of an application's own settings. All three reject unknown keys, look
-    /// up host names (which can block for 12 s), and [validate](Self::validate) the result.
-    /// Relative paths start at the working directory. Serializing writes addresses in place of host
+    /// You can [load](Self::load) a configuration, [parse](Self::parse) it, or deserialize it as
+    /// part of your application's own settings. All three reject unknown keys, resolve host names
+    /// (blocking for up to 12 s) and [validate](Self::validate) the result. Relative paths are
+    /// relative to the working directory. Serializing writes resolved addresses instead of host
     /// names.
     #[serde(try_from = "File")]
     pub struct ClusterConfig as config via Unchecked {
-        /// Failures that an acknowledged write survives. With `memory`, a minority of the nodes may
-        /// crash. With `os`, all node processes may crash. With `sync`, all machines may lose
-        /// power. Default: `sync` with a `data_dir`, and `memory` without one.
-        pub durability: Option<Durability> = None, see "../operations/operating.md#durability", common true;
-        /// Directory in which the nodes keep their data. Each node uses `node-<id>` in it.
+        /// Which failures an acknowledged write survives: with `memory`, a crash of a minority of
+        /// the nodes; with `os`, a crash of all node processes; with `sync`, a power loss on all
+        /// machines. Defaults to `sync` if `data_dir` is set, and to `memory` otherwise.
+        pub durability: Option<Durability> = None,
+            see "../operations/operating.md#durability", common true;
+        /// Where the nodes store their data, each in its own `node-<id>` subdirectory.
         pub data_dir: Option<PathBuf> = None, common true;
-        /// File with the key of the cluster, or on the machine of a client with the key of that
-        /// client. If all addresses are on this machine, the default is a file `key` that the first
-        /// process creates in `data_dir` or `runtime_dir`.
+        /// Path of the cluster's key file or, on a client machine, of that client's key file. If
+        /// all addresses are local, this defaults to a file named `key`, which the first process
+        /// creates in `data_dir` or `runtime_dir`.
         pub key_file: Option<PathBuf> = None, see "../operations/keys.md", common true;
-        /// How requests are replicated.
+        /// The replication protocol.
         pub mode: Mode = Mode::default(), see "../operations/operating.md#modes", common true;
-        /// How one datagram reaches all nodes. `auto`: by multicast, and by copies to the nodes
-        /// that multicast does not reach. `unicast`: only by copies.
+        /// How a datagram is delivered to all nodes. `auto` uses multicast, and falls back to
+        /// unicast for nodes that multicast doesn't reach. `unicast` always sends each node its own
+        /// copy.
         pub fan_out: FanOut = FanOut::default(), common true;
-        /// Network interface for multicast and for kernel bypass: `auto` for that of the route to
-        /// the nodes, `loopback`, the name of an interface, or its IP address.
+        /// Network interface for multicast and kernel bypass: an interface name, an IP address,
+        /// `loopback`, or `auto` for the interface that routes to the nodes.
         pub interface: String = "auto".to_owned(), common true;
-        /// Multicast address to which clients send requests. Give each cluster its own, to save the
-        /// nodes the work of ignoring other clusters.
+        /// Multicast address to which clients send requests. Use a different one for each cluster,
+        /// so that nodes don't have to filter out each other's traffic.
         pub request_group: Address = LocalPorts::default().request_group(), common true;
-        /// Multicast address to which nodes send messages for all nodes.
+        /// Multicast address for messages between nodes.
         pub peer_group: Address = LocalPorts::default().peer_group(), common true;
-        /// Number of the group. Nodes, commands and clients with sessions check it, so that groups
-        /// that share addresses never mix.
+        /// The group id. Nodes, commands and clients with sessions verify it, so groups that share
+        /// an address never mix.
         pub group: u32 = 1, range 0..=u32::MAX;
-        /// TTL of multicast datagrams: the number of networks that they may cross, including the
-        /// local one.
+        /// Multicast TTL: the number of networks that a datagram may cross, including the local
+        /// one.
         pub ttl: u32 = TTL_DEFAULT, range 0..=255;
-        /// Number of members with which the cluster begins. Applies if `nodes` is a DNS name with
-        /// SRV records, rather than a list.
-        pub initial_nodes: Option<u16> = None, see "../operations/networks.md#one-name-for-all-nodes";
-        /// Turns off all authentication and encryption, for measurements.
+        /// Number of members in a new cluster. Only used if `nodes` is the name of DNS SRV records
+        /// instead of a list.
+        pub initial_nodes: Option<u16> = None,
+            see "../operations/networks.md#one-name-for-all-nodes";
+        /// Disables all authentication and encryption. Meant for benchmarks.
         pub insecure: bool = false;
-        /// Directory for the default key file of a cluster that keeps its data only in memory.
-        /// Default: `hovercraft-<uid>/group-<group>` in the system's directory for temporary files.
+        /// Where an in-memory cluster keeps its default key file. Defaults to
+        /// `hovercraft-<uid>/group-<group>` in the system's temporary directory.
         pub runtime_dir: Option<PathBuf> = None;
-        /// Number of threads on which a node runs its network I/O and its service. `auto` means two
-        /// on a machine with at least 4 cores.
+        /// Whether a node runs its network I/O and its service on one thread or two. `auto` uses
+        /// two if the machine has at least 4 cores.
         pub threads: Threads = Threads::default();
-        /// Maximum number of worker threads for long-running requests, if the service splits its
-        /// state into partitions for parallel execution. They start when needed. Default: the
-        /// number of cores minus 2, but at least 2; on a single core, 1.
+        /// Maximum number of worker threads for slow requests, if the service partitions its state
+        /// for parallel execution. Workers start on demand. Defaults to the number of cores minus
+        /// 2, but at least 2 (or 1 on a single core).
         pub workers: Option<usize> = None, range 0..=1024, see "../guide/parallel.md";
-        /// How this process sends and receives datagrams: `linux`, `portable`, `xdp`, or a name
-        /// that the program has registered. `auto` means `linux` where that works. `xdp` bypasses
-        /// the kernel, and applies only to nodes and network roles. Each process may have its own
-        /// value.
+        /// How this process sends and receives datagrams: `linux`, `portable`, `xdp`, or a datapath
+        /// registered by the application. `auto` selects `linux` where it's available. `xdp`
+        /// bypasses the kernel, and only applies to nodes and network roles. The value may differ
+        /// between processes.
         pub datapath: String = Provider::AUTO.to_owned(), see "platforms.md#datapaths";
-        /// Longest time for which an idle thread polls for work before it blocks, in microseconds.
-        /// The thread shortens this time by itself when polling finds nothing.
+        /// Maximum time that an idle thread busy-polls before blocking, in microseconds. Threads
+        /// poll for less time when it isn't paying off.
         pub spin_us: u64 = Self::SPIN_US_DEFAULT, range 0..=1000 * HOUR_MS;
-        /// Gives the nodes' network threads real-time priority (`SCHED_RR`) over all ordinary
-        /// threads of the machine, if the system permits it. If a node runs on a single thread, the
-        /// service gets this priority too.
+        /// Runs each node's network thread at real-time priority (`SCHED_RR`), if the system allows
+        /// it. On a single-threaded node, this includes the service.
         pub realtime: bool = false, see "../operations/operating.md#busy-machines";
-        /// How the leader chooses the node that answers a request: the one with the fewest replies
-        /// still to send, or any eligible one.
+        /// How the leader picks the node that replies to a request: the one with the fewest pending
+        /// replies, or any eligible node at random.
         pub replier_choice: ReplierChoice = ReplierChoice::default();
-        /// Whether to serve clients whose requests carry no cluster id, such as clients of the
-        /// published C implementation. If this is set, no other cluster may use the same multicast
-        /// addresses, `request_group` and `peer_group`.
+        /// Accepts requests without a cluster id, such as those from the original C implementation.
+        /// No other cluster may then use the same `request_group` and `peer_group`.
         pub sessionless_clients: bool = false, see "wire-compatibility.md";
     }
     with {
-        /// Sizes of messages, queues and buffers.
+        /// Size limits for messages, queues and buffers.
         pub limits: LimitsSection = LimitsSection::default();
         /// Intervals and timeouts.
         pub timing: TimingSection = TimingSection::default();
-        /// The aggregator of mode `hovercraft++`.
+        /// The aggregator, used in `hovercraft++` mode.
         pub aggregator: AggregatorSection = AggregatorSection::default();
-        /// The gateway, if there is one.
+        /// The gateway, if any.
         pub gateway: Option<GatewaySection> = None;
-        /// The router, if there is one.
+        /// The router, if any.
         pub router: Option<RouterSection> = None;
-        /// Behaviour of clients.
+        /// Client behavior.
         pub client: ClientSection = ClientSection::default();
-        /// Log lines and traces of single operations.
+        /// Logging and tracing of individual operations.
         pub telemetry: TelemetrySection = TelemetrySection::default();
-        /// Faults injected into every node, for tests and demonstrations.
+        /// Fault injection, for tests and demos.
         pub faults: FaultsSection = FaultsSection::default();
         /// The nodes.
         #[serde(deserialize_with = "super::node_entry::list_or_name")]
         pub nodes: Vec<NodeEntry> = (0..3).map(|index| LocalPorts::default().node(index)).collect();
-        /// The host names from which the addresses in this configuration were resolved.
+        /// The host names that the addresses were resolved from.
         #[serde(skip)]
         #[doc(hidden)]
         pub names: Names = Names::default();
-        /// Warnings about keys that were beside the `[hovercraft]` table of the file.
+        /// Warnings about keys found outside the `[hovercraft]` table.
         #[serde(skip)]
         #[doc(hidden)]
         pub misplaced_keys: Vec<String> = Vec::new();
     }
 }
 
-/// How one datagram reaches all nodes.
+/// How a datagram is delivered to all nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FanOut {
-    /// Use IP multicast, so that the network delivers one datagram to all nodes. If multicast does
-    /// not reach a node, the other nodes and the clients send it unicast copies
-    /// (docs/internals/protocol/networks.md#networks-without-multicast).
+    /// Use IP multicast, falling back to unicast for nodes that it doesn't reach. See
+    /// docs/internals/protocol/networks.md#networks-without-multicast.
     #[default]
     Auto,
-    /// The sender sends one copy to each node, for networks without multicast.
+    /// Send each node its own copy, for networks without multicast.
     Unicast,
 }
 
-/// Failures that an acknowledged write survives.
+/// Which failures an acknowledged write survives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Durability {
-    /// A majority holds the write in memory. A node that stops loses its data, and gets it back
-    /// from the others.
+    /// A majority holds the write in memory. A node that restarts recovers its data from the
+    /// others.
     Memory,
-    /// A majority has handed the write to the operating system. The write survives the end of all
-    /// node processes, but not a power loss of all machines.
+    /// A majority has passed the write to the OS. Survives process crashes, but not a power loss on
+    /// all machines.
     Os,
-    /// A majority has synced the write to disk. The write survives a power loss of all machines.
+    /// A majority has synced the write to disk. Survives a power loss on all machines.
     Sync,
 }
 
 impl Durability {
-    /// Returns the name of this durability policy in the configuration file.
+    /// Returns the name used in the configuration file.
     pub fn name(self) -> &'static str {
         match self {
             Self::Memory => "memory",
@@ -196,25 +193,22 @@ impl Durability {
     }
 }
 
-/// Threads that a node uses for the network and for executing requests.
+/// How many threads a node uses for network I/O and request execution.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Threads {
-    /// [`Threads::Two`] if this machine has at least four cores, otherwise [`Threads::One`].
+    /// [`Threads::Two`] on a machine with at least four cores, otherwise [`Threads::One`].
     #[default]
     Auto,
-    /// One thread for both the network and the execution of requests, without any hand-off. Suits
-    /// services whose operations take microseconds. A durable node with tables uses two threads
-    /// anyway.
+    /// A single thread, which avoids a hand-off and suits operations that take microseconds. A
+    /// durable node with tables still uses two.
     One,
-    /// One thread for the network and one for executing requests. Operations of any length do not
-    /// delay heartbeats.
+    /// Separate threads, so that slow operations don't delay heartbeats.
     Two,
 }
 
 impl Threads {
-    /// Whether this setting means two threads on a machine with this number of `cores`.
     #[doc(hidden)]
     pub fn are_two(self, cores: usize) -> bool {
         match self {
@@ -227,13 +221,13 @@ impl Threads {
 
 /// Creating, reading and writing a configuration.
 impl ClusterConfig {
-    /// Default of [`spin_us`](Self::spin_us).
+    /// The default for [`spin_us`](Self::spin_us).
     pub const SPIN_US_DEFAULT: u64 = 20;
 
-    /// Returns a configuration of `nodes` nodes on this machine. It works with either [`FanOut`].
+    /// Creates a configuration for `nodes` nodes on this machine. It works with either [`FanOut`].
     ///
     /// # Panics
-    /// If `ports` has ports for fewer nodes.
+    /// If `ports` doesn't cover that many nodes.
     pub fn local(nodes: usize, ports: &LocalPorts) -> Self {
         Self {
             request_group: ports.request_group(),
@@ -247,43 +241,36 @@ impl ClusterConfig {
         }
     }
 
-    /// Reads and validates a file.
+    /// Reads and validates a configuration file.
     ///
-    /// If the file has a top-level `[hovercraft]` table, that table is the configuration and the
-    /// rest is ignored. So an application can keep its own settings in the same file.
+    /// If the file has a top-level `[hovercraft]` table, only that table is used, so an application
+    /// can keep its own settings in the same file.
     ///
     /// # Errors
-    /// The file cannot be read, another user can change it, or [`ClusterConfig::parse`] fails.
+    /// If the file can't be read, another user can modify it, or [`parse`](Self::parse) fails.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
         let path = path.as_ref();
-        let in_file = |error| {
-            Problem::InFile {
-                path: path.to_owned(),
-                error,
-            }
-            .into()
-        };
-        let text = crate::trusted::read_to_string(path).map_err(|source| {
-            source.downcast().map_or_else(
-                |source| Problem::Unreadable {
+        let text =
+            crate::trusted::read_to_string(path).map_err(|error| match error.downcast() {
+                Ok(untrusted) => Problem::Untrusted(untrusted),
+                Err(source) => Problem::Unreadable {
                     path: path.to_owned(),
                     source,
                 },
-                Problem::Untrusted,
-            )
-        })?;
-        Self::parse(&text).map_err(in_file)
+            })?;
+
+        Self::parse(&text).map_err(|error| {
+            let path = path.to_owned();
+            Problem::InFile { path, error }.into()
+        })
     }
 
-    /// Reads and validates a file, as [`load`](Self::load). Waits until the host name of `node` has
-    /// a usable address, because name servers follow a new container with a delay.
+    /// Like [`load`](Self::load), but waits for `node`'s host name to resolve to a usable address,
+    /// because DNS lags behind a new container.
     ///
     /// # Errors
-    /// As for [`load`](Self::load), after `timeout` if the reason is a host name.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "no event tells that a name server knows a name"
-    )]
+    /// As for [`load`](Self::load). Lookup failures are retried until `timeout` has passed.
+    #[expect(clippy::disallowed_methods, reason = "DNS has no change notifications")]
     pub fn load_for_node(
         path: impl AsRef<Path>,
         node: NodeId,
@@ -291,27 +278,33 @@ impl ClusterConfig {
     ) -> Result<Self, ConfigError> {
         let path = path.as_ref();
         let clock = Clock::new();
-        let end = clock.now() + timeout;
-        let mut has_told = false;
-        let load =
-            || Self::load(path).and_then(|config| config.check_own_name(node).map(|()| config));
+        let deadline = clock.now() + timeout;
+        let load = || {
+            let config = Self::load(path)?;
+            config.check_own_name(node)?;
+            Ok::<_, ConfigError>(config)
+        };
+
+        let mut has_warned = false;
         loop {
-            let error = match resolver::within(end.since(clock.now()).max(LOOK_UP_TIMEOUT), load) {
+            let limit = deadline.since(clock.now()).max(LOOK_UP_TIMEOUT);
+            let error = match resolver::within(limit, load) {
                 Ok(config) => return Ok(config),
                 Err(error) => error,
             };
-            if error.kind() != ConfigErrorKind::LookUp || clock.now() >= end {
+            if error.kind() != ConfigErrorKind::LookUp || clock.now() >= deadline {
                 return Err(error);
             }
-            if !std::mem::replace(&mut has_told, true) {
+
+            if !has_warned {
+                has_warned = true;
                 tracing::warn!("{error}; trying again for {} s", timeout.as_secs());
             }
-            std::thread::sleep(LOOK_UP_AGAIN);
+            std::thread::sleep(LOOK_UP_RETRY_DELAY);
         }
     }
 
-    /// Checks that the host name of `node` has resolved to an address with which the node can
-    /// start.
+    /// Checks that `node`'s host name resolved to an address that it can start with.
     #[doc(hidden)]
     pub fn check_own_name(&self, node: NodeId) -> Result<(), ConfigError> {
         if self.names.discovery.is_some() && self.names.nodes.is_empty() {
@@ -320,9 +313,14 @@ impl ClusterConfig {
         let (Some(entry), Some(names)) = (self.entry(node), self.names.of_node(node)) else {
             return Ok(());
         };
-        if let Some(name) = entry.addresses().all().find_map(|at| self.names.behind(at)) {
-            return Err(unknown(name));
+        if let Some(name) = entry
+            .addresses()
+            .all()
+            .find_map(|address| self.names.unresolved(address))
+        {
+            return Err(look_up_error(name));
         }
+
         let ip = entry.peers.ip();
         let why = if ip.is_loopback() && self.remote_nodes().next().is_some() {
             "where other machines cannot reach this node; correct /etc/hosts"
@@ -334,41 +332,41 @@ impl ClusterConfig {
         Err(Problem::LookUp(format!("`{}` has the address {ip}, {why}", names.peers)).into())
     }
 
-    /// The host names that could not be resolved when the configuration file was read.
-    fn unknown_names(&self) -> impl Iterator<Item = &str> {
-        let of_nodes = self.nodes.iter().filter_map(|entry| {
+    fn unresolved_names(&self) -> impl Iterator<Item = &str> {
+        let nodes = self.nodes.iter().filter_map(|entry| {
             [entry.requests, entry.peers]
                 .into_iter()
-                .find_map(|at| self.names.behind(at))
+                .find_map(|address| self.names.unresolved(address))
         });
-        of_nodes.chain(
-            self.forwarders()
-                .into_iter()
-                .chain(self.aggregator())
-                .filter_map(|at| self.names.behind(at)),
-        )
+        let roles = self
+            .forwarders()
+            .into_iter()
+            .chain(self.aggregator())
+            .filter_map(|address| self.names.unresolved(address));
+        nodes.chain(roles)
     }
 
-    /// Converts IPv4 multicast group addresses, such as the defaults, to IPv6 if all nodes use only
-    /// IPv6. Each new address is in ff15::/16, with the IPv4 address as its low 32 bits.
+    /// Maps IPv4 multicast groups, such as the defaults, into ff15::/16 if all nodes use IPv6.
     fn match_groups_to_nodes(&mut self) {
-        if self.nodes.iter().all(|entry| entry.peers.ip().is_ipv6()) {
-            for group in [&mut self.request_group, &mut self.peer_group] {
-                if let Some(ip) = group.ipv4().filter(|ip| ip.is_multicast()) {
-                    *group = Address::v6(
-                        (0xff15 << 112 | u128::from(ip.to_bits())).into(),
-                        group.port(),
-                    );
-                }
+        if !self.nodes.iter().all(|entry| entry.peers.ip().is_ipv6()) {
+            return;
+        }
+
+        for group in [&mut self.request_group, &mut self.peer_group] {
+            if let Some(ip) = group.ipv4()
+                && ip.is_multicast()
+            {
+                let mapped = 0xff15 << 112 | u128::from(ip.to_bits());
+                *group = Address::v6(mapped.into(), group.port());
             }
         }
     }
 
-    /// Parses and validates TOML, or its top-level `[hovercraft]` table if it has one. Looks up
-    /// host names in addresses, for at most 12 s.
+    /// Parses and validates TOML, using only its `[hovercraft]` table if there is one. Blocks for
+    /// up to 12 s to resolve host names.
     ///
     /// # Errors
-    /// The first syntax error, unknown key or invalid value.
+    /// Returns the first syntax error, unknown key or invalid value.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         File::parse(text)?.try_into()
     }
@@ -387,31 +385,35 @@ impl ClusterConfig {
         config.names = names;
         config.misplaced_keys = misplaced_keys;
         if let Some(name) = &config.names.discovery {
-            (config.nodes, config.names.nodes) =
-                discovery::nodes(name, config.initial_nodes, &config.names)
-                    .map_err(Problem::LookUp)?;
+            let discovered = discovery::nodes(name, config.initial_nodes, &config.names)
+                .map_err(Problem::LookUp)?;
+            config.nodes = discovered.entries;
+            config.names.nodes = discovered.names;
         }
         config.match_groups_to_nodes();
-        let valid = config.find_problem();
-        // A placeholder looks like another machine, which would hide a misspelt name behind a
-        // missing key.
-        let is_lost = matches!(valid, Err(Problem::NoKey { .. }))
+
+        let validated = config.find_problem();
+        // Placeholders look like remote addresses, so a misspelled host name would otherwise be
+        // reported as a missing key.
+        let needs_names = matches!(validated, Err(Problem::NoKey { .. }))
             || config
                 .nodes
                 .iter()
                 .all(|entry| host::is_placeholder(entry.requests));
-        if let Some(name) = config.unknown_names().next().filter(|_| is_lost) {
-            return Err(unknown(name));
+        if needs_names && let Some(name) = config.unresolved_names().next() {
+            return Err(look_up_error(name));
         }
-        valid?;
+        validated?;
         Ok(config)
     }
 
-    /// Returns the configuration as TOML that [`ClusterConfig::parse`] accepts. The text explains
-    /// the common fields, and has the others only if they differ from their defaults.
+    /// Serializes the configuration as TOML that [`parse`](Self::parse) accepts.
+    ///
+    /// Common keys are always written, with an explanation. Others are omitted if they have their
+    /// default value.
     ///
     /// # Panics
-    /// If a path is not UTF-8, or a number exceeds the range of TOML. [`ClusterConfig::validate`]
+    /// If a path isn't UTF-8, or a number is too large for TOML. [`validate`](Self::validate)
     /// rejects such numbers.
     pub fn to_toml(&self) -> String {
         let value = |config: &Self| {
@@ -419,24 +421,24 @@ impl ClusterConfig {
         };
         let file = value(self);
         let mut defaults = value(&Self::default());
-        // The file states the addresses of all processes, also those that are the default.
+        // Always write out addresses, even default ones.
         if let Value::Table(defaults) = &mut defaults {
             defaults.retain(|name, _| {
                 name != "nodes" && (name != "aggregator" || self.aggregator().is_none())
             });
         }
-        let mut text = "# The same file for all nodes and clients. configuration.md lists further \
-                        keys.\n\n"
-            .to_owned();
-        text.extend(
-            self.sections()
-                .iter()
-                .map(|section| section.write(&file, &defaults)),
-        );
+
+        let mut text =
+            "# Use the same file for all nodes and clients. See configuration.md for more \
+             keys.\n\n"
+                .to_owned();
+        for section in self.sections() {
+            text += &section.write(&file, &defaults);
+        }
         text
     }
 
-    /// Describes the tables that this configuration has, in the order of a written file.
+    /// Describes this configuration's tables, in file order.
     fn sections(&self) -> Vec<Section> {
         let tables = [
             ("", Some(self.fields())),
@@ -452,24 +454,20 @@ impl ClusterConfig {
         let tables = tables
             .into_iter()
             .filter_map(|(name, fields)| Some(Section::new(name, fields?)));
-        let node = |(index, entry): (usize, &NodeEntry)| {
+        let nodes = self.nodes.iter().enumerate().map(|(index, entry)| {
             Section::element("nodes", index, NodeSection::from(*entry).fields())
-        };
-        tables
-            .chain(self.nodes.iter().enumerate().map(node))
-            .collect()
+        });
+        tables.chain(nodes).collect()
     }
 
-    /// Describes every TOML table that a configuration file can have, with `[[nodes]]` only once.
+    /// Describes every possible table, with a single `[[nodes]]`.
     pub(super) fn schema() -> Vec<Section> {
-        let gateway = Some(GatewaySection::default());
-        let router = Some(RouterSection::default());
-        Self {
-            gateway,
-            router,
+        let complete = Self {
+            gateway: Some(GatewaySection::default()),
+            router: Some(RouterSection::default()),
             ..Self::local(1, &LocalPorts::default())
-        }
-        .sections()
+        };
+        complete.sections()
     }
 }
 
@@ -482,18 +480,20 @@ impl TryFrom<File> for ClusterConfig {
     }
 }
 
-/// Checks, and warnings about valid but unusual configurations.
+/// Validation and warnings.
 impl ClusterConfig {
     /// Checks everything that can be checked without opening a socket.
     ///
     /// # Errors
-    /// The first problem found.
+    /// Returns the first problem found.
     pub fn validate(&self) -> Result<(), ConfigError> {
         Ok(self.find_problem()?)
     }
 
     fn find_problem(&self) -> Result<(), Problem> {
-        self.sections().iter().try_for_each(Section::check_ranges)?;
+        for section in self.sections() {
+            section.check_ranges()?;
+        }
         self.validate_datapath()?;
         self.validate_durability()?;
         self.validate_nodes()?;
@@ -502,17 +502,16 @@ impl ClusterConfig {
         self.validate_exposure()
     }
 
-    /// Returns warnings about settings that are permitted but probably not intended. Each is a
-    /// sentence for the person who starts the cluster.
+    /// Returns human-readable warnings about settings that are valid but probably unintended.
     pub fn warnings(&self) -> Vec<String> {
-        let unknown = |name| {
-            format!(
-                "cannot look up the host name in `{name}`; that process counts as down until it \
-                 has an address"
-            )
-        };
         let mut warnings = self.misplaced_keys.clone();
-        warnings.extend(self.unknown_names().map(unknown));
+        for name in self.unresolved_names() {
+            warnings.push(format!(
+                "cannot look up the host name in `{name}`; that process is considered down until \
+                 the name resolves"
+            ));
+        }
+
         let count = self.nodes.len();
         if count.is_multiple_of(2) {
             warnings.push(format!(
@@ -527,23 +526,23 @@ impl ClusterConfig {
             ));
         } else if count == 1 && self.mode != Mode::Unreplicated {
             warnings.push(
-                "`nodes` lists a single node, so nothing is replicated and the group survives no \
-                 failure; list three nodes, or choose mode = \"unreplicated\", which is faster"
+                "`nodes` lists a single node, so nothing is replicated and the group cannot \
+                 survive a failure; list three nodes, or use the faster mode = \"unreplicated\""
                     .to_owned(),
             );
         }
+
         if self.insecure {
             warnings.push(
-                "insecure = true: nothing is authenticated or encrypted, so every process that \
-                 can reach these ports can read and change everything; remove it unless you \
-                 measure"
+                "insecure = true: nothing is authenticated or encrypted, so anyone who can reach \
+                 these ports can read and modify all data; use it only for benchmarks"
                     .to_owned(),
             );
         }
         if self.faults.any() {
             warnings.push(format!(
-                "[faults] makes every node lose {} % and duplicate {} % of its datagrams on \
-                 purpose; remove the section to stop this",
+                "[faults] makes every node lose {}% and duplicate {}% of its datagrams on \
+                 purpose; remove the section to turn this off",
                 self.faults.loss * 100.0,
                 self.faults.duplicate * 100.0,
             ));
@@ -552,8 +551,7 @@ impl ClusterConfig {
         warnings
     }
 
-    /// Returns a warning if the cluster spans several machines and keeps its data only in memory,
-    /// unless the configuration sets `durability` explicitly.
+    /// Like [`memory_advice`](Self::memory_advice), but only for clusters that span machines.
     #[doc(hidden)]
     pub fn memory_warning(&self) -> Option<String> {
         let mut hosts = self
@@ -561,22 +559,26 @@ impl ClusterConfig {
             .iter()
             .map(|entry| entry.peers.ip())
             .filter(|ip| !ip.is_loopback());
-        let is_spread = self.names.discovery.is_some()
+        let spans_machines = self.names.discovery.is_some()
             || hosts
                 .next()
                 .is_some_and(|first| hosts.any(|ip| ip != first));
-        self.memory_advice().filter(|_| is_spread)
+        if !spans_machines {
+            return None;
+        }
+        self.memory_advice()
     }
 
-    /// Returns the advice to set `data_dir` if the cluster keeps its data only in memory, unless
-    /// the configuration sets `durability` explicitly.
+    /// Suggests `data_dir` if the cluster is in-memory only by default rather than by choice.
     #[doc(hidden)]
     pub fn memory_advice(&self) -> Option<String> {
-        (self.durability.is_none() && self.data_dir.is_none()).then(|| {
-            "this cluster keeps its data only in memory, and loses it if a majority of the nodes \
-             stops; set `data_dir` to keep it, or durability = \"memory\" to accept that"
-                .to_owned()
-        })
+        if self.durability.is_some() || self.data_dir.is_some() {
+            return None;
+        }
+        let advice = "this cluster keeps its data only in memory, and loses it if a majority of \
+                      the nodes stop; set `data_dir` to persist it, or durability = \"memory\" to \
+                      accept the risk";
+        Some(advice.to_owned())
     }
 
     fn validate_datapath(&self) -> Result<(), Problem> {
@@ -586,28 +588,29 @@ impl ClusterConfig {
         }
 
         let is_built_in = Provider::BUILT_IN.contains(&self.datapath.as_str());
-        let needs_raw_socket = self
-            .router
-            .as_ref()
-            .is_some_and(|router| !router.servers.is_empty());
-        if needs_raw_socket && !is_built_in {
-            Err(Problem::RouterServersDatapath)
-        } else {
-            Ok(())
+        if self.has_plain_servers() && !is_built_in {
+            return Err(Problem::RouterServersDatapath);
         }
+        Ok(())
+    }
+
+    /// Whether the router forwards to plain R2P2 servers, which takes a raw socket.
+    fn has_plain_servers(&self) -> bool {
+        self.router
+            .as_ref()
+            .is_some_and(|router| !router.servers.is_empty())
     }
 
     fn validate_datapath_key(&self, key: &'static str, name: &str) -> Result<(), Problem> {
         if !Provider::is_bypassing(name) {
-            // `auto` always exists. Resolving it would probe system calls, which the start does
-            // anyway.
+            // `auto` always exists, and resolving it would needlessly probe system calls.
             if name != Provider::AUTO {
                 Provider::named(name)?;
             }
             return Ok(());
         }
 
-        // The binary need not have this datapath, because most readers of the file do not use it.
+        // Don't require this build to include the datapath: most readers of the file never use it.
         let conflict = |plain| {
             Err(Problem::BypassUnauthenticated {
                 key,
@@ -651,6 +654,7 @@ impl ClusterConfig {
         if self.nodes.iter().all(|entry| entry.join) {
             return Err(Problem::NoInitialMembers);
         }
+
         let mut ids = BTreeMap::new();
         for (index, entry) in self.nodes.iter().enumerate() {
             if let Some(first) = ids.insert(entry.id, index) {
@@ -666,15 +670,16 @@ impl ClusterConfig {
 
     fn validate_addresses(&self) -> Result<(), Problem> {
         let mut used: BTreeMap<Address, String> = BTreeMap::new();
-        let mut claim = |address: Address, field: String| match used.insert(address, field.clone())
+        let mut claim = |address: Address, field: &str| match used.insert(address, field.to_owned())
         {
             None => Ok(()),
             Some(first) => Err(Problem::DuplicateAddress {
                 address,
                 first,
-                second: field,
+                second: field.to_owned(),
             }),
         };
+
         for (index, entry) in self.nodes.iter().enumerate() {
             if self.fan_out == FanOut::Unicast
                 && self.sessionless_clients
@@ -691,51 +696,36 @@ impl ClusterConfig {
                 let Some(address) = address else { continue };
                 let field = format!("nodes[{index}].{name}");
                 check_host(&field, address)?;
-                claim(address, field)?;
+                claim(address, &field)?;
             }
         }
+
         if let Some(address) = self.aggregator() {
             let field = "aggregator.address";
             check_host(field, address)?;
-            claim(address, field.to_owned())?;
-            let elsewhere = self
-                .nodes
-                .iter()
-                .find(|entry| !entry.peers.ip().is_loopback());
-            if let Some(entry) = elsewhere.filter(|_| address.ip().is_loopback()) {
+            claim(address, field)?;
+            if address.ip().is_loopback()
+                && let Some(remote) = self
+                    .nodes
+                    .iter()
+                    .find(|entry| !entry.peers.ip().is_loopback())
+            {
                 return Err(Problem::AggregatorOnLoopback {
                     address,
-                    peers: entry.peers,
+                    peers: remote.peers,
                 });
             }
         }
-        let gateway = self
-            .gateway
-            .map(|gateway| ("gateway.address", gateway.address));
-        let router = self
-            .router
-            .as_ref()
-            .map(|router| ("router.address", router.address));
-        for (field, address) in gateway.into_iter().chain(router) {
-            check_host(field, address)?;
-            claim(address, field.to_owned())?;
+        if let Some(gateway) = &self.gateway {
+            check_host("gateway.address", gateway.address)?;
+            claim(gateway.address, "gateway.address")?;
         }
-        let servers = self
-            .router
-            .as_ref()
-            .map_or(&[][..], |router| &router.servers);
-        for (index, server) in servers.iter().enumerate() {
-            let field = format!("router.servers[{index}]");
-            check_host(&field, *server)?;
-            if let Some(first) = servers[..index].iter().position(|other| other == server) {
-                let first = format!("router.servers[{first}]");
-                return Err(Problem::DuplicateAddress {
-                    address: *server,
-                    first,
-                    second: field,
-                });
-            }
+        if let Some(router) = &self.router {
+            check_host("router.address", router.address)?;
+            claim(router.address, "router.address")?;
+            check_servers(&router.servers)?;
         }
+
         if self.fan_out == FanOut::Auto {
             let groups = [
                 ("request_group", self.request_group, self.request_fan_out()),
@@ -745,7 +735,7 @@ impl ClusterConfig {
                 group
                     .validate()
                     .map_err(|error| Problem::Group { field, error })?;
-                claim(address, field.to_owned())?;
+                claim(address, field)?;
             }
         }
         Ok(())
@@ -753,119 +743,104 @@ impl ClusterConfig {
 
     fn validate_families(&self) -> Result<(), Problem> {
         for (index, entry) in self.nodes.iter().enumerate() {
-            let can_use = |own: Address, other: Address| {
+            let can_reach = |own: Address, other: Address| {
                 let own = entry.local(own);
                 host::is_placeholder(own)
                     || host::is_placeholder(other)
                     || own.ipv6().is_unspecified()
                     || own.ip().is_ipv4() == other.ip().is_ipv4()
             };
-            let peers = self
-                .nodes
-                .iter()
-                .map(|other| other.peers)
-                .chain(self.aggregator())
-                .map(|at| (entry.peers, at));
-            let requests = self
-                .forwarders()
-                .into_iter()
-                .chain([entry.requests])
-                .map(|at| (entry.requests, at));
-            if let Some((_, address)) = peers
-                .chain(requests)
-                .find(|(own, other)| !can_use(*own, *other))
-            {
-                return Err(Problem::OtherFamily { index, address });
+
+            let peers = self.nodes.iter().map(|other| other.peers);
+            for address in peers.chain(self.aggregator()) {
+                if !can_reach(entry.peers, address) {
+                    return Err(Problem::OtherFamily { index, address });
+                }
+            }
+            for address in self.forwarders().into_iter().chain([entry.requests]) {
+                if !can_reach(entry.requests, address) {
+                    return Err(Problem::OtherFamily { index, address });
+                }
             }
         }
-        let raw = self
-            .router
-            .iter()
-            .filter(|router| !router.servers.is_empty());
-        let ipv6 = raw
-            .flat_map(|router| router.servers.iter().chain([&router.address]))
-            .find(|at| at.ip().is_ipv6());
-        ipv6.map_or(Ok(()), |address| Err(Problem::RouterServersIpv6(*address)))
+
+        if let Some(router) = &self.router
+            && !router.servers.is_empty()
+        {
+            let mut addresses = router.servers.iter().chain([&router.address]);
+            if let Some(address) = addresses.find(|address| address.ip().is_ipv6()) {
+                return Err(Problem::RouterServersIpv6(*address));
+            }
+        }
+        Ok(())
     }
 
     fn validate_exposure(&self) -> Result<(), Problem> {
         if self.insecure {
-            return if self.key_file.is_some() {
-                Err(Problem::InsecureWithKey)
-            } else {
-                Ok(())
+            return match self.key_file {
+                Some(_) => Err(Problem::InsecureWithKey),
+                None => Ok(()),
             };
         }
-        if self
-            .router
-            .as_ref()
-            .is_some_and(|router| !router.servers.is_empty())
-        {
+        if self.has_plain_servers() {
             return Err(Problem::RouterServersSealed);
         }
-        match self.exposed().filter(|_| self.key_file.is_none()) {
-            Some(exposed) => Err(Problem::NoKey { exposed }),
-            None => Ok(()),
+        if let Some(exposed) = self.exposed()
+            && self.key_file.is_none()
+        {
+            return Err(Problem::NoKey { exposed });
         }
+        Ok(())
     }
 
-    /// Describes, for an error message, the first address that other machines can reach, or else a
-    /// multicast interface that leads to them.
+    /// Describes the first setting that exposes the cluster to other machines.
     fn exposed(&self) -> Option<String> {
-        let of_nodes = self.nodes.iter().enumerate().flat_map(|(index, entry)| {
+        let node_addresses = self.nodes.iter().enumerate().flat_map(|(index, entry)| {
             let addresses = [
                 ("peers", Some(entry.peers)),
                 ("requests", Some(entry.requests)),
                 ("group_requests", entry.group_requests),
                 ("listen", entry.listen),
             ];
-            addresses.into_iter().filter_map(move |(name, address)| {
-                Some((format!("nodes[{index}].{name}"), address?))
-            })
+            addresses.map(|(name, address)| (format!("nodes[{index}].{name}"), address))
         });
-        let of_roles = [
-            ("aggregator.address", self.aggregator()),
-            (
-                "gateway.address",
-                self.gateway.map(|gateway| gateway.address),
-            ),
-            (
-                "router.address",
-                self.router.as_ref().map(|router| router.address),
-            ),
+        let gateway = self.gateway.map(|gateway| gateway.address);
+        let router = self.router.as_ref().map(|router| router.address);
+        let role_addresses = [
+            ("aggregator.address".to_owned(), self.aggregator()),
+            ("gateway.address".to_owned(), gateway),
+            ("router.address".to_owned(), router),
         ];
-        let of_roles = of_roles
-            .into_iter()
-            .filter_map(|(field, address)| Some((field.to_owned(), address?)));
-        let exposed = of_nodes
-            .chain(of_roles)
-            .find(|(_, address)| !address.ip().is_loopback());
-        match exposed {
-            Some((field, address)) => Some(format!("{field} is {address}, outside this machine")),
-            None => self.leaves_this_machine().then(|| {
-                format!(
-                    "interface = \"{}\" carries multicast outside this machine",
-                    self.interface
-                )
-            }),
+
+        for (field, address) in node_addresses.chain(role_addresses) {
+            if let Some(address) = address
+                && !address.ip().is_loopback()
+            {
+                return Some(format!("{field} is {address}, outside this machine"));
+            }
         }
+        if self.leaves_this_machine() {
+            let interface = &self.interface;
+            return Some(format!(
+                "interface = \"{interface}\" carries multicast outside this machine"
+            ));
+        }
+        None
     }
 }
 
-/// Nodes, directories and the destinations of datagrams.
+/// Nodes, directories and addresses.
 impl ClusterConfig {
-    /// Largest internal datagram between machines, in bytes of UDP payload: the most that fits into
-    /// an Ethernet frame.
+    /// Default maximum UDP payload between machines, in bytes. It fills an Ethernet frame.
     pub const PACKET_MAX_NETWORK: usize = 1472;
-    /// Largest internal datagram on one machine, in bytes of UDP payload.
+    /// Default maximum UDP payload on loopback, in bytes.
     pub const PACKET_MAX_LOOPBACK: usize = 16 << 10;
 
-    /// Returns the entry of `node`.
+    /// Returns the entry for `node`, if it's configured.
     pub fn entry(&self, node: NodeId) -> Option<&NodeEntry> {
         self.nodes.iter().find(|entry| entry.node() == node)
     }
 
-    /// Returns the error for a node that the configuration does not list.
     #[doc(hidden)]
     pub fn no_such_node(&self, node: NodeId) -> ConfigError {
         Problem::NoSuchNode {
@@ -875,19 +850,20 @@ impl ClusterConfig {
         .into()
     }
 
-    /// The durability in effect: the setting `durability` if present, else `sync` with a `data_dir`
-    /// and `memory` without one.
+    /// Returns the effective durability. Unless set explicitly, it's `sync` with a `data_dir` and
+    /// `memory` without one.
     pub fn durability(&self) -> Durability {
-        self.durability.unwrap_or(if self.data_dir.is_some() {
-            Durability::Sync
-        } else {
-            Durability::Memory
-        })
+        match (self.durability, &self.data_dir) {
+            (Some(durability), _) => durability,
+            (None, Some(_)) => Durability::Sync,
+            (None, None) => Durability::Memory,
+        }
     }
 
-    /// Returns the directory in which a cluster without disk storage keeps its key file by default.
-    /// That is the setting `runtime_dir`, if present. Otherwise it is a subdirectory of the
-    /// system's temporary directory, named after the user id and the replication group.
+    /// Returns the directory for an in-memory cluster's default key file.
+    ///
+    /// Unless `runtime_dir` is set, this is a per-user, per-group subdirectory of the system's
+    /// temporary directory.
     pub fn runtime_dir(&self) -> PathBuf {
         self.runtime_dir.clone().unwrap_or_else(|| {
             std::env::temp_dir()
@@ -896,28 +872,27 @@ impl ClusterConfig {
         })
     }
 
-    /// Where the processes of this configuration find their key: the file `key_file`, or `key` in
-    /// the data directory of a durable cluster, or `key` in the runtime directory. With `insecure`
-    /// there is no key.
     #[doc(hidden)]
     pub fn key_source(&self) -> KeySource {
         if self.insecure {
             return KeySource::Insecure;
         }
-        match (
-            &self.key_file,
-            self.data_dir
-                .as_ref()
-                .filter(|_| self.durability() != Durability::Memory),
-        ) {
-            (Some(path), _) => KeySource::File(path.clone()),
-            // The log refers to the key, so both have to survive the same failures.
-            (None, Some(data_dir)) => KeySource::Own(data_dir.join(KEY_NAME)),
-            (None, None) => KeySource::Own(self.runtime_dir().join(KEY_NAME)),
+        if let Some(path) = &self.key_file {
+            return KeySource::File(path.clone());
+        }
+
+        match &self.data_dir {
+            // The log depends on the key, so the key must be just as durable.
+            Some(data_dir) if self.is_durable() => KeySource::Own(data_dir.join(KEY_NAME)),
+            _ => KeySource::Own(self.runtime_dir().join(KEY_NAME)),
         }
     }
 
-    /// Directory for the data of `node`: `node-<id>` in `data_dir`.
+    fn is_durable(&self) -> bool {
+        self.durability() != Durability::Memory
+    }
+
+    /// Returns `node`'s data directory, which is `node-<id>` in `data_dir`.
     ///
     /// # Errors
     /// If `data_dir` is not set.
@@ -929,7 +904,7 @@ impl ClusterConfig {
         Ok(data_dir.join(format!("node-{}", node.0)))
     }
 
-    /// Destination of client requests for all nodes.
+    /// Where clients send requests for all nodes.
     #[doc(hidden)]
     pub fn request_fan_out(&self) -> Group {
         self.group_at(self.request_group, |entry| {
@@ -937,19 +912,22 @@ impl ClusterConfig {
         })
     }
 
-    /// Destination of messages that nodes send to all nodes.
+    /// Where nodes send messages for all nodes.
     #[doc(hidden)]
     pub fn peer_fan_out(&self) -> Group {
         self.group_at(self.peer_group, |entry| Some(entry.peers))
     }
 
-    /// Address of the aggregator, or `None` if the mode has none.
+    /// The aggregator's address, if the mode uses one.
     #[doc(hidden)]
     pub fn aggregator(&self) -> Option<Address> {
-        (self.mode == Mode::HovercraftPlusPlus).then_some(self.aggregator.address)
+        match self.mode {
+            Mode::HovercraftPlusPlus => Some(self.aggregator.address),
+            _ => None,
+        }
     }
 
-    /// Address of the gateway or router to which clients send instead of to the nodes.
+    /// The gateway or router that clients send to, if any.
     #[doc(hidden)]
     pub fn frontend(&self) -> Option<Address> {
         self.gateway
@@ -957,8 +935,8 @@ impl ClusterConfig {
             .or(self.router.as_ref().map(|router| router.address))
     }
 
-    /// Addresses of the gateway and the router, if configured. Nodes trust the client address in a
-    /// request that these forward, and send them feedback about answered requests.
+    /// The gateway and router addresses. Nodes trust the client address in requests from these, and
+    /// send them feedback.
     #[doc(hidden)]
     pub fn forwarders(&self) -> Vec<Address> {
         let gateway = self.gateway.map(|gateway| gateway.address);
@@ -966,11 +944,7 @@ impl ClusterConfig {
         gateway.into_iter().chain(router).collect()
     }
 
-    /// Checks that this host supports the configured `fan_out`, by sending a probe if it is
-    /// multicast.
-    ///
-    /// # Errors
-    /// Why multicast does not work here, and what to do about it.
+    /// Sends a probe to check that multicast works on this host, if it's enabled.
     #[doc(hidden)]
     pub fn fan_out_works(&self) -> Result<(), hovercraft_multicast::fan_out::ProbeError> {
         match self.fan_out {
@@ -982,7 +956,7 @@ impl ClusterConfig {
         }
     }
 
-    /// Largest internal datagram, in bytes of UDP payload.
+    /// Returns the maximum UDP payload of an internal datagram, in bytes.
     pub fn packet_max(&self) -> usize {
         let default = if self.leaves_this_machine() {
             Self::PACKET_MAX_NETWORK
@@ -992,7 +966,7 @@ impl ClusterConfig {
         self.limits.packet_max.unwrap_or(default)
     }
 
-    /// Whether internal messages cross a network that other machines can reach.
+    /// Whether internal messages travel over a network that other machines can reach.
     #[doc(hidden)]
     pub fn leaves_this_machine(&self) -> bool {
         let peers = self.nodes.iter().any(|entry| {
@@ -1006,7 +980,7 @@ impl ClusterConfig {
                 Interface::Loopback => false,
                 Interface::Toward(_) => true,
                 Interface::Address(address) => !address.is_loopback(),
-                // An interface that does not exist exposes nothing; no node starts with it.
+                // A nonexistent interface exposes nothing, because no node can start with it.
                 named @ Interface::Named(_) => {
                     named.resolve().is_ok_and(|interface| !interface.loopback)
                 }
@@ -1017,27 +991,25 @@ impl ClusterConfig {
         peers || group || aggregator
     }
 
-    /// Largest datagram between clients and nodes, in bytes of UDP payload. A client's first
-    /// request cannot wait for a probe of the path MTU. So between machines, the limit is a size
-    /// that fits through every tunnel.
+    /// Maximum UDP payload between clients and nodes. A first request can't wait for path MTU
+    /// discovery, so across machines this is small enough for any tunnel.
     fn client_packet_max(&self) -> usize {
         let ceiling = if self.leaves_this_machine() {
             BASE_PACKET_MAX
         } else {
             HEADER_LEN + PAYLOAD_MAX
         };
-        let routes = self.remote_nodes().filter_map(|at| Route::to(at).ok());
-        routes
+        self.remote_nodes()
+            .filter_map(|address| Route::to(address).ok())
             .map(|route| route.packet_max.max(512))
             .fold(ceiling.min(self.packet_max()), usize::min)
     }
 
-    /// The known addresses of nodes that are not on loopback.
     fn remote_nodes(&self) -> impl Iterator<Item = Address> {
         self.nodes
             .iter()
             .map(|entry| entry.peers)
-            .filter(|at| !at.ip().is_loopback() && !host::is_placeholder(*at))
+            .filter(|address| !address.ip().is_loopback() && !host::is_placeholder(*address))
     }
 
     fn interface(&self) -> Interface {
@@ -1047,9 +1019,8 @@ impl ClusterConfig {
                 .next()
                 .map_or(Interface::Loopback, Interface::Toward);
         }
-        self.interface
-            .parse()
-            .unwrap_or_else(|never| match never {})
+        let Ok(interface) = self.interface.parse();
+        interface
     }
 
     fn group_at(&self, address: Address, member: impl Fn(&NodeEntry) -> Option<Address>) -> Group {
@@ -1065,7 +1036,7 @@ impl ClusterConfig {
     }
 }
 
-/// The datapath of nodes and network roles.
+/// Datapaths for nodes and network roles.
 impl ClusterConfig {
     /// Returns the configured datapath's provider, [attached](Provider::attach) to its interface if
     /// it bypasses the kernel.
@@ -1087,89 +1058,86 @@ impl ClusterConfig {
         )
     }
 
-    /// With `auto` the process's own address decides, because only datagrams for the addresses of
-    /// the interface bypass the kernel. Behind NAT no interface has it.
+    /// Resolves `auto` to the interface that has the `own` address, because only datagrams for an
+    /// interface's addresses bypass the kernel. Behind NAT, there is no such interface.
     fn interface_at(&self, own: Option<Address>) -> Interface {
         if self.interface == "auto"
-            && let Some(own) = own.map(|own| Interface::Address(own.ip()))
-            && own.resolve().map_or_else(
-                |error| matches!(error, InterfaceError::Down { .. }),
-                |found| !found.loopback,
-            )
+            && let Some(own) = own
         {
-            return own;
+            let interface = Interface::Address(own.ip());
+            match interface.resolve() {
+                Ok(found) if !found.loopback => return interface,
+                Err(InterfaceError::Down { .. }) => return interface,
+                _ => {}
+            }
         }
         self.interface()
     }
 }
 
-/// Methods that derive the configurations of nodes, clients, gateway, router and aggregator from
-/// the cluster's configuration.
+/// Configurations for individual components.
 impl ClusterConfig {
-    /// Initial members of the group: all nodes without `join = true`.
+    /// The initial membership: every node without `join = true`.
     #[doc(hidden)]
     pub fn first_membership(&self) -> Membership {
         let first = self.nodes.iter().filter(|entry| !entry.join);
         Membership::of_voters(first.map(|entry| (entry.member(), entry.addresses())))
     }
 
-    /// Returns the configuration of the protocol state machine for the member `me`.
-    ///
-    /// `boot_id` is a random id of the member's copy of the data: one per data directory, or one
-    /// per process if nothing is stored. `membership` is the membership at the start of the
-    /// member's log.
+    /// `boot_id` identifies the member's copy of the data, and `membership` is the one at the start
+    /// of its log.
     #[doc(hidden)]
-    pub fn node_config(&self, me: MemberId, boot_id: u64, membership: Membership) -> NodeConfig {
-        // Behind a router, each node is a group of its own.
-        let alone = self.mode == Mode::Unreplicated && self.router.is_some();
-        let addresses = alone
-            .then(|| membership.get(me).map(|member| member.addresses))
-            .flatten();
-        let membership = addresses.map_or(membership, |addresses| {
-            Membership::of_voters([(me, addresses)])
-        });
+    pub fn node_config(
+        &self,
+        me: MemberId,
+        boot_id: u64,
+        mut membership: Membership,
+    ) -> NodeConfig {
+        // Behind a router, each node forms its own group.
+        if self.mode == Mode::Unreplicated
+            && self.router.is_some()
+            && let Some(member) = membership.get(me)
+        {
+            membership = Membership::of_voters([(me, member.addresses)]);
+        }
+
+        let entry = self.entry(me.node());
         NodeConfig {
             group: GroupId(self.group),
             boot_id,
-            addresses: self.entry(me.node()).map(NodeEntry::addresses),
-            accept_changed_replies: self
-                .entry(me.node())
-                .and_then(|entry| entry.accept_changed_replies),
+            addresses: entry.map(NodeEntry::addresses),
+            accept_changed_replies: entry.and_then(|entry| entry.accept_changed_replies),
             forwarders: self.forwarders(),
             registers: self.router.is_some(),
             mode: self.mode,
-            durable: self.durability() != Durability::Memory,
+            durable: self.is_durable(),
             settings: self.settings(),
-            // Clients of a router have no sessions.
+            // A router's clients have no sessions.
             sessionless_clients: self.sessionless_clients || self.router.is_some(),
             seed: boot_id,
             aggregator: self.aggregator(),
             unicast: self.fan_out == FanOut::Unicast,
             timing: self.timing.timing(),
-            limits: self.limits.limits(
-                self.packet_max() - self.seal_len(),
-                self.durability() != Durability::Memory,
-            ),
+            limits: self
+                .limits
+                .limits(self.packet_max() - self.seal_len(), self.is_durable()),
             replier_choice: self.replier_choice,
             ..NodeConfig::new(me, membership)
         }
     }
 
-    /// Configuration of a node's applier, which executes committed entries and sends the replies.
     #[doc(hidden)]
     pub fn applier_config(&self, node: NodeId) -> ApplierConfig {
         ApplierConfig {
             packet_max: self.client_packet_max(),
-            response_bytes_max: self
-                .limits
-                .response_bytes_max(self.durability() != Durability::Memory),
+            response_bytes_max: self.limits.response_bytes_max(self.is_durable()),
             forwarders: self.forwarders(),
             settings: self.settings(),
             ..ApplierConfig::new(node)
         }
     }
 
-    /// Bytes that encryption and authentication add to each datagram; 0 with `insecure`.
+    /// Bytes of encryption overhead per datagram.
     #[doc(hidden)]
     pub fn seal_len(&self) -> usize {
         if self.insecure {
@@ -1179,8 +1147,7 @@ impl ClusterConfig {
         }
     }
 
-    /// Returns the initial replicated settings of a new cluster, such as its session and size
-    /// limits.
+    /// The replicated settings of a new cluster.
     fn settings(&self) -> Settings {
         Settings {
             sessions: SessionLimits {
@@ -1197,8 +1164,28 @@ impl ClusterConfig {
         }
     }
 
-    /// Options with which a client connects to this group.
+    /// Returns the options for connecting a client to this group.
     pub fn client_options(&self) -> ClientOptions {
+        let group = match self.frontend() {
+            Some(frontend) => Group::Unicast {
+                members: vec![frontend],
+            },
+            None => self.request_fan_out(),
+        };
+        let frontend = match (&self.gateway, &self.router) {
+            (Some(_), _) => Frontend::Gateway,
+            (None, Some(_)) => Frontend::Router,
+            (None, None) => Frontend::Nodes,
+        };
+        let datapath = match &self.client.datapath {
+            Some(name) => name.as_str(),
+            None => without_bypass(&self.datapath),
+        };
+        let network_interface = match self.frontend() {
+            Some(frontend) if self.interface == "auto" => Interface::Toward(frontend),
+            _ => self.interface(),
+        };
+
         ClientOptions {
             service: None,
             interface: hovercraft_core::service::ClientHello::default(),
@@ -1208,17 +1195,8 @@ impl ClusterConfig {
                 .iter()
                 .map(|entry| (entry.node(), entry.requests))
                 .collect(),
-            group: match self.frontend() {
-                Some(frontend) => Group::Unicast {
-                    members: vec![frontend],
-                },
-                None => self.request_fan_out(),
-            },
-            frontend: match (&self.gateway, &self.router) {
-                (Some(_), _) => Frontend::Gateway,
-                (None, Some(_)) => Frontend::Router,
-                (None, None) => Frontend::Nodes,
-            },
+            group,
+            frontend,
             ttl: self.ttl,
             names: self.names.clone(),
             packet_max: self.client_packet_max(),
@@ -1232,16 +1210,8 @@ impl ClusterConfig {
             outstanding_max: ClientConfig::default().outstanding_max,
             request_max: self.limits.request_max,
             reply_max: self.limits.reply_max,
-            datapath: self
-                .client
-                .datapath
-                .as_deref()
-                .unwrap_or_else(|| without_bypass(&self.datapath))
-                .to_owned(),
-            network_interface: match self.frontend() {
-                Some(frontend) if self.interface == "auto" => Interface::Toward(frontend),
-                _ => self.interface(),
-            },
+            datapath: datapath.to_owned(),
+            network_interface,
             spin: self.spin(),
             keys: self.key_source(),
             keeps_session: true,
@@ -1249,21 +1219,20 @@ impl ClusterConfig {
         }
     }
 
-    /// Description of this group for an aggregator.
-    ///
-    /// The aggregator must also receive the messages that nodes send to all nodes
-    /// ([`ClusterConfig::peer_fan_out`]). Without multicast, the nodes send it a copy of them.
+    /// Describes this group to an aggregator, which must also receive everything sent to
+    /// [`peer_fan_out`](Self::peer_fan_out). Without multicast, the nodes send it copies.
     #[doc(hidden)]
     pub fn aggregated_group(&self) -> aggregator::GroupConfig {
         aggregator::GroupConfig {
             group: GroupId(self.group),
             nodes: self.nodes.iter().map(|entry| entry.peers).collect(),
-            multicast: (self.fan_out == FanOut::Auto).then_some(self.peer_group),
+            multicast: match self.fan_out {
+                FanOut::Auto => Some(self.peer_group),
+                FanOut::Unicast => None,
+            },
         }
     }
 
-    /// Returns the configuration of the gateway, the proxy that admits client requests to the
-    /// cluster. `None` if the cluster has no gateway.
     #[doc(hidden)]
     pub fn gateway_config(&self) -> Option<GatewayConfig> {
         let section = self.gateway?;
@@ -1276,7 +1245,6 @@ impl ClusterConfig {
         })
     }
 
-    /// Configuration of the router core, or `None` without a router.
     #[doc(hidden)]
     pub fn router_config(&self) -> Option<RouterConfig> {
         let section = self.router.as_ref()?;
@@ -1292,14 +1260,29 @@ impl ClusterConfig {
         })
     }
 
-    /// Time for which idle threads poll for work before they block.
     #[doc(hidden)]
     pub fn spin(&self) -> Duration {
         Duration::from_micros(self.spin_us)
     }
 }
 
-/// Checks that `address` can be the address of a socket on one host.
+fn check_servers(servers: &[Address]) -> Result<(), Problem> {
+    for (index, &address) in servers.iter().enumerate() {
+        let field = format!("router.servers[{index}]");
+        check_host(&field, address)?;
+
+        if let Some(first) = servers[..index].iter().position(|other| *other == address) {
+            return Err(Problem::DuplicateAddress {
+                address,
+                first: format!("router.servers[{first}]"),
+                second: field,
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Checks that `address` identifies a single host and port.
 fn check_host(field: &str, address: Address) -> Result<(), Problem> {
     let ip = address.ip();
     let why = if address.port() == 0 {
@@ -1307,8 +1290,8 @@ fn check_host(field: &str, address: Address) -> Result<(), Problem> {
     } else if ip.is_multicast() {
         "a multicast address"
     } else if !address.is_host() {
-        "which is not the address of one host; write the address at which others reach the node, \
-         and for the address of its sockets `listen = \"0.0.0.0\"`"
+        "which does not identify a single host (to bind all addresses, set `listen = \"0.0.0.0\"` \
+         and advertise the one that others connect to)"
     } else {
         return Ok(());
     };
@@ -1319,9 +1302,8 @@ fn check_host(field: &str, address: Address) -> Result<(), Problem> {
     })
 }
 
-/// Returns the error for a host name without an address.
-fn unknown(name: &str) -> ConfigError {
-    // The resolver remembers its reply while a file is read.
+fn look_up_error(name: &str) -> ConfigError {
+    // The resolver caches its answers while a file is being read.
     let why = host::look_up(name)
         .err()
         .unwrap_or_else(|| format!("cannot look up the host name in `{name}`"));

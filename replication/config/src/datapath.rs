@@ -1,8 +1,8 @@
-//! The datapath that each kind of process gets from a configuration.
+//! Selects and attaches a process's datapath.
 //!
-//! Only one process can bypass the kernel on an interface, and it needs privileges. So a bypassing
-//! `datapath` applies only to nodes and network roles. A client needs `client.datapath` for it, and
-//! our own commands and internal clients never bypass the kernel.
+//! Kernel bypass needs privileges and is limited to one process per interface, so a bypassing
+//! `datapath` only applies to nodes and network roles. Clients opt in with `client.datapath`; our
+//! own commands and internal clients never do.
 
 use std::net::IpAddr;
 
@@ -10,7 +10,6 @@ use hovercraft_multicast::fan_out::{Interface, InterfaceError, LocalInterface};
 use r2p2::Address;
 use r2p2_udp::{Provider, SetupError};
 
-/// Returns `name`, or `auto` if that datapath bypasses the kernel.
 pub(crate) fn without_bypass(name: &str) -> &str {
     if Provider::is_bypassing(name) {
         Provider::AUTO
@@ -19,8 +18,8 @@ pub(crate) fn without_bypass(name: &str) -> &str {
     }
 }
 
-/// Attaches `provider` to the interface if it bypasses the kernel. `advertised` has the addresses
-/// at which the process expects datagrams, as far as they are known.
+/// Attaches `provider` to the interface if it bypasses the kernel. `advertised` lists the process's
+/// own addresses, where known.
 pub(crate) fn attach(
     provider: Provider,
     interface: impl FnOnce() -> Interface,
@@ -47,7 +46,7 @@ enum DeviceError {
     NoRoute(IpAddr),
     #[error(
         "this process's address is on {0}, so no datagram would bypass the kernel; set \
-         `interface` to that or to auto"
+         `interface` to \"{0}\" or \"auto\""
     )]
     Elsewhere(String),
 }
@@ -61,17 +60,12 @@ fn choose_device(interface: &Interface, advertised: &[Address]) -> Result<String
         return Err(DeviceError::NoRoute(host.ip()));
     }
 
-    // Behind NAT no interface has the advertised addresses.
+    // Behind NAT, no interface owns the advertised addresses.
     let device = device_of(&found);
-    let owner = |address: &Address| {
-        Interface::Address(address.ip())
-            .resolve()
-            .ok()
-            .filter(|owner| !owner.loopback)
-    };
     let owners: Vec<_> = advertised
         .iter()
-        .filter_map(owner)
+        .filter_map(|address| Interface::Address(address.ip()).resolve().ok())
+        .filter(|owner| !owner.loopback)
         .map(|owner| device_of(&owner))
         .collect();
     match owners.first() {
@@ -80,13 +74,12 @@ fn choose_device(interface: &Interface, advertised: &[Address]) -> Result<String
     }
 }
 
-/// An address may have a label such as `eth0:1`, which the system lists like an interface.
+/// Strips the label from an alias such as `eth0:1`, which the OS lists as an interface.
 fn device_of(interface: &LocalInterface) -> String {
-    interface
-        .name
-        .split_once(':')
-        .map_or(interface.name.as_str(), |(device, _)| device)
-        .to_owned()
+    match interface.name.split_once(':') {
+        Some((device, _label)) => device.to_owned(),
+        None => interface.name.clone(),
+    }
 }
 
 #[cfg(test)]
@@ -107,8 +100,7 @@ mod tests {
         config.attach_datapath(&config.entry(NodeId(id)).unwrap().advertised())
     }
 
-    /// Registers the bypassing datapath `probe`. It never attaches, and its error is the
-    /// interface's name.
+    /// Registers a bypassing datapath, `probe`, that fails with the interface name as its error.
     fn register_probe() {
         let attach = |interface: &str| {
             Err(SetupError::system("attach")(io::Error::other(

@@ -1,9 +1,8 @@
-//! Discovery of all nodes through one DNS name in the configuration: a headless service, or SRV
-//! records.
+//! Discovers all nodes through a single DNS name: a headless service, or SRV records.
 //!
-//! A client needs only some addresses, and asks there for the members. Nodes must agree on the ids
-//! and the number of the initial members. Otherwise two of them that see different records would
-//! found two clusters. So they need `initial_nodes`, and SRV targets with their ids in the names.
+//! Any address will do for a client, which asks it for the members. Nodes must agree on the initial
+//! members, or two that see different records would create two clusters, so they need
+//! `initial_nodes` and SRV targets whose names contain the node id.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -15,94 +14,97 @@ use super::node_entry::{NodeEntry, NodeSection};
 use crate::NODES_MAX;
 use crate::names::{Names, NodeNames, host, srv};
 
-/// Looks up the cluster's nodes under `name`, the single DNS name that the configuration gives for
-/// all of them. `names` must contain the same name.
-///
-/// If `name` refers to SRV records and `initial_nodes` is set, the result also has the host name of
-/// each node. Otherwise the node ids in the result are provisional, and only clients can use them.
+pub(super) struct Discovered {
+    pub(super) entries: Vec<NodeEntry>,
+    /// Empty if the node ids are provisional, in which case only clients can use the entries.
+    pub(super) names: Vec<NodeNames>,
+}
+
+/// Looks up the nodes under `name`, which must be `names.discovery`.
 pub(super) fn nodes(
     name: &str,
     initial_nodes: Option<u16>,
     names: &Names,
-) -> Result<(Vec<NodeEntry>, Vec<NodeNames>), String> {
-    let initial = initial_nodes.filter(|_| srv::is_service(name));
-    let mut hosts = Vec::new();
-    let found: Vec<(u16, Address)> = if let Some(count) = initial {
-        let named = number(&host::look_up_service(name)?, count)?;
-        hosts.extend(
-            named
-                .iter()
-                .filter_map(|(id, name)| NodeNames::advertised(NodeId(*id), name)),
-        );
-        named
-            .iter()
-            .map(|(id, name)| Ok((*id, host::present(name)?)))
-            .collect::<Result<_, String>>()?
+) -> Result<Discovered, String> {
+    let initial_nodes = if srv::is_service(name) {
+        initial_nodes
     } else {
-        // A node may appear once for each family.
-        let all = names.discover()?;
-        (1..)
-            .zip(
-                all.iter()
-                    .copied()
-                    .filter(|at| at.ip().is_ipv4() == all[0].ip().is_ipv4()),
-            )
-            .take(NODES_MAX)
-            .collect()
+        None
     };
-    let has_ipv6 = found
-        .iter()
-        .any(|(_, at)| at.ip().is_ipv6() && !host::is_placeholder(*at));
-    let any: IpAddr = if has_ipv6 {
+
+    let mut addresses = BTreeMap::new();
+    let mut node_names = Vec::new();
+    if let Some(count) = initial_nodes {
+        for (id, target) in targets_by_id(&host::look_up_service(name)?, count)? {
+            node_names.extend(NodeNames::advertised(NodeId(id), &target));
+            addresses.insert(id, host::look_up_or_placeholder(&target)?);
+        }
+    } else {
+        // A dual-stack node appears twice, so stick to one IP family.
+        let all = names.discover()?;
+        let same_family = all
+            .iter()
+            .copied()
+            .filter(|address| address.ip().is_ipv4() == all[0].ip().is_ipv4());
+        addresses.extend((1..).zip(same_family).take(NODES_MAX));
+    }
+
+    let has_ipv6 = addresses
+        .values()
+        .any(|address| address.ip().is_ipv6() && !host::is_placeholder(*address));
+    let wildcard: IpAddr = if has_ipv6 {
         Ipv6Addr::UNSPECIFIED.into()
     } else {
         Ipv4Addr::UNSPECIFIED.into()
     };
-    let entry = |(id, at): (u16, Address)| {
-        let listen = initial
-            .filter(|_| !at.ip().is_loopback())
-            .map(|_| Address::new(any, 0));
-        let join = initial.is_some_and(|count| id > count);
-        NodeEntry::try_from(NodeSection {
+
+    let mut entries = Vec::new();
+    for (id, address) in addresses {
+        let mut section = NodeSection {
             id: Some(id),
-            join,
-            listen,
-            advertise: Some(at),
+            join: initial_nodes.is_some_and(|count| id > count),
+            advertise: Some(address),
             ..NodeSection::default()
-        })
-    };
-    Ok((
-        found.into_iter().map(entry).collect::<Result<_, _>>()?,
-        hosts,
-    ))
+        };
+        if initial_nodes.is_some() && !address.ip().is_loopback() {
+            section.listen = Some(Address::new(wildcard, 0));
+        }
+        entries.push(NodeEntry::try_from(section)?);
+    }
+    Ok(Discovered {
+        entries,
+        names: node_names,
+    })
 }
 
-/// Returns the SRV targets by node id. The id is the number at the end of a target's first label,
-/// as in `node-2`. Ids up to `initial` that have no record get a name of the same pattern.
-fn number(targets: &[String], initial: u16) -> Result<BTreeMap<u16, String>, String> {
-    let mut named = BTreeMap::new();
-    let mut pattern = ("", "");
+/// Indexes SRV targets by the number that ends their first label, as in `node-2`. Initial members
+/// without a record get a name that follows the same pattern.
+fn targets_by_id(targets: &[String], initial_nodes: u16) -> Result<BTreeMap<u16, String>, String> {
+    let mut by_id = BTreeMap::new();
+    let mut prefix = "";
+    let mut suffix = "";
     for target in targets {
         let (label, rest) = target.split_at(target.find(['.', ':']).unwrap_or(0));
-        pattern = (label.trim_end_matches(|c: char| c.is_ascii_digit()), rest);
-        let id = label[pattern.0.len()..]
-            .parse()
-            .ok()
-            .filter(|id| *id > 0 && !named.contains_key(id));
-        let id = id.ok_or_else(|| {
-            format!(
-                "the SRV target `{target}` has no node id of its own; name the hosts node-1, \
-                 node-2, …"
-            )
-        })?;
-        named.insert(id, target.clone());
+        prefix = label.trim_end_matches(|c: char| c.is_ascii_digit());
+        suffix = rest;
+
+        match label[prefix.len()..].parse::<u16>() {
+            Ok(id) if id > 0 && !by_id.contains_key(&id) => by_id.insert(id, target.clone()),
+            _ => {
+                return Err(format!(
+                    "the SRV target `{target}` does not contain a unique node id; name the hosts \
+                     node-1, node-2, …"
+                ));
+            }
+        };
     }
-    for id in 1..=initial.min(NODES_MAX as u16 + 1) {
-        named
+
+    for id in 1..=initial_nodes.min(NODES_MAX as u16 + 1) {
+        by_id
             .entry(id)
-            .or_insert_with(|| format!("{}{id}{}", pattern.0, pattern.1));
+            .or_insert_with(|| format!("{prefix}{id}{suffix}"));
     }
-    Ok(named)
+    Ok(by_id)
 }
 
 #[cfg(test)]
@@ -113,7 +115,7 @@ mod tests {
     #[test]
     fn nodes_that_see_different_records_agree_on_the_first_members() {
         let of = |targets: &[&str]| {
-            number(
+            targets_by_id(
                 &targets.iter().map(ToString::to_string).collect::<Vec<_>>(),
                 3,
             )

@@ -1,4 +1,4 @@
-//! The TOML of a configuration, before it is checked: [`File`].
+//! A configuration's raw TOML.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
@@ -8,20 +8,20 @@ use crate::error::Problem;
 use crate::schema::Section;
 use crate::unknown_fields;
 
-/// Name of the table that holds the configuration in an application's own file.
+/// The table that holds the configuration in an application's own file.
 const SECTION: &str = "hovercraft";
 
-/// The TOML of a configuration: a whole file, or a value that serde has read from any format.
+/// Unvalidated TOML, parsed from a file or deserialized from any serde format.
 #[derive(Deserialize)]
 #[serde(transparent)]
 pub(crate) struct File {
     root: Table,
-    /// The text from which `root` was parsed, if it is known.
+    /// The source of `root`, if known.
     #[serde(skip)]
     text: Option<String>,
 }
 
-/// An application's own file. Its other keys are ignored.
+/// An application's own file, whose other keys are ignored.
 #[derive(Deserialize)]
 struct Shared<T> {
     hovercraft: T,
@@ -35,10 +35,8 @@ impl File {
         })
     }
 
-    /// Checks that `schema` has every key of [`table`](Self::table).
     pub(crate) fn check_keys(&self, schema: &[Section]) -> Result<(), Problem> {
-        // If the table's name is misspelt, the application's own keys are unknown too, and would
-        // hide that.
+        // Check this first, or the application's own keys would be reported as unknown instead.
         if self.section().is_none()
             && let Some((name, _)) = self
                 .root
@@ -50,9 +48,9 @@ impl File {
         unknown_fields::check(self.table(), schema)
     }
 
-    /// Returns a warning for each key that is beside the `[hovercraft]` table and seems to belong
-    /// in it. A file that is only half converted would otherwise lose its nodes or its durability
-    /// unnoticed. It is not an error, because the application may have a key of the same name.
+    /// Warns about keys that seem to belong in the `[hovercraft]` table, so that a half-converted
+    /// file doesn't silently lose its nodes or durability. This can't be an error, because the
+    /// application may use the same names.
     pub(crate) fn misplaced_keys(&self, schema: &[Section]) -> Vec<String> {
         let Some(section) = self.section() else {
             return Vec::new();
@@ -71,7 +69,7 @@ impl File {
                 "data_dir" => {
                     "move it into the table, or set `durability = \"memory\"` there".to_owned()
                 }
-                _ => format!("if it is meant for the cluster, write it as `{SECTION}.{key}`"),
+                _ => format!("if it is meant for the cluster, rename it to `{SECTION}.{key}`"),
             };
             warnings.push(format!(
                 "`{key}` is outside the [{SECTION}] table, so the cluster ignores it; {remedy}"
@@ -80,14 +78,13 @@ impl File {
         warnings
     }
 
-    /// Returns the `[hovercraft]` table if there is one, and otherwise the whole file.
+    /// The `[hovercraft]` table, or else the whole file.
     pub(crate) fn table(&self) -> &Table {
         self.section().unwrap_or(&self.root)
     }
 
-    /// Converts [`table`](Self::table) to a `T`.
     pub(crate) fn read<T: DeserializeOwned>(&self) -> Result<T, Problem> {
-        // Errors name the line only if the text is parsed again.
+        // Parse the text again to get line numbers in errors.
         let parse = |text| toml::Deserializer::parse(text).map_err(syntax);
         match (&self.text, self.section()) {
             (Some(text), Some(_)) => {
@@ -103,7 +100,6 @@ impl File {
     }
 }
 
-/// Deserializes a `T`, with errors that name the faulty key.
 fn deserialize<'de, T: DeserializeOwned>(
     from: impl Deserializer<'de, Error = toml::de::Error>,
 ) -> Result<T, Problem> {

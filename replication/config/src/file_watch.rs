@@ -1,32 +1,35 @@
-//! Notices that an operator has replaced a file while a process runs: [`FileWatch`].
+//! Detects changes to a file by polling its metadata.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Notices that a file has changed, such as a key file or a certificate.
+/// Detects changes to a file, such as a key file or certificate.
 ///
-/// Create the watch before you read the file, so that no change is missed.
+/// Create the watch before reading the file, or a change could be missed.
 #[derive(Debug)]
 pub struct FileWatch {
     path: PathBuf,
     version: Version,
 }
 
-/// The state of a watched path, which is compared with an earlier one to detect that the file was
-/// replaced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Version {
     Missing,
-    /// A pipe or a device. It can be read only once, so it never counts as changed.
+    /// A pipe or device, which can only be read once and so never counts as changed.
     Special,
-    /// Device, inode, time of the last change and length of a regular file. Each way to replace the
-    /// file changes one of them, and so does `chmod`.
-    Regular(u64, u64, i64, i64, u64),
+    /// Any way of replacing the file changes one of these, as does `chmod`.
+    Regular {
+        dev: u64,
+        ino: u64,
+        ctime: i64,
+        ctime_nsec: i64,
+        len: u64,
+    },
 }
 
 impl FileWatch {
-    /// Begins to watch the file at `path`, which need not exist.
+    /// Starts watching `path`, which need not exist.
     pub fn new(path: &Path) -> Self {
         Self {
             path: path.to_owned(),
@@ -34,34 +37,35 @@ impl FileWatch {
         }
     }
 
-    /// Returns the path of the watched file.
+    /// Returns the watched path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Returns whether the file was changed, created or removed since the last call. It takes one
-    /// system call.
+    /// Whether the file was modified, created or removed since the last call. Costs one system
+    /// call.
     pub fn has_changed(&mut self) -> bool {
-        let present = Version::of(&self.path);
-        std::mem::replace(&mut self.version, present) != present
+        let previous = self.version;
+        self.version = Version::of(&self.path);
+        self.version != previous
     }
 
-    /// Returns whether the path was a regular file when the watch last looked at it.
+    /// Whether the path was a regular file when last checked.
     pub fn is_regular(&self) -> bool {
-        matches!(self.version, Version::Regular(..))
+        matches!(self.version, Version::Regular { .. })
     }
 }
 
 impl Version {
     fn of(path: &Path) -> Self {
         match fs::metadata(path) {
-            Ok(file) if file.is_file() => Self::Regular(
-                file.dev(),
-                file.ino(),
-                file.ctime(),
-                file.ctime_nsec(),
-                file.len(),
-            ),
+            Ok(file) if file.is_file() => Self::Regular {
+                dev: file.dev(),
+                ino: file.ino(),
+                ctime: file.ctime(),
+                ctime_nsec: file.ctime_nsec(),
+                len: file.len(),
+            },
             Ok(_) => Self::Special,
             Err(_) => Self::Missing,
         }

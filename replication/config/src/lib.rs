@@ -1,26 +1,27 @@
-//! Configuration of a group: one TOML file, the same for all of its nodes and clients.
+//! Cluster configuration: a single TOML file shared by all of a group's nodes and clients.
 //!
-//! Every field has a default, and an empty file describes three nodes on this machine. An unknown
-//! field is an error that names the nearest valid one. [`ClusterConfig::validate`] names the field
-//! with an invalid value and says what to write instead. Messages and documents for operators call
-//! a field a key, as TOML does; in code, that word is kept for cryptographic keys.
+//! Every field has a default, so an empty file describes three nodes on this machine. Unknown
+//! fields are rejected with a suggestion, and [`ClusterConfig::validate`] explains how to fix
+//! invalid values. Text for operators calls a field a *key*, as TOML does; the code reserves that
+//! word for cryptographic keys.
 //!
 //! ```
 //! use hovercraft_config::{ClusterConfig, FanOut};
 //!
-//! let config = ClusterConfig::parse("fan_out = \"unicast\"\n[limits]\nrequest_max = 1000").unwrap();
+//! let text = "fan_out = \"unicast\"\n[limits]\nrequest_max = 1000";
+//! let config = ClusterConfig::parse(text).unwrap();
 //! assert_eq!(config.nodes.len(), 3);
 //! assert_eq!(config.fan_out, FanOut::Unicast);
+//!
 //! let error = ClusterConfig::parse("fanout = \"unicast\"").unwrap_err();
 //! assert!(error.to_string().contains("did you mean `fan_out`?"));
 //! ```
 //!
-//! The crate also reads what that file refers to: [`keys`] and host [`names`]. It accepts only
-//! [`trusted`] files.
+//! This crate also loads the [`keys`] and resolves the host [`names`] that the file refers to. It
+//! only reads [`trusted`] files.
 //!
-//! No request executes this code, so the `release` profile does not optimize it. For the same
-//! reason, serde and toml are called only from functions that are not generic: those are compiled
-//! here, and not in the optimized crates that call them.
+//! None of this is on the request path, so the `release` profile doesn't optimize it. Call serde
+//! and toml only from non-generic functions, or they will be instantiated in the optimized crates.
 
 pub mod bind;
 mod client_options;

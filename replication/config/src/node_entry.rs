@@ -1,4 +1,4 @@
-//! One node in the configuration.
+//! The `[[nodes]]` tables.
 
 use hovercraft_core::id::{Incarnation, LogIndex, MemberId, NodeId};
 use hovercraft_core::membership::Addresses;
@@ -8,71 +8,69 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 use super::schema::section;
 use crate::names::host;
 
-/// Identity and addresses of one node.
+/// A node's id and addresses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "NodeSection", into = "NodeSection")]
 pub struct NodeEntry {
-    /// Id of the node, from 1 to [`NodeId::MAX`].
+    /// The node id, from 1 to [`NodeId::MAX`].
     pub id: u16,
-    /// Whether the node joins later, instead of being an initial member. If it has no data, it asks
-    /// to be added even if the group does not list it at its address.
+    /// Whether the node joins an existing cluster instead of being an initial member. When it has
+    /// no data, it asks to be added even if the membership doesn't list its address.
     pub join: bool,
-    /// Whether a node that joins stays a learner, which receives the whole log and never votes.
+    /// Whether a joining node remains a learner, which replicates the log but never votes.
     pub learner: bool,
-    /// Log index at which the node has stopped because replaying its log gave different results. If
-    /// this is set, the node continues with the new results. It accepts only that one difference.
+    /// The log index at which the node stopped because a replay produced different replies. Setting
+    /// it accepts that one difference and lets the node continue.
     pub accept_changed_replies: Option<LogIndex>,
-    /// Local address to which the node binds its `requests` socket, if that differs from the
-    /// advertised address. The node's other ports are shifted by the same offset. With port 0, the
-    /// node binds the advertised ports. `0.0.0.0` means all IPv4 addresses of the machine, and `::`
-    /// all IPv4 and IPv6 addresses.
+    /// Where to bind the `requests` socket, if not at the advertised address.
+    ///
+    /// The node's other ports are shifted by the same offset, and port 0 keeps the advertised
+    /// ports. `0.0.0.0` binds all IPv4 addresses, and `::` all IPv4 and IPv6 addresses.
     pub listen: Option<Address>,
-    /// Address at which the node receives requests for itself alone, and from which it answers
-    /// clients.
+    /// Where the node receives unicast requests, and the source address of its replies.
     pub requests: Address,
-    /// Address at which the node receives the requests that clients send to all nodes, if
-    /// `fan_out = "unicast"`. If no address is set, these requests arrive at the address
-    /// `requests`.
+    /// With `fan_out = "unicast"`, where the node receives requests addressed to all nodes.
+    /// Defaults to `requests`.
     pub group_requests: Option<Address>,
-    /// Address at which the node receives messages of other nodes, and from which it sends to them.
+    /// The address for traffic between nodes.
     pub peers: Address,
-    /// Address at which the node serves its metrics over HTTP, under `/metrics`.
+    /// Where the node serves `/metrics` over HTTP.
     pub metrics: Option<Address>,
 }
 
 section! {
-    /// One `[[nodes]]` table as written in the configuration file. A [`NodeEntry`] is derived from
-    /// it.
+    /// A `[[nodes]]` table as written, before it's expanded into a [`NodeEntry`].
     pub(super) struct NodeSection as node {
-        /// Number of the node.
+        /// The node's unique id.
         pub(super) id: Option<u16> = None, range 1..=NodeId::MAX, common true;
-        /// Address at which clients and other nodes reach the node. It is shorthand for setting
-        /// `requests` to this address, and `peers` to the same host with the next port.
+        /// The address at which clients and other nodes reach this node. Shorthand for setting
+        /// `requests` to this address, and `peers` to the next port on the same host.
         pub(super) advertise: Option<Address> = None, read "host::optional", common true;
-        /// Address at which the node opens its sockets, if others reach it at another one. The port
-        /// is optional. `0.0.0.0` means all IPv4 addresses of the machine, `::` all addresses.
+        /// The address to bind, if it differs from the advertised one. The port is optional.
+        /// `0.0.0.0` binds all IPv4 addresses, and `::` all IPv4 and IPv6 addresses.
         pub(super) listen: Option<Address> = None, read "host::listen", common true;
-        /// Address at which the node serves its metrics over HTTP, under `/metrics`.
-        pub(super) metrics: Option<Address> = None, read "host::optional", see "../operations/operating.md#metrics", common true;
-        /// Marks a node that joins later, instead of being a founding member. When it starts
-        /// without data, it asks to be added, even if the membership does not list it at this
+        /// The address at which the node serves `/metrics` over HTTP.
+        pub(super) metrics: Option<Address> = None,
+            read "host::optional", see "../operations/operating.md#metrics", common true;
+        /// Makes the node join an existing cluster instead of being an initial member. When it
+        /// starts without data, it asks to be added, even if the membership doesn't list it at this
         /// address.
         pub(super) join: bool = false, common true;
-        /// Makes a joining node a permanent learner, which has all data and no vote.
+        /// Keeps a joining node as a learner, which replicates all data but never votes.
         pub(super) learner: bool = false;
-        /// Lets the node continue although replaying its log gives different replies than before.
-        /// The value is the entry that the node reported when it stopped. Any other difference
-        /// still stops it.
-        pub(super) accept_changed_replies: Option<LogIndex> = None, range 0..=1 << 62, see "../operations/upgrades.md#changed-replies";
-        /// Unicast address at which the node receives the client requests that are sent only to it.
-        /// The node also sends its replies from this address.
+        /// Lets the node continue after replaying its log produced different replies than before.
+        /// Set it to the log index that the node reported when it stopped. Any other difference
+        /// still stops the node.
+        pub(super) accept_changed_replies: Option<LogIndex> = None,
+            range 0..=1 << 62, see "../operations/upgrades.md#changed-replies";
+        /// The address at which the node receives unicast requests from clients, and from which it
+        /// replies.
         pub(super) requests: Option<Address> = None, read "host::optional";
-        /// Address at which the node receives its unicast copy of each request that is meant for
-        /// all nodes. It applies with `fan_out = "unicast"`, and only clients without sessions need
-        /// it.
+        /// With `fan_out = "unicast"`, the address at which the node receives its copy of requests
+        /// addressed to all nodes. Only sessionless clients need it.
         pub(super) group_requests: Option<Address> = None, read "host::optional";
-        /// Address for other nodes: messages by UDP, and by TCP the connections that show when the
-        /// node's process ends.
+        /// The address for traffic between nodes: UDP for messages, and TCP for the connections
+        /// that detect a crashed process.
         pub(super) peers: Option<Address> = None, read "host::optional";
     }
 }
@@ -111,23 +109,27 @@ impl TryFrom<NodeSection> for NodeEntry {
             peers,
             metrics,
         } = written;
-        let id = id.ok_or("missing field `id`; give each node a number")?;
-        let short = advertise
-            .or(listen.filter(Address::is_host))
-            .filter(|_| requests.is_none());
+        let id = id.ok_or("missing field `id`; give each node a unique number")?;
         if advertise.is_some() && requests.is_some() {
             return Err(format!(
-                "node {id} has both `advertise` and `requests`, which mean the same; remove one"
+                "node {id} has both `advertise` and `requests`, which set the same address; remove \
+                 one"
             ));
         }
+
+        let shorthand = match requests {
+            Some(_) => None,
+            None => advertise.or(listen.filter(Address::is_host)),
+        };
+        let next_port =
+            shorthand.map(|address| Address::new(address.ip(), address.port().wrapping_add(1)));
         let missing = |key| {
             format!(
-                "missing field `{key}` of node {id}; write `requests` and `peers`, or `advertise`"
+                "missing field `{key}` of node {id}; set `advertise`, or `requests` and `peers`"
             )
         };
-        let requests = requests.or(short).ok_or_else(|| missing("requests"))?;
-        let next = short.map(|at| Address::new(at.ip(), at.port().wrapping_add(1)));
-        let peers = peers.or(next).ok_or_else(|| missing("peers"))?;
+        let requests = requests.or(shorthand).ok_or_else(|| missing("requests"))?;
+        let peers = peers.or(next_port).ok_or_else(|| missing("peers"))?;
         Ok(Self {
             id,
             join,
@@ -142,10 +144,10 @@ impl TryFrom<NodeSection> for NodeEntry {
     }
 }
 
-/// Deserializes `nodes`, which is either a list of nodes or a single DNS name for all nodes. A name
-/// yields an empty list, and is looked up later.
+/// Deserializes `nodes`. A DNS name yields an empty list, and is resolved later.
 pub(super) fn list_or_name<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<NodeEntry>, D::Error> {
     struct Nodes;
+
     impl<'de> de::Visitor<'de> for Nodes {
         type Value = Vec<NodeEntry>;
 
@@ -161,11 +163,12 @@ pub(super) fn list_or_name<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Nod
             Vec::deserialize(de::value::SeqAccessDeserializer::new(list))
         }
     }
+
     from.deserialize_any(Nodes)
 }
 
 impl NodeEntry {
-    /// Id of the node.
+    /// Returns the id as a [`NodeId`].
     pub fn node(&self) -> NodeId {
         NodeId(self.id)
     }
@@ -175,7 +178,6 @@ impl NodeEntry {
         [self.peers, self.requests]
     }
 
-    /// Addresses that the membership records for the node.
     #[doc(hidden)]
     pub fn addresses(&self) -> Addresses {
         Addresses {
@@ -185,8 +187,7 @@ impl NodeEntry {
         }
     }
 
-    /// Returns the local address to which the node binds the socket that it advertises as
-    /// `address`.
+    /// Maps one of the node's advertised addresses to the address that it binds.
     #[doc(hidden)]
     pub fn local(&self, address: Address) -> Address {
         let Some(listen) = self.listen else {
@@ -200,8 +201,7 @@ impl NodeEntry {
         Address::new(listen.ip(), address.port().wrapping_add(shift))
     }
 
-    /// Raft identity of the node in a new group: its id with incarnation 1. The incarnation rises
-    /// when a node loses its storage.
+    /// The node's member id in a new group.
     #[doc(hidden)]
     pub fn member(&self) -> MemberId {
         MemberId::new(self.node(), Incarnation(1))

@@ -1,4 +1,4 @@
-//! Ports and multicast addresses for a group on one machine.
+//! Port allocation for local clusters.
 
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -11,10 +11,10 @@ use r2p2::Address;
 use super::node_entry::NodeEntry;
 use crate::NODES_MAX;
 
-/// Ports and multicast addresses for a cluster whose nodes all run on one machine.
+/// Ports and multicast addresses for a cluster that runs on a single machine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LocalPorts {
-    /// Ports of each node for `requests`, `group_requests` and `peers`.
+    /// Each node's `requests`, `group_requests` and `peers` ports.
     nodes: Vec<[u16; 3]>,
     groups: [Address; 2],
     aggregator: u16,
@@ -22,16 +22,16 @@ pub struct LocalPorts {
 }
 
 impl LocalPorts {
-    /// First of the default ports.
+    /// The default base port.
     pub const BASE_DEFAULT: u16 = 7400;
-    /// Number of ports that a group uses, starting at its base.
+    /// The number of consecutive ports reserved for a group.
     pub const SPAN: u16 = 10 * NODES_MAX as u16;
 
-    /// Returns the ports that follow from `base`, for up to [`NODES_MAX`] nodes.
+    /// Allocates ports starting at `base`, for up to [`NODES_MAX`] nodes.
     ///
-    /// Node *i*, counted from 1, has `base + 10 (i - 1)` for requests, and the next two ports. The
-    /// aggregator has `base + 5` and a gateway `base + 6`. Groups whose bases are
-    /// [`LocalPorts::SPAN`] apart share neither ports nor multicast addresses.
+    /// Node *i* (counting from 1) uses three ports starting at `base + 10 * (i - 1)`. The
+    /// aggregator uses `base + 5`, and the gateway `base + 6`. Groups whose bases are
+    /// [`SPAN`](Self::SPAN) apart share no ports or multicast addresses.
     ///
     /// # Panics
     /// If fewer than [`LocalPorts::SPAN`] ports follow `base`.
@@ -41,6 +41,7 @@ impl LocalPorts {
             "the base port must be at most {}",
             u16::MAX - Self::SPAN
         );
+
         let [high, low] = base.to_be_bytes();
         Self {
             nodes: (0..NODES_MAX as u16)
@@ -55,21 +56,19 @@ impl LocalPorts {
         }
     }
 
-    /// Returns ports that are free now, and random multicast addresses that are probably unused.
-    /// Any number of tests and demonstrations can use them at the same time.
+    /// Picks ports that are currently free and random multicast addresses, so that tests and demos
+    /// can run concurrently.
     ///
     /// # Errors
-    /// If no port is free, or the system does not permit opening sockets.
+    /// If no port is free, or sockets can't be opened.
     pub fn free(nodes: usize) -> io::Result<Self> {
         let random = entropy::draw();
-        // Each process tries every port only once, so that two of its groups never get the same
-        // port.
+        // Try each port only once per process, so that its groups never share one.
         let start = *FREE_START.get_or_init(|| (random % u64::from(CANDIDATES)) as u16);
         let next = || loop {
             let seen = FREE_SEEN.fetch_add(1, Ordering::Relaxed);
             if seen >= usize::from(CANDIDATES) {
-                let message = "no UDP port from 12000 to 31999 is free that this process has not \
-                               tried before";
+                let message = "no untried UDP port from 12000 to 31999 is free";
                 return Err(io::Error::new(io::ErrorKind::AddrInUse, message));
             }
             let port = FIRST + (start + seen as u16) % CANDIDATES;
@@ -77,6 +76,7 @@ impl LocalPorts {
                 return Ok(port);
             }
         };
+
         let nodes = (0..nodes)
             .map(|_| Ok([next()?, next()?, next()?]))
             .collect::<io::Result<_>>()?;
@@ -89,15 +89,14 @@ impl LocalPorts {
         })
     }
 
-    /// Returns the same ports with random multicast addresses. No other cluster is likely to use
-    /// them, on this machine or another one.
+    /// Switches to random multicast addresses, which no other cluster is likely to use.
     #[must_use]
     pub fn with_own_groups(self) -> Self {
         let groups = random_groups(entropy::draw(), self.groups.map(|group| group.port()));
         Self { groups, ..self }
     }
 
-    /// Address for a gateway. Only a configuration with a section `[gateway]` uses it.
+    /// Returns the gateway's address, for configurations with a `[gateway]` section.
     pub fn gateway(&self) -> Address {
         Address::v4(Ipv4Addr::LOCALHOST, self.gateway)
     }
@@ -140,12 +139,10 @@ fn random_groups(random: u64, ports: [u16; 2]) -> [Address; 2] {
     ]
 }
 
-/// First port of the range that [`LocalPorts::free`] tries. The range lies below the operating
-/// system's ephemeral ports.
+/// Start of the range that [`LocalPorts::free`] searches, which lies below the ephemeral ports.
 const FIRST: u16 = 12_000;
 const CANDIDATES: u16 = 20_000;
-/// Random offset in the range of candidate ports at which this process began its search for free
-/// ports. `FREE_SEEN` counts the ports tried since.
+/// The random offset at which this process started searching.
 static FREE_START: OnceLock<u16> = OnceLock::new();
 static FREE_SEEN: AtomicUsize = AtomicUsize::new(0);
 

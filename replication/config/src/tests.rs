@@ -31,7 +31,8 @@ fn a_written_configuration_is_read_back_unchanged() {
     config.nodes[3].join = true;
     config.nodes[2].accept_changed_replies = Some(1207);
     assert_eq!(ClusterConfig::parse(&config.to_toml()).unwrap(), config);
-    // A section that has only defaults still has its effect.
+
+    // A section must survive even if all of its keys have their defaults.
     let config = ClusterConfig {
         gateway: Some(GatewaySection::default()),
         ..ClusterConfig::default()
@@ -47,6 +48,7 @@ fn keys_reach_the_node_applier_and_client_configurations() {
          200\n[client]\noperation_timeout_ms = 77",
     )
     .unwrap();
+
     let node = config.node_config(config.nodes[1].member(), 5, config.first_membership());
     assert_eq!(
         (node.group, node.mode, node.boot_id),
@@ -67,6 +69,7 @@ fn keys_reach_the_node_applier_and_client_configurations() {
         node.seed, other.seed,
         "nodes need different seeds, or their elections would collide"
     );
+
     let applier = config.applier_config(NodeId(2));
     assert_eq!(applier.me, NodeId(2));
     assert_eq!(applier.settings, node.settings);
@@ -83,6 +86,7 @@ fn keys_reach_the_node_applier_and_client_configurations() {
         config.applier_config(NodeId(1)),
         "only the node id may differ: the applier computes replicated state"
     );
+
     let client = config.client_options();
     assert_eq!(
         (client.mode, client.request_max, client.timeout),
@@ -144,7 +148,7 @@ fn removed_keys_are_reported_together() {
     );
     assert_parse_error(
         "[limits]\nsnapshot_entries = 1",
-        "`limits.snapshot_bytes` decides",
+        "triggered by `limits.snapshot_bytes`",
     );
     assert_parse_error(
         "[timing]\ntick_ms = 5\nhint_after_ms = 25\n[[nodes]]\nid = 1\nincarnation = 1",
@@ -166,6 +170,7 @@ fn parameters_without_a_key_follow_the_keys_that_they_depend_on() {
         core(&config).limits.snapshots.hold_bytes_max,
         SnapshotLimits::default().hold_bytes_max
     );
+
     config.timing.tolerate_stalls();
     config.limits.log_bytes_max = 32 << 20;
     let node = core(&config);
@@ -215,6 +220,7 @@ fn errors_in_a_file_name_its_path() {
             && error.contains("start without a configuration file"),
         "{error}"
     );
+
     std::fs::write(&path, "gruop = 1").unwrap();
     let error = ClusterConfig::load(&path).unwrap_err().to_string();
     std::fs::remove_file(&path).unwrap();
@@ -245,6 +251,7 @@ fn unusual_node_counts_cause_a_warning_and_invalid_ones_an_error() {
             config.warnings()
         );
     }
+
     let four = ClusterConfig::local(4, &ports).warnings().remove(0);
     assert!(
         four.contains("the same as with 3 node(s)") && four.contains("failure of 1"),
@@ -256,6 +263,7 @@ fn unusual_node_counts_cause_a_warning_and_invalid_ones_an_error() {
             &format!("lists {nodes} nodes, but a group has 1 to 9"),
         );
     }
+
     assert_invalid(
         &ClusterConfig {
             mode: Mode::Unreplicated,
@@ -280,6 +288,7 @@ fn node_ids_are_checked() {
         config.nodes[2].id = id;
         assert_invalid(&config, &format!("nodes[2].id is {id}"));
     }
+
     config.nodes[2].id = NodeId::MAX;
     config.validate().unwrap();
     let error = config.no_such_node(NodeId(7)).to_string();
@@ -332,7 +341,8 @@ fn addresses_are_checked() {
         }),
         "nodes[1].group_requests",
     );
-    // With unicast, the multicast addresses are not used.
+
+    // Unicast ignores the multicast addresses.
     let unicast = changed(|c| {
         c.fan_out = FanOut::Unicast;
         c.peer_group = c.request_group;
@@ -356,6 +366,7 @@ fn traffic_leaves_this_machine_only_with_a_key() {
         &at(|config| &mut config.nodes[1].requests),
         "hovercraft key new",
     );
+
     let with_key = ClusterConfig {
         key_file: Some("key".into()),
         ..peers.clone()
@@ -370,6 +381,7 @@ fn traffic_leaves_this_machine_only_with_a_key() {
         },
         "remove one of the two",
     );
+
     let insecure = ClusterConfig {
         insecure: true,
         ..peers
@@ -426,11 +438,11 @@ fn numbers_are_checked_at_the_limit_and_one_past_it() {
     ] {
         let with = |value: usize| {
             changed(&|c| {
-                *if field.contains("request") {
-                    &mut c.limits.request_max
+                if field.contains("request") {
+                    c.limits.request_max = value;
                 } else {
-                    &mut c.limits.reply_max
-                } = value
+                    c.limits.reply_max = value;
+                }
             })
         };
         with(least).validate().unwrap();
@@ -453,14 +465,12 @@ fn numbers_are_checked_at_the_limit_and_one_past_it() {
     for loss in [-0.1, 1.1, f64::NAN] {
         assert_invalid(&changed(&|c| c.faults.loss = loss), "faults.loss is");
     }
-    assert_invalid(
-        &changed(&|c| c.faults.duplicate = 2.0),
-        "for one percent write 0.01",
-    );
+    assert_invalid(&changed(&|c| c.faults.duplicate = 2.0), "0.01 is 1%");
+
     let faulty = changed(&|c| c.faults.loss = 0.01);
     faulty.validate().unwrap();
     assert!(
-        faulty.warnings()[0].contains("lose 1 %"),
+        faulty.warnings()[0].contains("lose 1%"),
         "{:?}",
         faulty.warnings()
     );
@@ -478,6 +488,7 @@ fn the_aggregator_needs_an_address_that_all_nodes_can_reach() {
         None,
         "other modes have no aggregator"
     );
+
     let group = config.aggregated_group();
     assert_eq!(
         (group.nodes.len(), group.multicast),
@@ -495,6 +506,7 @@ fn the_aggregator_needs_an_address_that_all_nodes_can_reach() {
         &at("10.0.0.9:7405"),
         "aggregator.address is 10.0.0.9:7405, outside this machine",
     );
+
     let mut elsewhere = config.clone();
     elsewhere.key_file = Some("key".into());
     elsewhere.nodes[1].peers = "10.0.0.2:7412".parse().unwrap();
@@ -525,6 +537,7 @@ fn groups_on_one_machine_use_different_ports() {
     let one = ClusterConfig::local(NODES_MAX, &one);
     let next = ClusterConfig::local(NODES_MAX, &next);
     one.validate().unwrap();
+
     let all = |config: &ClusterConfig| {
         let own = config
             .nodes
@@ -544,8 +557,8 @@ fn groups_on_one_machine_use_different_ports() {
     );
 }
 
-/// Reads `text` in every way: as a file of its own, as the `[hovercraft]` table of an application's
-/// file, and as a field of an application's settings.
+/// Reads `text` as a standalone file, as a `[hovercraft]` table, and as a field of an application's
+/// settings.
 fn read_in_every_way(text: &str) -> [Result<ClusterConfig, String>; 5] {
     #[derive(serde::Deserialize)]
     struct Settings {
@@ -574,9 +587,9 @@ fn read_in_every_way(text: &str) -> [Result<ClusterConfig, String>; 5] {
 fn a_configuration_means_the_same_however_it_is_read() {
     let same = |text: &str| {
         let [parsed, others @ ..] = read_in_every_way(text).map(Result::unwrap);
-        others
-            .iter()
-            .for_each(|other| assert_eq!(*other, parsed, "{text}"));
+        for other in others {
+            assert_eq!(other, parsed, "{text}");
+        }
         parsed
     };
     assert_eq!(same(""), ClusterConfig::default());
@@ -737,6 +750,7 @@ fn listening_and_advertised_addresses_are_separate() {
         peers("listen = '::'\nadvertise = '192.0.2.1:9000'"),
         "192.0.2.1:9001 [::]:9001"
     );
+
     for (keys, advice) in [
         ("listen = '0.0.0.0:7400'", "`advertise`"),
         ("listen = '0.0.0.0'\nadvertise = '[fd00::1]:1'", "IP family"),
@@ -769,6 +783,7 @@ fn memory_on_several_machines_is_a_warning_unless_the_file_asks_for_it() {
             .iter()
             .any(|warning| warning.contains("only in memory"))
     };
+
     let several = ["192.0.2.1", "192.0.2.2", "192.0.2.2"];
     assert!(warns("", several));
     assert!(

@@ -1,23 +1,46 @@
-//! Finds the fields of a file that do not exist, or no longer exist.
+//! Detects unknown and removed fields.
 
 use toml::{Table, Value};
 
 use super::error::Problem;
 use super::schema::Section;
 
-/// The fields that only earlier versions had. `snapshots` was a whole section.
-const REMOVED: &str = "
-    early_commit seed snapshots nodes.incarnation client.outstanding_max faults.seed
-    limits.window_entries_max limits.window_bytes_max limits.batch_entries_max limits.in_step_entries_max
-    limits.unordered_count_max limits.snapshot_entries limits.send_buffer
-    timing.append_retry_min_us timing.append_retry_max_ms timing.hint_after_ms timing.multicast_check_ms
-    timing.order_age_max_ms timing.applied_report_us timing.think_time_us
-    aggregator.forward_after_us aggregator.deadline_min_us aggregator.arm_retry_min_ms aggregator.arm_retry_max_ms
-    gateway.credit_deadline_ms gateway.remember_ms gateway.remembered_max
-    router.waiting_max router.waiting_age_max_ms router.credit_deadline_ms router.worker_timeout_ms";
+/// Fields from earlier versions. `snapshots` was a whole section.
+const REMOVED: &[&str] = &[
+    "early_commit",
+    "seed",
+    "snapshots",
+    "nodes.incarnation",
+    "client.outstanding_max",
+    "faults.seed",
+    "limits.window_entries_max",
+    "limits.window_bytes_max",
+    "limits.batch_entries_max",
+    "limits.in_step_entries_max",
+    "limits.unordered_count_max",
+    "limits.snapshot_entries",
+    "limits.send_buffer",
+    "timing.append_retry_min_us",
+    "timing.append_retry_max_ms",
+    "timing.hint_after_ms",
+    "timing.multicast_check_ms",
+    "timing.order_age_max_ms",
+    "timing.applied_report_us",
+    "timing.think_time_us",
+    "aggregator.forward_after_us",
+    "aggregator.deadline_min_us",
+    "aggregator.arm_retry_min_ms",
+    "aggregator.arm_retry_max_ms",
+    "gateway.credit_deadline_ms",
+    "gateway.remember_ms",
+    "gateway.remembered_max",
+    "router.waiting_max",
+    "router.waiting_age_max_ms",
+    "router.credit_deadline_ms",
+    "router.worker_timeout_ms",
+];
 
-/// Checks that `schema` has every field of `file`. The error lists all fields that only earlier
-/// versions had, or else names the first unknown field.
+/// Reports all removed fields in `file`, or else the first unknown one.
 pub(super) fn check(file: &Table, schema: &[Section]) -> Result<(), Problem> {
     let has = |path: &str| match path.split_once('.') {
         None => file.contains_key(path),
@@ -26,13 +49,15 @@ pub(super) fn check(file: &Table, schema: &[Section]) -> Result<(), Problem> {
             .any(|(_, table)| table.contains_key(name)),
     };
     let removed: Vec<String> = REMOVED
-        .split_whitespace()
+        .iter()
+        .copied()
         .filter(|path| has(path))
         .map(str::to_owned)
         .collect();
     if !removed.is_empty() {
         return Err(Problem::RemovedKeys(removed));
     }
+
     for section in schema {
         let mut known: Vec<&str> = section.field_names().collect();
         if section.name().is_empty() {
@@ -44,27 +69,27 @@ pub(super) fn check(file: &Table, schema: &[Section]) -> Result<(), Problem> {
             );
         }
         known.sort_unstable();
+
         for (prefix, table) in tables(file, section.name()) {
-            if let Some(name) = table.keys().find(|name| !known.contains(&name.as_str())) {
-                let nearest = known
-                    .iter()
-                    .min_by_key(|candidate| distance(name, candidate));
-                let nearest = nearest
-                    .filter(|candidate| is_near(name, candidate))
-                    .map(ToString::to_string);
-                return Err(Problem::UnknownKey {
-                    key: format!("{prefix}{name}"),
-                    nearest,
-                    known: known.join(", "),
-                });
-            }
+            let Some(name) = table.keys().find(|name| !known.contains(&name.as_str())) else {
+                continue;
+            };
+            let nearest = known
+                .iter()
+                .min_by_key(|candidate| distance(name, candidate))
+                .filter(|candidate| is_near(name, candidate));
+            return Err(Problem::UnknownKey {
+                key: format!("{prefix}{name}"),
+                nearest: nearest.map(ToString::to_string),
+                known: known.join(", "),
+            });
         }
     }
     Ok(())
 }
 
-/// Returns the tables that `file` has for a section, each with the prefix of its fields in
-/// messages. A value of another type yields none: parsing reports it later, with its line.
+/// Returns a section's tables, each with its key prefix. Other value types are skipped, so that the
+/// parser can report them with a line number.
 fn tables<'a>(file: &'a Table, section: &str) -> Vec<(String, &'a Table)> {
     let element = |(index, value): (usize, &'a Value)| {
         Some((format!("{section}[{index}]."), value.as_table()?))
@@ -77,13 +102,12 @@ fn tables<'a>(file: &'a Table, section: &str) -> Vec<(String, &'a Table)> {
     }
 }
 
-/// Whether `name` is probably a misspelling of `candidate`.
+/// Whether `name` looks like a typo for `candidate`.
 pub(super) fn is_near(name: &str, candidate: &str) -> bool {
     distance(name, candidate) <= name.len().max(candidate.len()) / 2
 }
 
-/// Levenshtein distance: the number of letters to add, remove or replace to get from one string to
-/// the other.
+/// Levenshtein distance.
 fn distance(from: &str, to: &str) -> usize {
     let to: Vec<char> = to.chars().collect();
     let mut row: Vec<usize> = (0..=to.len()).collect();

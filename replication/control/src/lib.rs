@@ -1,10 +1,8 @@
-//! The control plane: starts nodes and network roles, serves their metrics, and administers a
-//! cluster.
+//! The control plane: starts nodes and network roles, serves metrics and administers clusters.
 //!
-//! `hovercraft-runtime` has the threads that requests pass through. This crate prepares those
-//! threads and observes them from outside. No request executes it, so the `release` profile does
-//! not optimize it. Generic code is compiled in the crate that calls it, so a loop that serves
-//! requests must be entered through a function of the runtime that is not generic.
+//! This crate sets up and observes the threads of `hovercraft-runtime`. It isn't on the request
+//! path, so the `release` profile doesn't optimize it. Because generic code is compiled in the
+//! calling crate, always enter a request loop through a non-generic runtime function.
 
 pub mod admin;
 pub mod log_output;

@@ -1,13 +1,11 @@
-//! Log output that may be lost, but never delays or ends the process.
+//! Lossy log output that never blocks or crashes the process.
 //!
-//! Standard error can be a pipe that nothing reads any more, a full disk, or a closed terminal. A
-//! thread that logs must not notice any of this: a blocked write would stop heartbeats, and
-//! `eprintln!` panics if a write fails. Therefore all lines go through a bounded queue to a thread
-//! of their own. A line that does not fit into the queue or cannot be written is dropped and
-//! counted ([`counters`]). When standard error works again, the next line is preceded by the number
-//! of lines that are missing.
+//! Standard error may be a stalled pipe, a full disk or a closed terminal. A blocked write would
+//! stop heartbeats, and `eprintln!` panics on failure, so lines go through a bounded queue to a
+//! dedicated thread. Lines that can't be queued or written are dropped and [counted](counters), and
+//! the gap is noted once output resumes.
 //!
-//! The program `hovercraft` uses this for all of its processes. Other programs can do the same:
+//! The `hovercraft` binary logs this way, and applications can too:
 //!
 //! ```text
 //! hovercraft_control::log_output::start();
@@ -27,11 +25,11 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use hovercraft_runtime::metrics::of_part;
 use r2p2_udp::Clock;
 
-/// Maximum number of lines that wait to be written.
+/// Maximum number of queued lines.
 pub const LINES_MAX: usize = 1024;
-/// Maximum length of a line in bytes. The rest of a longer one is cut off.
+/// Maximum line length in bytes. Longer lines are truncated.
 pub const LINE_LEN_MAX: usize = 16 << 10;
-/// Time for which a panic of the main thread waits until its message is written.
+/// How long a panicking main thread waits for its message to be written.
 const PANIC_TIMEOUT: Duration = Duration::from_millis(500);
 
 static QUEUE: OnceLock<Sender<Item>> = OnceLock::new();
@@ -40,24 +38,25 @@ static DROPPED: AtomicU64 = AtomicU64::new(0);
 
 enum Item {
     Line(Vec<u8>),
-    /// Asks the log thread to signal on this channel when it has handled all earlier lines.
+    /// Acknowledged once all earlier lines have been handled.
     Flush(Sender<()>),
 }
 
-/// Starts the thread that writes to standard error, and sends the messages of panics through it.
-/// Further calls have no effect.
+/// Starts the output thread and routes panic messages through it. Idempotent.
 ///
-/// If the system permits no further thread, all lines are dropped and counted.
+/// If the thread can't be spawned, all lines are dropped and counted.
 pub fn start() {
     let (queue, lines) = bounded(LINES_MAX);
     if QUEUE.set(queue).is_err() {
         return;
     }
+
     let output = move || {
         hovercraft_platform::capabilities::drop_in_helper_thread();
         write_all(&lines, Output::new(io::stderr()));
     };
     _ = thread::Builder::new().name("log".to_owned()).spawn(output);
+
     panic::set_hook(Box::new(|info| {
         let thread = thread::current();
         let name = thread.name().unwrap_or("<unnamed>");
@@ -73,28 +72,28 @@ pub fn start() {
     }));
 }
 
-/// Whether [`start`] was called.
+/// Whether [`start`] has been called.
 pub fn is_started() -> bool {
     QUEUE.get().is_some()
 }
 
-/// Queues `line`, which ends with a newline, for standard error. Never blocks. The line is dropped
-/// if the queue is full or `start` was not called.
+/// Queues a newline-terminated `line` without blocking. Drops it if the queue is full or [`start`]
+/// hasn't been called.
 pub fn write(mut line: Vec<u8>) {
     if line.len() > LINE_LEN_MAX {
         line.truncate(LINE_LEN_MAX - 1);
         line.push(b'\n');
     }
-    if QUEUE
+
+    let is_queued = QUEUE
         .get()
-        .is_none_or(|queue| queue.try_send(Item::Line(line)).is_err())
-    {
+        .is_some_and(|queue| queue.try_send(Item::Line(line)).is_ok());
+    if !is_queued {
         DROPPED.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// Waits until all lines so far were written or dropped, but for at most `timeout`. For the end of
-/// a process.
+/// Waits up to `timeout` for the queue to drain. Call this before exiting.
 pub fn flush(timeout: Duration) {
     let Some(queue) = QUEUE.get() else { return };
     let (done, flushed) = bounded(1);
@@ -106,7 +105,7 @@ pub fn flush(timeout: Duration) {
 }
 
 r2p2::counters! {
-    /// Counters of the log output of this process.
+    /// This process's log output counters.
     pub struct LogCounters;
 
     /// Log lines written to standard error.
@@ -115,7 +114,7 @@ r2p2::counters! {
     lines_dropped,
 }
 
-/// Number of lines written and dropped by this process.
+/// Returns the number of lines written and dropped so far.
 pub fn counters() -> LogCounters {
     LogCounters {
         lines_written: WRITTEN.load(Ordering::Relaxed),
@@ -123,7 +122,7 @@ pub fn counters() -> LogCounters {
     }
 }
 
-/// Returns the [`counters`] with the names that they have in status reports.
+/// The [`counters`], named as in status reports.
 pub(crate) fn named_counters() -> Vec<(String, u64)> {
     of_part("log", counters().iter()).collect()
 }
@@ -133,20 +132,20 @@ fn write_all<W: Write + AsRawFd>(lines: &Receiver<Item>, mut output: Output<W>) 
         match item {
             Item::Line(line) => {
                 let is_written = output.put(&line, DROPPED.load(Ordering::Relaxed));
-                (if is_written { &WRITTEN } else { &DROPPED }).fetch_add(1, Ordering::Relaxed);
+                let counter = if is_written { &WRITTEN } else { &DROPPED };
+                counter.fetch_add(1, Ordering::Relaxed);
             }
-            // The process that waits for this may have given up.
+            // The waiter may have timed out.
             Item::Flush(done) => _ = done.send(()),
         }
     }
 }
 
-/// The place to which lines are written.
 struct Output<W> {
     to: W,
-    /// Number of dropped lines that a notice in the output has already reported.
+    /// Dropped lines that have already been reported in the output.
     mentioned: u64,
-    /// Whether the last line was written only in part.
+    /// Whether the last line was only partly written.
     is_torn: bool,
 }
 
@@ -159,8 +158,7 @@ impl<W: Write + AsRawFd> Output<W> {
         }
     }
 
-    /// Writes a line. `dropped` is the number of lines that were dropped so far. Returns whether
-    /// the whole line was written.
+    /// Returns whether the whole line was written. `dropped` is the running total of dropped lines.
     fn put(&mut self, line: &[u8], dropped: u64) -> bool {
         let missing = dropped - self.mentioned;
         if missing > 0 {
@@ -185,7 +183,7 @@ impl<W: Write + AsRawFd> Output<W> {
                     bytes = &bytes[len..];
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                // Another process has made the shared terminal or pipe non-blocking.
+                // Another process made the shared terminal or pipe non-blocking.
                 Err(error) if error.kind() == ErrorKind::WouldBlock => wait_writable(&self.to),
                 Err(_) => return false,
             }
@@ -200,7 +198,7 @@ fn wait_writable(to: &impl AsRawFd) {
         events: libc::POLLOUT,
         revents: 0,
     };
-    // SAFETY: `interest` is one valid element, which the kernel only updates.
+    // SAFETY: `interest` is a single valid `pollfd`.
     unsafe { libc::poll(&raw mut interest, 1, 1000) };
 }
 
@@ -210,7 +208,7 @@ mod tests {
 
     use super::*;
 
-    /// Accepts as many bytes as scripted in each call, and everything after that.
+    /// A writer that follows a script of results, and then accepts everything.
     #[derive(Default)]
     struct Script {
         calls: VecDeque<Result<usize, ErrorKind>>,
@@ -252,10 +250,12 @@ mod tests {
             calls: calls.into(),
             ..Script::default()
         });
+
         assert!(!output.put(b"first\n", 0), "only a part of the line fits");
         assert!(!output.put(b"second\n", 1));
         assert!(output.put(b"third\n", 2));
         assert!(output.put(b"fourth\n", 2));
+
         let written = String::from_utf8(output.to.written).unwrap();
         let note = "[2 log lines are missing here: they could not be written]";
         assert_eq!(written, format!("fi\n{note}\nthird\nfourth\n"));
@@ -273,6 +273,7 @@ mod tests {
             "one past the limit"
         );
         drop(lines);
+
         let before = counters().lines_dropped;
         write(b"not started\n".to_vec());
         assert!(counters().lines_dropped > before || is_started());

@@ -136,7 +136,7 @@ fn a_running_node_replaces_a_damaged_journal_and_starts_again() {
     let segment = data.join("segment-0000000001");
     flip(&segment);
     until("the damaged segment is gone", || {
-        cluster.counter(1, "node.journal_damaged") > 0 && !segment.exists()
+        cluster.counter(1, "node.wal_damaged") > 0 && !segment.exists()
     });
 
     assert!(

@@ -311,7 +311,7 @@ fn nothing_is_written_through_the_link_of_another_user() {
     let result = run_in(temporary.as_ref(), ["node", "--id", "1", "--config", &path]);
     assert!(result.code.is_some_and(|code| code != 0), "{result:?}");
     assert!(
-        result.stderr.contains("is a link of another user"),
+        result.stderr.contains("is a symlink owned by another user"),
         "{result:?}"
     );
     assert_eq!(
@@ -391,7 +391,7 @@ fn a_key_gives_only_its_rights() {
     );
     let refused = run(["node", "--id", "1", "--config", &writer]);
     assert!(
-        refused.code != Some(0) && refused.stderr.contains("use the key file of the cluster"),
+        refused.code != Some(0) && refused.stderr.contains("use the cluster's key file"),
         "{refused:?}"
     );
     let says = |command: &[&str], cause: &str| {

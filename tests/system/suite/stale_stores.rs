@@ -54,8 +54,7 @@ fn a_stale_store_of_the_data_loses_no_acknowledged_write() {
 
     cluster.start(1);
     until("node 1 has joined as a new member", || {
-        cluster.role(1).as_deref() == Some("voter")
-            && cluster.log(1).contains("nothing uses it any more")
+        cluster.role(1).as_deref() == Some("voter") && cluster.log(1).contains("is no longer used")
     });
     assert!(data.join("old-copy-of-incarnation-1/registers").exists());
     // Node 1 has received the write again.

@@ -387,7 +387,7 @@ pub(crate) fn quota_too_large(node: &Activity) -> Option<Finding> {
 }
 
 fn damaged_disk(node: &Activity) -> Option<Finding> {
-    let times = node.value("node.snapshots_damaged") + node.value("node.journal_damaged");
+    let times = node.value("node.snapshots_damaged") + node.value("node.wal_damaged");
     if times == 0 {
         return None;
     }
@@ -779,7 +779,7 @@ mod tests {
     #[test]
     fn damaged_data_is_a_cause() {
         let damaged = CounterValue {
-            name: "node.journal_damaged".into(),
+            name: "node.wal_damaged".into(),
             value: 1,
         };
         assert_eq!(

@@ -388,7 +388,10 @@ fn roles_missing_in_the_configuration_are_reported() {
         ..config
     };
     let error = roles::router(&config).unwrap_err().to_string();
-    assert!(error.contains("needs mode = \"unreplicated\""), "{error}");
+    assert!(
+        error.contains("requires mode = \"unreplicated\""),
+        "{error}"
+    );
 }
 
 struct Cluster {

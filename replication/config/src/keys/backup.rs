@@ -1,5 +1,4 @@
-//! Signatures of backups. A backup contains the whole state of a cluster, so a forged one would
-//! replace it.
+//! Backup signatures. Restoring a forged backup would replace the cluster's entire state.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -14,63 +13,63 @@ use r2p2_seal::{Secret, is_equal};
 use super::file::to_hex;
 use crate::trusted;
 
-/// Reason why signing a backup, or verifying its signature, has failed.
+/// A backup could not be signed or verified.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupSignatureError {
-    /// A file cannot be read or written, or another user could change it between check and use.
+    /// An I/O error, or a file that another user could modify between check and use.
     #[error("cannot access {}: {source}", path.display())]
     Io {
-        /// Path of the file.
+        /// The file.
         path: PathBuf,
-        /// Error from the operating system.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The backup does not match its signature: the key is wrong, or the backup is forged,
-    /// incomplete or damaged. The error message does not say which.
+    /// The signature doesn't match: the key is wrong, or the backup is forged, incomplete or
+    /// damaged.
     #[error(
-        "{} is not signed with this key, or it is incomplete or damaged; name the key file that \
-         the cluster had at the time of the backup with --key. If nobody else could write to the \
-         directory, --trust checks only for damage",
+        "{} is not signed with this key, or it is incomplete or damaged; use --key to pass the \
+         key file that the cluster had when the backup was taken. If nobody else could have \
+         written to the directory, use --trust to check only for damage",
         path.display()
     )]
     Foreign {
-        /// Path of the file.
+        /// The file.
         path: PathBuf,
     },
 }
 
-/// Signs the files of a backup in `directory`: the snapshot, and the label file that describes it.
 pub(super) fn sign(
     secret: &Secret,
     directory: &Path,
     snapshot: &SnapshotInfo,
 ) -> Result<(), BackupSignatureError> {
     check_directory(directory)?;
-    with_label(directory.join(file_name(snapshot)))
-        .try_for_each(|path| sign_file(secret, directory, &path))
+    for path in with_label(directory.join(file_name(snapshot))) {
+        sign_file(secret, directory, &path)?;
+    }
+    Ok(())
 }
 
 fn sign_file(secret: &Secret, directory: &Path, path: &Path) -> Result<(), BackupSignatureError> {
     let text = to_hex(&tag(secret, path)?);
     let path = signature_path(path);
+
     let write = || {
-        let mut options = File::options();
-        let mut file = options
+        let mut file = File::options()
             .write(true)
             .create(true)
             .truncate(true)
             .custom_flags(libc::O_NOFOLLOW)
             .open(&path)?;
         file.write_all(text.as_bytes())?;
-        // Without its signature the backup would be refused.
+        // A backup can't be restored without its signature, so make that durable too.
         file.sync_all()?;
         File::open(directory)?.sync_all()
     };
     write().map_err(|source| BackupSignatureError::Io { path, source })
 }
 
-/// Checks that each backup at `path` is signed with one of `secrets`. `path` is a directory of
-/// backups, or a single snapshot file.
+/// Checks that every backup at `path` is signed with one of `secrets`.
 pub(super) fn verify(secrets: &[Secret], path: &Path) -> Result<(), BackupSignatureError> {
     check_directory(path)?;
     let snapshots = if path.is_file() {
@@ -78,15 +77,16 @@ pub(super) fn verify(secrets: &[Secret], path: &Path) -> Result<(), BackupSignat
     } else {
         snapshots(path)?
     };
+
     for path in snapshots.into_iter().flat_map(with_label) {
-        let signed = fs::read(signature_path(&path)).unwrap_or_default();
+        let signature = fs::read(signature_path(&path)).unwrap_or_default();
         let expected = secrets
             .iter()
             .map(|secret| tag(secret, &path))
             .collect::<Result<Vec<_>, _>>()?;
         if !expected
             .iter()
-            .any(|tag| is_equal(to_hex(tag).as_bytes(), &signed))
+            .any(|tag| is_equal(to_hex(tag).as_bytes(), &signature))
         {
             return Err(BackupSignatureError::Foreign { path });
         }
@@ -101,7 +101,7 @@ fn check_directory(directory: &Path) -> Result<(), BackupSignatureError> {
     })
 }
 
-/// Returns the path of a snapshot file, followed by that of its label file if that exists.
+/// Yields `snapshot`, followed by its label file if there is one.
 fn with_label(snapshot: PathBuf) -> impl Iterator<Item = PathBuf> {
     let label = Some(label_path(&snapshot)).filter(|label| label.exists());
     [snapshot].into_iter().chain(label)
@@ -112,6 +112,7 @@ fn snapshots(directory: &Path) -> Result<Vec<PathBuf>, BackupSignatureError> {
         path: directory.to_owned(),
         source,
     };
+
     let mut all = Vec::new();
     for entry in fs::read_dir(directory).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
@@ -129,6 +130,7 @@ fn tag(secret: &Secret, path: &Path) -> Result<[u8; Secret::LEN], BackupSignatur
         source,
     };
     let mut file = trusted::open(path).map_err(failed)?;
+
     let mut tagger = secret.tagger();
     let mut buffer = vec![0; 1 << 16];
     loop {

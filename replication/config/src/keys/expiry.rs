@@ -1,14 +1,14 @@
-//! The expiry of client keys, and the warnings before it.
+//! Client key expiry.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
-/// Minutes in a day. Keys state their expiry in minutes since the Unix epoch.
+/// Minutes in a day.
 const DAY: u64 = 24 * 60;
-/// Minutes before its expiry from which a key causes warnings.
+/// How many minutes before expiry the warnings start.
 const WARNING_PERIOD: u64 = 14 * DAY;
 
-/// The time at which a key expires, and the present time, in minutes since the Unix epoch.
+/// A key's expiry time and the current time, in minutes since the Unix epoch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Expiry {
     pub(super) at: u64,
@@ -24,7 +24,7 @@ impl Expiry {
         self.now + WARNING_PERIOD >= self.at
     }
 
-    /// The time until or since the expiry, such as `3 days`.
+    /// The time until or since expiry, such as `3 days`.
     pub(super) fn distance(self) -> String {
         let minutes = self.now.abs_diff(self.at);
         let (length, unit) = [(DAY, "day"), (60, "hour")]
@@ -32,21 +32,19 @@ impl Expiry {
             .find(|(length, _)| minutes >= 2 * length)
             .unwrap_or((1, "minute"));
         let count = (minutes + length / 2) / length;
-        format!("{count} {unit}{}", if count == 1 { "" } else { "s" })
+        let plural = if count == 1 { "" } else { "s" };
+        format!("{count} {unit}{plural}")
     }
 
-    /// Records a warning about the key with this `number`. Returns whether it is this process's
-    /// first in the current 24 hours, which are counted from the expiry. One process may have
-    /// thousands of clients with the same key.
-    pub(super) fn take_turn(self, number: u32) -> bool {
+    /// Returns `true` once a day for each key, because a process may have thousands of clients that
+    /// share one.
+    pub(super) fn claim_daily_warning(self, number: u32) -> bool {
         static WARNED: Mutex<BTreeMap<(u32, u64), i64>> = Mutex::new(BTreeMap::new());
-        // Days count from the expiry, so that the expiry itself is reported at once.
+
+        // Count days from the expiry, so that the expiry itself is reported immediately.
         let day = (self.now as i64 - self.at as i64).div_euclid(DAY as i64);
-        WARNED
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert((number, self.at), day)
-            != Some(day)
+        let mut warned = WARNED.lock().unwrap_or_else(PoisonError::into_inner);
+        warned.insert((number, self.at), day) != Some(day)
     }
 }
 
@@ -67,7 +65,7 @@ mod tests {
             ["3 days", "24 hours", "1 minute"]
         );
         assert_eq!(
-            [DAY + 2, DAY + 1, DAY, 1, 0].map(|left| before(left).take_turn(7)),
+            [DAY + 2, DAY + 1, DAY, 1, 0].map(|left| before(left).claim_daily_warning(7)),
             [true, false, true, false, true]
         );
     }

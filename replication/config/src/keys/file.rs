@@ -1,4 +1,4 @@
-//! The format of key files, and their protection on disk.
+//! The key file format and its on-disk protection.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
@@ -10,27 +10,31 @@ use serde::{Deserialize, Serialize};
 
 use crate::trusted::{self, Untrusted};
 
-/// Reason why a key file cannot be used. Every message says what to do.
+/// A key file could not be used.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
-    /// The file cannot be read.
+    /// The file can't be read.
     #[error(
-        "cannot read the key file {}: {source}; copy the file from a machine of the cluster, or \
+        "cannot read the key file {}: {source}; copy it from one of the cluster's machines, or \
          create it with `hovercraft key new`",
         path.display()
     )]
     Unreadable {
-        /// Path of the file.
+        /// The file.
         path: PathBuf,
-        /// Error from the operating system.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The file cannot be written.
-    #[error("cannot write the key file {}: {source}; choose another path, or remove the existing file", path.display())]
+    /// The file can't be written.
+    #[error(
+            "cannot write the key file {}: {source}; choose another path, or remove the existing \
+             file",
+            path.display()
+        )]
     Unwritable {
-        /// Path of the file.
+        /// The file.
         path: PathBuf,
-        /// Error from the operating system.
+        /// The underlying error.
         source: io::Error,
     },
     /// Other users can read or replace the file.
@@ -40,102 +44,106 @@ pub enum KeyError {
         path.display()
     )]
     Exposed {
-        /// Path of the file.
+        /// The file.
         path: PathBuf,
-        /// Permissions of the file.
+        /// Its permission bits.
         mode: u32,
-        /// User id of the file's owner.
+        /// Its owner's uid.
         owner: u32,
     },
-    /// Another user can change the file, or the path to it.
+    /// Another user can modify the file or redirect its path.
     #[error("the key file cannot be trusted: {0}")]
     Untrusted(Untrusted),
-    /// The key is past its date of expiry.
+    /// The key has expired.
     #[error(
-        "the key in {} has expired {since} ago, by the clock of this machine; replace the file \
+        "the key in {} expired {since} ago, according to this machine's clock; replace the file \
          with a new one from `hovercraft key client`",
         path.display()
     )]
     Expired {
-        /// Path of the file.
+        /// The file.
         path: PathBuf,
-        /// Time since the expiry, in words.
+        /// How long ago, in words.
         since: String,
     },
-    /// The file is not a valid key file.
-    #[error("{} is not a key file of this version: {why}; create one with `hovercraft key new`", path.display())]
+    /// The file is malformed.
+    #[error(
+            "{} is not a valid key file for this version: {why}; create one with `hovercraft key \
+             new`",
+            path.display()
+        )]
     Invalid {
-        /// Path of the file.
+        /// The file.
         path: PathBuf,
-        /// The first problem found in the file.
+        /// The first problem found.
         why: String,
     },
-    /// A step of a key rotation (`hovercraft key replace`) was requested out of order.
-    #[error("this is not the next step for {}; run `hovercraft key replace {next}`", path.display())]
+    /// A key rotation step was run out of order.
+    #[error(
+            "this is not the next step for {}; run `hovercraft key replace {next}`",
+            path.display()
+        )]
     OutOfOrder {
-        /// Path of the file.
+        /// The file.
         path: PathBuf,
-        /// Name of the rotation step that must come next.
+        /// The expected step.
         next: &'static str,
     },
-    /// The key file was made for another kind of process.
+    /// The file is meant for a different kind of process.
     #[error(
         "the key file is for {}, but this process is {}; use {remedy}",
         with_article(has),
         with_article(is)
     )]
     WrongKind {
-        /// The kind of process for which the file was made.
+        /// Who the file is for.
         has: &'static str,
-        /// The kind of process that tried to use the file.
+        /// Who tried to use it.
         is: &'static str,
-        /// The key file that this kind of process should use instead, as named in the error
-        /// message.
+        /// The file to use instead.
         remedy: &'static str,
     },
 }
 
 impl KeyError {
     fn unreadable(path: &Path, source: io::Error) -> Self {
-        source.downcast().map_or_else(
-            |source| Self::Unreadable {
+        match source.downcast() {
+            Ok(untrusted) => Self::Untrusted(untrusted),
+            Err(source) => Self::Unreadable {
                 path: path.to_owned(),
                 source,
             },
-            Self::Untrusted,
-        )
+        }
     }
 
     pub(super) fn unwritable(path: &Path, source: io::Error) -> Self {
-        source.downcast().map_or_else(
-            |source| Self::Unwritable {
+        match source.downcast() {
+            Ok(untrusted) => Self::Untrusted(untrusted),
+            Err(source) => Self::Unwritable {
                 path: path.to_owned(),
                 source,
             },
-            Self::Untrusted,
-        )
+        }
     }
 }
 
 fn with_article(noun: &str) -> String {
-    format!(
-        "{} {noun}",
-        if noun.starts_with(['a', 'o']) {
-            "an"
-        } else {
-            "a"
-        }
-    )
+    let article = if noun.starts_with(['a', 'o']) {
+        "an"
+    } else {
+        "a"
+    };
+    format!("{article} {noun}")
 }
 
-/// The kind of process for which a key file is made.
+/// The kind of process that a key file is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Owner {
-    /// The key file is for nodes and operators, and contains all secrets of the cluster.
+    /// Nodes and operators. The file contains all of the cluster's secrets.
     Cluster,
     Client,
-    /// The key file is for gateways and routers, the processes that forward clients' requests.
+    /// Gateways and routers.
     Gateway,
     Aggregator,
 }
@@ -151,8 +159,7 @@ impl Owner {
     }
 }
 
-/// A secret and its epoch, a number that identifies it across key rotations. If a key file lists
-/// several secrets, the first is used for sending, and all are accepted when receiving.
+/// A secret and its rotation epoch. The first in a list is used for sending; all are accepted.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Numbered {
@@ -160,7 +167,6 @@ pub(super) struct Numbered {
     pub(super) secret: Hex<{ Secret::LEN }>,
 }
 
-/// The contents of a key file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct KeyFile {
@@ -191,7 +197,6 @@ pub(super) struct KeyFile {
     pub(super) gates: Vec<NumberedGates>,
 }
 
-/// A secret for gateways, with its epoch, which numbers the secrets of successive key rotations.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NumberedGates {
@@ -218,10 +223,11 @@ impl KeyFile {
         }
     }
 
-    /// Reads a file that only this user, or root, can have written.
+    /// Reads a file that only this user or root could have written.
     pub(super) fn read(path: &Path) -> Result<Self, KeyError> {
         let unreadable = |source| KeyError::unreadable(path, source);
         let file = trusted::open_secret(path).map_err(unreadable)?;
+
         let metadata = file.metadata().map_err(unreadable)?;
         let mode = metadata.mode() & 0o777;
         let owner = metadata.uid();
@@ -232,9 +238,10 @@ impl KeyFile {
                 owner,
             });
         }
+
         let text = io::read_to_string(file).map_err(unreadable)?;
         toml::from_str(&text).map_err(|error| {
-            // The complete message quotes the line, which may have a secret.
+            // The full message quotes the line, which may contain a secret.
             KeyError::Invalid {
                 path: path.to_owned(),
                 why: error.message().to_owned(),
@@ -242,10 +249,9 @@ impl KeyFile {
         })
     }
 
-    /// Writes a new file that only this user can read. An existing file is never replaced.
+    /// Creates a file that only this user can read. Never overwrites an existing one.
     pub(super) fn write(&self, path: &Path) -> Result<(), KeyError> {
-        let unwritable = |source| KeyError::unwritable(path, source);
-        // The file appears complete or not at all, so that several processes can try to create it.
+        // Link the finished file into place, so that processes can safely race to create it.
         let new = path.with_extension(format!("new-{:016x}", hovercraft_platform::entropy::draw()));
         let write = || {
             trusted::check(&new)?;
@@ -258,12 +264,13 @@ impl KeyFile {
             file.sync_all()?;
             fs::hard_link(&new, path)
         };
+
         let written = write();
         _ = fs::remove_file(&new);
-        written.map_err(unwritable)
+        written.map_err(|source| KeyError::unwritable(path, source))
     }
 
-    /// Atomically replaces the file at `path` with this key file.
+    /// Atomically replaces the file at `path`.
     pub(super) fn replace(&self, path: &Path) -> Result<(), KeyError> {
         let new = path.with_extension("replacement");
         _ = fs::remove_file(&new);
@@ -293,7 +300,7 @@ impl KeyFile {
     }
 }
 
-/// Bytes that are written as hexadecimal digits.
+/// Bytes that serialize as hex.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Hex<const N: usize>(pub(super) [u8; N]);
 
@@ -309,7 +316,6 @@ impl<const N: usize> Serialize for Hex<N> {
     }
 }
 
-/// Writes bytes as hexadecimal digits.
 pub(super) fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -317,14 +323,15 @@ pub(super) fn to_hex(bytes: &[u8]) -> String {
 impl<'de, const N: usize> Deserialize<'de> for Hex<N> {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let wrong =
+        let invalid =
             || serde::de::Error::custom(format!("a secret must have {} hexadecimal digits", 2 * N));
         if text.len() != 2 * N || !text.is_ascii() {
-            return Err(wrong());
+            return Err(invalid());
         }
+
         let mut bytes = [0; N];
-        for (at, byte) in bytes.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(&text[2 * at..2 * at + 2], 16).map_err(|_| wrong())?;
+        for (i, byte) in bytes.iter_mut().enumerate() {
+            *byte = u8::from_str_radix(&text[2 * i..2 * i + 2], 16).map_err(|_| invalid())?;
         }
         Ok(Self(bytes))
     }

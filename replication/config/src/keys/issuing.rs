@@ -1,4 +1,4 @@
-//! Creates key files, and rotates the secrets in a cluster's key file.
+//! Key creation and rotation.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,22 +10,19 @@ use r2p2_udp::wall_time;
 use super::Keys;
 use super::file::{Hex, KeyError, KeyFile, Numbered, NumberedGates, Owner};
 
-/// Creates the key file of a cluster. An existing file is never replaced.
-///
-/// # Errors
-/// If the file exists or cannot be written.
+/// Creates a cluster key file. Fails if `path` already exists.
 pub fn create_cluster(path: &Path) -> Result<(), KeyError> {
     cluster_file(&ClusterSecrets::generate(new_secret)).write(path)
 }
 
-/// Performs one `step` of a key rotation in the cluster's key file at `path`.
+/// Performs one rotation `step` on the cluster key file at `path`.
 ///
 /// # Errors
-/// If the file cannot be read or written, is not a cluster's key file, or needs another step first.
+/// If the file is unusable or not a cluster key file, or if the step is out of order.
 pub fn rotate(path: &Path, step: Rotation) -> Result<(), KeyError> {
     let (_, mut secrets) = read_cluster(path)?;
-    secrets.rotate(step, new_secret).map_err(|due| {
-        let next = match due {
+    secrets.rotate(step, new_secret).map_err(|expected| {
+        let next = match expected {
             Rotation::Add => "add",
             Rotation::Use => "use",
             Rotation::Drop => "drop",
@@ -38,12 +35,8 @@ pub fn rotate(path: &Path, step: Rotation) -> Result<(), KeyError> {
     cluster_file(&secrets).replace(path)
 }
 
-/// Creates a client's key file at `path` from the cluster's key file at `cluster`, and returns the
-/// numeric id of the new key. `rights` are its permission bits, as in
-/// [`ClientKey`](r2p2::wire::ClientKey).
-///
-/// # Errors
-/// If one of the files cannot be used.
+/// Derives a client key file from the `cluster` key file, and returns the new key's id. `rights`
+/// are the permission bits of a [`ClientKey`](r2p2::wire::ClientKey).
 pub fn create_client(
     cluster: &Path,
     path: &Path,
@@ -52,7 +45,7 @@ pub fn create_client(
     lifetime: Option<Duration>,
 ) -> Result<u32, KeyError> {
     let (keys, secrets) = read_cluster(cluster)?;
-    // The number depends on the name, so that a new key of a client continues to own its sessions.
+    // Derive the id from the name, so that a reissued key still owns the client's sessions.
     let number = keys.numbers_of(name)[0];
     let expiry = lifetime.map_or(0, |lifetime| {
         u32::try_from(wall_time() / 60_000_000 + lifetime.as_secs() / 60).unwrap_or(u32::MAX)
@@ -62,57 +55,55 @@ pub fn create_client(
         answer,
         refusal,
     } = secrets.client(number, rights, expiry);
+
     let hex = |key: Key| Some(Hex(key.emit()));
-    let name = Some(name.to_owned());
-    KeyFile {
-        name,
+    let file = KeyFile {
+        name: Some(name.to_owned()),
         request: hex(request),
         answer: hex(answer),
         refusal: hex(refusal),
         ..KeyFile::new(Owner::Client)
-    }
-    .write(path)
-    .map(|()| number)
+    };
+    file.write(path)?;
+    Ok(number)
 }
 
-/// Creates a key file for gateways and routers from that of the cluster.
-///
-/// # Errors
-/// If one of the files cannot be used.
+/// Derives a key file for gateways and routers from the `cluster` key file.
 pub fn create_gateway(cluster: &Path, path: &Path) -> Result<(), KeyError> {
-    let keys = read_cluster(cluster)?.1.gateway();
+    let (_, secrets) = read_cluster(cluster)?;
+    let keys = secrets.gateway();
     let gates = keys.gates.iter().map(|&(epoch, gates)| NumberedGates {
         epoch,
         secret: Hex(*gates.bytes()),
     });
-    KeyFile {
+
+    let file = KeyFile {
         roles: numbered(&keys.roles),
         feedback: numbered(&keys.feedback),
         refusals: numbered(&keys.refusals),
         gates: gates.collect(),
         ..KeyFile::new(Owner::Gateway)
-    }
-    .write(path)
+    };
+    file.write(path)
 }
 
-/// Creates a key file for aggregators from that of the cluster.
-///
-/// # Errors
-/// If one of the files cannot be used.
+/// Derives a key file for aggregators from the `cluster` key file.
 pub fn create_aggregator(cluster: &Path, path: &Path) -> Result<(), KeyError> {
-    let keys = read_cluster(cluster)?.1.aggregator();
-    KeyFile {
+    let (_, secrets) = read_cluster(cluster)?;
+    let keys = secrets.aggregator();
+    let file = KeyFile {
         roles: numbered(&keys.roles),
         aggregation: numbered(&keys.aggregation),
         ..KeyFile::new(Owner::Aggregator)
-    }
-    .write(path)
+    };
+    file.write(path)
 }
 
 fn read_cluster(path: &Path) -> Result<(Keys, ClusterSecrets), KeyError> {
     let keys = Keys::read(path)?;
-    let missing = || keys.wrong("program that creates keys", "the key file of the cluster");
-    let secrets = keys.cluster.clone().ok_or_else(missing)?;
+    let Some(secrets) = keys.cluster.clone() else {
+        return Err(keys.wrong_kind("key management command", "the cluster's key file"));
+    };
     Ok((keys, secrets))
 }
 

@@ -1,16 +1,16 @@
-//! Keys of a cluster: where they are stored, what is derived from them, and the [packet
-//! protectors](r2p2_seal::PacketProtector) that use them (docs/internals/protocol/keys.md).
+//! Key files, and the [packet protectors](r2p2_seal::PacketProtector) built from them. See
+//! docs/internals/protocol/keys.md.
 //!
-//! The key file of a cluster has three secrets. [`ClusterSecrets`] derives all other keys.
+//! The cluster key file, which nodes hold, contains three secrets. [`ClusterSecrets`] derives every
+//! other key from them.
 //!
-//! | secret | protects | held by |
-//! |---|---|---|
-//! | `members` | messages between nodes, their connections, traffic with network roles, and backups | nodes |
-//! | `clients` | requests and replies | nodes |
-//! | `archive` | the identity of requests in the log, and address tokens. It never changes | nodes |
+//! | Secret | Protects |
+//! |---|---|
+//! | `members` | Traffic and connections between nodes, traffic with network roles, and backups |
+//! | `clients` | Requests and replies |
+//! | `archive` | Request identities in the log, and address tokens. Never rotated |
 //!
-//! Clients, gateways and aggregators get files of their own, from which the secrets cannot be
-//! computed.
+//! Clients, gateways and aggregators get their own files, which don't reveal these secrets.
 
 mod backup;
 mod expiry;
@@ -49,7 +49,7 @@ const AGGREGATED: AggregatedMessages = AggregatedMessages {
     writes: may_come_from_aggregator,
 };
 
-/// The keys that a process has.
+/// The keys loaded from a key file.
 #[derive(Clone, Debug)]
 pub struct Keys {
     path: PathBuf,
@@ -67,9 +67,10 @@ impl Keys {
             path: path.to_owned(),
             why: why.to_owned(),
         };
-        let numbered = |list: Vec<Numbered>| -> Epochs {
-            list.into_iter()
-                .map(|one| (one.epoch, Secret::new(one.secret.0)))
+        let numbered = |secrets: Vec<Numbered>| -> Epochs {
+            secrets
+                .into_iter()
+                .map(|entry| (entry.epoch, Secret::new(entry.secret.0)))
                 .collect()
         };
         let mut keys = Self {
@@ -82,58 +83,55 @@ impl Keys {
         };
         match file.owner {
             Owner::Cluster => {
-                let secrets = |archive: Hex<{ Secret::LEN }>| {
-                    ClusterSecrets::new(
-                        numbered(file.members),
-                        numbered(file.clients),
-                        Secret::new(archive.0),
-                    )
-                };
-                let cluster = file
-                    .archive
-                    .and_then(secrets)
-                    .ok_or_else(|| invalid("a secret is missing"))?;
-                (keys.client, keys.gateway) = (Some(cluster.owner()), Some(cluster.gateway()));
-                (keys.aggregator, keys.cluster) = (Some(cluster.aggregator()), Some(cluster));
+                let archive = file.archive.ok_or_else(|| invalid("a secret is missing"))?;
+                let cluster = ClusterSecrets::new(
+                    numbered(file.members),
+                    numbered(file.clients),
+                    Secret::new(archive.0),
+                )
+                .ok_or_else(|| invalid("a secret is missing"))?;
+
+                keys.client = Some(cluster.owner());
+                keys.gateway = Some(cluster.gateway());
+                keys.aggregator = Some(cluster.aggregator());
+                keys.cluster = Some(cluster);
             }
             Owner::Client => {
-                let key = |hex: Option<Hex<{ Key::LEN }>>| hex.and_then(|hex| Key::parse(&hex.0));
-                let all = (key(file.request), key(file.answer), key(file.refusal));
-                let (Some(request), Some(answer), Some(refusal)) = all else {
-                    return Err(invalid("a key is missing"));
+                let parse = |hex: Option<Hex<{ Key::LEN }>>| {
+                    hex.and_then(|hex| Key::parse(&hex.0))
+                        .ok_or_else(|| invalid("a key is missing"))
                 };
                 keys.client = Some(ClientKeys {
-                    request,
-                    answer,
-                    refusal,
+                    request: parse(file.request)?,
+                    answer: parse(file.answer)?,
+                    refusal: parse(file.refusal)?,
                 });
             }
-            Owner::Gateway
-                if file.roles.is_empty() || file.gates.is_empty() || file.refusals.is_empty() =>
-            {
-                return Err(invalid("a secret is missing"));
-            }
-            Owner::Gateway if file.feedback.is_empty() => {
-                return Err(invalid(
-                    "it lacks the secret `feedback`, which `hovercraft key gateway` writes",
-                ));
-            }
             Owner::Gateway => {
+                if file.roles.is_empty() || file.gates.is_empty() || file.refusals.is_empty() {
+                    return Err(invalid("a secret is missing"));
+                }
+                if file.feedback.is_empty() {
+                    return Err(invalid(
+                        "the `feedback` secret, which `hovercraft key gateway` writes, is missing",
+                    ));
+                }
+
+                let gates = file
+                    .gates
+                    .into_iter()
+                    .map(|entry| (entry.epoch, Gates::new(entry.secret.0)));
                 keys.gateway = Some(GatewayKeys {
                     roles: numbered(file.roles),
                     feedback: numbered(file.feedback),
                     refusals: numbered(file.refusals),
-                    gates: file
-                        .gates
-                        .into_iter()
-                        .map(|one| (one.epoch, Gates::new(one.secret.0)))
-                        .collect(),
+                    gates: gates.collect(),
                 });
             }
-            Owner::Aggregator if file.roles.is_empty() || file.aggregation.is_empty() => {
-                return Err(invalid("a secret is missing"));
-            }
             Owner::Aggregator => {
+                if file.roles.is_empty() || file.aggregation.is_empty() {
+                    return Err(invalid("a secret is missing"));
+                }
                 keys.aggregator = Some(AggregatorKeys {
                     roles: numbered(file.roles),
                     aggregation: numbered(file.aggregation),
@@ -143,7 +141,7 @@ impl Keys {
         Ok(keys)
     }
 
-    fn wrong(&self, is: &'static str, remedy: &'static str) -> KeyError {
+    fn wrong_kind(&self, is: &'static str, remedy: &'static str) -> KeyError {
         KeyError::WrongKind {
             has: self.owner.name(),
             is,
@@ -151,49 +149,41 @@ impl Keys {
         }
     }
 
-    /// Returns the configuration with which one thread of a node encrypts and authenticates its
-    /// packets. `sockets` gives the purpose of each of the node's sockets, by index. With
-    /// `permits_plain`, requests without header extensions are accepted and answered unencrypted.
+    /// Returns the protector configuration for one of a node's threads. `sockets` gives each
+    /// socket's role, by index. `permits_plain` allows unencrypted requests that have no header
+    /// extensions.
     ///
     /// # Errors
-    /// If these keys were not loaded from the cluster's key file.
+    /// If this isn't the cluster key file.
     pub fn node(
         &self,
         sockets: Vec<SocketRole>,
         permits_plain: bool,
     ) -> Result<ProtectorConfig, KeyError> {
-        let cluster = self
-            .cluster
-            .as_ref()
-            .ok_or_else(|| self.wrong("node", "the key file of the cluster"))?;
-        Ok(cluster.protector(
-            ProtectorConfig {
-                permits_plain,
-                ..new_protector()
-            },
-            sockets,
-            AGGREGATED,
-        ))
+        let Some(cluster) = &self.cluster else {
+            return Err(self.wrong_kind("node", "the cluster's key file"));
+        };
+        let base = ProtectorConfig {
+            permits_plain,
+            ..new_protector()
+        };
+        Ok(cluster.protector(base, sockets, AGGREGATED))
     }
 
-    /// Returns the configuration with which a client encrypts and authenticates packets. `frontend`
-    /// is the gateway or router to which the client sends, if any.
+    /// Returns the protector configuration for a client, whose gateway or router is `frontend`.
     ///
     /// # Errors
-    /// If the key file is that of a gateway or an aggregator, or if the key has expired.
+    /// If this is a gateway's or aggregator's key file, or the key has expired.
     pub fn client(&self, frontend: Option<Address>) -> Result<ProtectorConfig, KeyError> {
         self.check_expiry()?;
-        let missing = || self.wrong("client", "a key file from `hovercraft key client`");
-        Ok(self
-            .client
-            .as_ref()
-            .ok_or_else(missing)?
-            .protector(new_protector(), frontend))
+        let Some(client) = &self.client else {
+            return Err(self.wrong_kind("client", "a key file from `hovercraft key client`"));
+        };
+        Ok(client.protector(new_protector(), frontend))
     }
 
-    /// Numeric id of the key with which a client encrypts and authenticates its requests. A session
-    /// belongs to the key id that has opened it. `None` for the key file of a gateway, router or
-    /// aggregator.
+    /// Returns the id of the client key, which owns the sessions opened with it. Network roles have
+    /// none.
     pub fn client_number(&self) -> Option<u32> {
         self.client
             .as_ref()
@@ -202,112 +192,98 @@ impl Keys {
 
     fn expiry(&self) -> Option<Expiry> {
         let at = self.client.as_ref()?.request.name.expiry;
-        (at != 0).then(|| Expiry {
+        if at == 0 {
+            return None;
+        }
+        Some(Expiry {
             at: at.into(),
             now: wall_time() / 60_000_000,
         })
     }
 
-    /// Checks that the client key has not expired. Nodes ignore an expired key without a reply, so
-    /// only the client itself can report the cause.
-    ///
-    /// # Errors
-    /// [`KeyError::Expired`].
+    /// Fails if the client key has expired. Nodes silently ignore expired keys, so only the client
+    /// can report this.
     pub fn check_expiry(&self) -> Result<(), KeyError> {
-        let passed = self.expiry().filter(|expiry| expiry.has_passed());
-        passed.map_or(Ok(()), |expiry| {
-            Err(KeyError::Expired {
+        match self.expiry() {
+            Some(expiry) if expiry.has_passed() => Err(KeyError::Expired {
                 path: self.path.clone(),
                 since: expiry.distance(),
-            })
-        })
+            }),
+            _ => Ok(()),
+        }
     }
 
-    /// Returns a warning if the key expires within two weeks, or has expired.
+    /// Returns a warning if the key has expired or will within two weeks.
     pub fn warning(&self) -> Option<String> {
         let expiry = self.expiry().filter(|expiry| expiry.is_near())?;
-        Some(self.check_expiry().err().map_or_else(
-            || {
-                let path = self.path.display();
-                let left = expiry.distance();
-                format!(
-                    "the key in {path} expires in {left}; replace the file with a new one from \
-                     `hovercraft key client`"
-                )
-            },
-            |error| error.to_string(),
+        if let Err(error) = self.check_expiry() {
+            return Some(error.to_string());
+        }
+
+        Some(format!(
+            "the key in {} expires in {}; replace the file with a new one from `hovercraft key \
+             client`",
+            self.path.display(),
+            expiry.distance()
         ))
     }
 
-    /// Returns the [warning](Self::warning) about the key's expiry, at most once a day in each
-    /// process.
+    /// Like [`warning`](Self::warning), but at most once a day per process.
     pub fn take_warning(&self) -> Option<String> {
         let number = self.client_number()?;
-        self.expiry()
-            .filter(|expiry| expiry.is_near() && expiry.take_turn(number))?;
+        let expiry = self.expiry()?;
+        if !expiry.is_near() || !expiry.claim_daily_warning(number) {
+            return None;
+        }
         self.warning()
     }
 
-    /// Returns the encryption and authentication settings that an operator needs to ask a gateway,
-    /// router or aggregator for its status.
+    /// Returns the protector configuration for querying a network role's status.
     ///
     /// # Errors
-    /// If these keys come from a client's key file.
+    /// If this is a client's key file.
     pub fn role_status(&self) -> Result<ProtectorConfig, KeyError> {
-        let missing = || {
-            self.wrong(
-                "operator",
-                "the key file of the cluster, or one from `hovercraft key gateway`",
-            )
+        let Some(roles) = self.roles() else {
+            let remedy = "the cluster's key file, or one from `hovercraft key gateway`";
+            return Err(self.wrong_kind("operator", remedy));
         };
-        Ok(status_protector(
-            new_protector(),
-            self.roles().ok_or_else(missing)?,
-        ))
+        Ok(status_protector(new_protector(), roles))
     }
 
-    /// Returns the configuration with which a gateway or router at `address` encrypts and
-    /// authenticates packets.
+    /// Returns the protector configuration for a gateway or router at `address`.
     ///
     /// # Errors
-    /// If the key file is that of a client or an aggregator.
+    /// If this is a client's or aggregator's key file.
     pub fn gateway(
         &self,
         address: Address,
         permits_plain: bool,
     ) -> Result<ProtectorConfig, KeyError> {
-        let missing = || {
-            self.wrong(
-                "gateway or router",
-                "a key file from `hovercraft key gateway`",
-            )
+        let Some(gateway) = &self.gateway else {
+            let remedy = "a key file from `hovercraft key gateway`";
+            return Err(self.wrong_kind("gateway or router", remedy));
         };
-        Ok(self.gateway.as_ref().ok_or_else(missing)?.protector(
-            ProtectorConfig {
-                permits_plain,
-                ..new_protector()
-            },
-            address,
-        ))
+        let base = ProtectorConfig {
+            permits_plain,
+            ..new_protector()
+        };
+        Ok(gateway.protector(base, address))
     }
 
-    /// Returns the configuration with which an aggregator (the process that merges the followers'
-    /// acknowledgements) encrypts and authenticates packets. `sockets` gives the role of each of
-    /// its sockets, by index.
+    /// Returns the protector configuration for an aggregator. `sockets` gives each socket's role,
+    /// by index.
     ///
     /// # Errors
-    /// If the key file is that of a client or a gateway.
+    /// If this is a client's or gateway's key file.
     pub fn aggregator(&self, sockets: Vec<SocketRole>) -> Result<ProtectorConfig, KeyError> {
-        let missing = || self.wrong("aggregator", "a key file from `hovercraft key aggregator`");
-        Ok(self.aggregator.as_ref().ok_or_else(missing)?.protector(
-            new_protector(),
-            sockets,
-            AGGREGATED,
-        ))
+        let Some(aggregator) = &self.aggregator else {
+            let remedy = "a key file from `hovercraft key aggregator`";
+            return Err(self.wrong_kind("aggregator", remedy));
+        };
+        Ok(aggregator.protector(new_protector(), sockets, AGGREGATED))
     }
 
-    /// The secrets that protect status requests to gateways, routers and aggregators. `None` for
-    /// the key file of a client.
+    /// The secrets that protect status queries to network roles.
     fn roles(&self) -> Option<&Epochs> {
         self.gateway
             .as_ref()
@@ -315,14 +291,13 @@ impl Keys {
             .or(self.aggregator.as_ref().map(|keys| &keys.roles))
     }
 
-    /// The secrets that protect the traffic between nodes, each with its key epoch. Empty unless
-    /// this is the key file of the cluster.
+    /// Empty unless this is the cluster key file.
     fn members(&self) -> &[(u8, Secret)] {
         self.cluster.as_ref().map_or(&[], ClusterSecrets::members)
     }
 
-    /// Key of the digests that identify requests. No client has it, so no client can construct two
-    /// requests with one identity.
+    /// Returns the key for request identities. Clients don't have it, so they can't craft
+    /// collisions.
     pub fn digest_key(&self) -> DigestKey {
         self.cluster
             .as_ref()
@@ -330,8 +305,8 @@ impl Keys {
             .unwrap_or_default()
     }
 
-    /// Derives the secrets that authenticate the TCP connections between members, one for each
-    /// generation of the cluster's key that is still accepted. The first is the one in use.
+    /// Derives the secrets for TCP connections between members, one per accepted epoch, current
+    /// first.
     pub fn connections(&self) -> Vec<Secret> {
         self.members()
             .iter()
@@ -339,39 +314,37 @@ impl Keys {
             .collect()
     }
 
-    /// Returns whether these keys come from the cluster's own key file, the only one that can sign
-    /// backups.
+    /// Whether this is the cluster key file, the only one that can sign backups.
     pub fn can_sign_backups(&self) -> bool {
         self.cluster.is_some()
     }
 
-    /// Signs a snapshot that this process has just written into a backup `directory`, and the label
-    /// file that describes it. Does nothing unless this is the key file of the cluster.
+    /// Signs a snapshot just written to the backup `directory`, along with its label. Does nothing
+    /// unless this is the cluster key file.
     ///
     /// # Errors
-    /// If a file cannot be read or written, or if another user could have replaced it.
+    /// On I/O errors, or if another user could have replaced a file.
     pub fn sign_backup(
         &self,
         directory: &Path,
         snapshot: &SnapshotInfo,
     ) -> Result<(), BackupSignatureError> {
-        self.backups()
-            .next()
-            .map_or(Ok(()), |secret| backup::sign(&secret, directory, snapshot))
+        match self.backups().next() {
+            Some(secret) => backup::sign(&secret, directory, snapshot),
+            None => Ok(()),
+        }
     }
 
-    /// Checks the signatures of the backups at `path`, before anything in them is interpreted.
-    /// `path` is a directory of backups, or a single snapshot file.
+    /// Verifies a backup directory or a single snapshot file. Call this before parsing any of it.
     ///
     /// # Errors
-    /// If a snapshot is not signed with this key, or if another user could change it after the
-    /// check.
+    /// If a snapshot isn't signed with this key, or another user could modify it afterwards.
     pub fn verify_backup(&self, path: &Path) -> Result<(), BackupSignatureError> {
         backup::verify(&self.backups().collect::<Vec<_>>(), path)
     }
 
-    /// Returns the signatures of an archive's segment with these `contents`, one for each accepted
-    /// key epoch. The first is in use. There are none unless this is the key file of the cluster.
+    /// Signs an archive segment once per accepted epoch, current first. Yields nothing unless this
+    /// is the cluster key file.
     pub fn segment_signatures(&self, contents: &[u8]) -> impl Iterator<Item = [u8; Secret::LEN]> {
         self.members().iter().map(|(_, secret)| {
             let mut tagger = secret.derive("archives").tagger();
@@ -386,19 +359,19 @@ impl Keys {
             .any(|expected| r2p2_seal::is_equal(&expected, signature))
     }
 
-    /// Secrets that authenticate backups, one for each accepted key epoch. The first is in use.
+    /// One signing secret per accepted epoch, current first.
     fn backups(&self) -> impl Iterator<Item = Secret> {
         self.members()
             .iter()
             .map(|(_, secret)| secret.derive("backups"))
     }
 
-    /// Returns the numeric ids of the keys of the client `name`, one for each accepted generation
-    /// of key rotation. Empty unless `self` was read from the cluster's own key file.
+    /// Returns the key ids of the client `name`, one per accepted epoch. Empty unless this is the
+    /// cluster key file.
     pub fn numbers_of(&self, name: &str) -> Vec<u32> {
         let number = |(epoch, secret): &(u8, Secret)| {
             let [a, b, c, d, ..] = secret.tag(&[b"number", name.as_bytes()]);
-            // The bit keeps the serial apart from that of the owner.
+            // Setting this bit avoids a collision with the owner's serial.
             ClientKey::number(*epoch, u32::from_be_bytes([a, b, c, d]) | 2)
         };
         self.cluster
@@ -408,16 +381,14 @@ impl Keys {
             .collect()
     }
 
-    /// Bearer token that other users and other machines need to read metrics. `None` for the key
-    /// file of a client.
+    /// Returns the bearer token for reading metrics, or `None` for a client's key file.
     pub fn metrics_token(&self) -> Option<String> {
         let (_, secret) = self.roles()?.first()?;
         Some(file::to_hex(&secret.derive("metrics").bytes()[..16]))
     }
 }
 
-/// Returns a configuration for encrypting and authenticating packets, with a fresh random seed and
-/// no keys yet.
+/// A protector configuration with a fresh random seed and no keys.
 fn new_protector() -> ProtectorConfig {
     ProtectorConfig::new(Secret::new(entropy::secret()), wall_time())
 }

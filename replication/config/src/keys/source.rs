@@ -1,4 +1,4 @@
-//! Finds the key file of a process, and creates that of a local cluster: [`KeySource`].
+//! Locates a process's key file, creating it for a local cluster.
 
 use std::path::{Path, PathBuf};
 
@@ -13,14 +13,14 @@ pub enum KeySource {
     /// Nothing is authenticated or encrypted.
     #[default]
     Insecure,
-    /// A key file that an administrator has created.
+    /// A key file provided by an administrator.
     File(PathBuf),
-    /// A key file for the processes of this user on this machine. The first process creates it.
+    /// A key file shared by this user's local processes, and created by the first of them.
     Own(PathBuf),
 }
 
 impl KeySource {
-    /// Path of the key file. `None` if nothing is to be authenticated.
+    /// Returns the key file's path, unless this is [`Insecure`](Self::Insecure).
     pub fn path(&self) -> Option<&Path> {
         match self {
             Self::Insecure => None,
@@ -28,19 +28,18 @@ impl KeySource {
         }
     }
 
-    /// Reads the keys. Returns `None` if nothing is to be authenticated.
-    ///
-    /// # Errors
-    /// Why the key file cannot be used.
+    /// Reads the keys, unless this is [`Insecure`](Self::Insecure).
     pub fn load(&self) -> Result<Option<Keys>, KeyError> {
         match self {
             Self::Insecure => Ok(None),
             Self::File(path) => Keys::read(path).map(Some),
             Self::Own(path) => {
-                let prepared = path.parent().map_or(Ok(()), trusted::create_directory);
-                prepared.map_err(|source| KeyError::unwritable(path, source))?;
+                if let Some(directory) = path.parent() {
+                    trusted::create_directory(directory)
+                        .map_err(|source| KeyError::unwritable(path, source))?;
+                }
                 if !path.exists() {
-                    // If another process has created the file in the meantime, that one counts.
+                    // If another process wins the race, use its file.
                     match create_cluster(path) {
                         Err(KeyError::Unwritable { .. }) if path.exists() => {}
                         other => other?,
@@ -51,17 +50,14 @@ impl KeySource {
         }
     }
 
-    /// Like [`load`](Self::load), but changes no file. `None` also if `load` would create the keys.
-    ///
-    /// # Errors
-    /// Why `load` would fail.
+    /// A dry run of [`load`](Self::load), which returns `None` instead of creating the keys.
     pub fn peek(&self) -> Result<Option<Keys>, KeyError> {
         match self {
             Self::Own(path) if path.symlink_metadata().is_err() => {
                 let directory = hovercraft_storage::directory::parent(path);
-                trusted::rehearse_directory(directory)
-                    .map(|()| None)
-                    .map_err(|source| KeyError::unwritable(path, source))
+                trusted::check_create_directory(directory)
+                    .map_err(|source| KeyError::unwritable(path, source))?;
+                Ok(None)
             }
             _ => self.load(),
         }

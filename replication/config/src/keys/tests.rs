@@ -24,6 +24,7 @@ fn the_first_process_creates_the_key_and_all_others_read_it() {
             .map(|thread| thread.join().unwrap())
             .collect()
     });
+
     assert!(all.windows(2).all(|two| two[0] == two[1]));
     assert_eq!(
         fs::read_dir(directory.join("own")).unwrap().count(),
@@ -46,6 +47,7 @@ fn a_file_that_others_can_read_is_refused() {
         matches!(create_cluster(&path), Err(KeyError::Unwritable { .. })),
         "a key is never replaced"
     );
+
     fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
     let error = KeySource::File(path).load().unwrap_err().to_string();
     assert!(
@@ -81,6 +83,7 @@ fn each_file_serves_only_its_purpose() {
             keys.client(None).is_ok(),
         ]
     };
+
     assert_eq!(works(&cluster), [true; 5]);
     assert_eq!(works(&gateway), [false, false, true, true, false]);
     create_aggregator(&directory.join("cluster"), &directory.join("aggregator")).unwrap();
@@ -88,16 +91,17 @@ fn each_file_serves_only_its_purpose() {
     assert_eq!(works(&aggregator), [false, true, false, true, false]);
     assert_eq!(aggregator.digest_key(), DigestKey::default());
     assert_eq!(works(&client), [false, false, false, false, true]);
+
     let error = client.node(Vec::new(), false).unwrap_err().to_string();
     assert_eq!(
         error,
-        "the key file is for a client, but this process is a node; use the key file of the cluster"
+        "the key file is for a client, but this process is a node; use the cluster's key file"
     );
     fs::remove_dir_all(&directory).unwrap();
 }
 
-/// With the key, a client could construct two requests with one identity, and replicas would
-/// execute different ones.
+/// A client with this key could craft two requests with the same identity, and replicas would
+/// diverge.
 #[test]
 fn the_nodes_compute_identities_with_a_key_of_their_own() {
     let directory = directory();
@@ -110,6 +114,7 @@ fn the_nodes_compute_identities_with_a_key_of_their_own() {
         Keys::read(&client).unwrap().digest_key(),
         DigestKey::default()
     );
+
     rotate(&path, Rotation::Add).unwrap();
     rotate(&path, Rotation::Use).unwrap();
     assert_eq!(
@@ -125,6 +130,7 @@ fn keys_are_replaced_in_three_steps() {
     let directory = directory();
     let path = directory.join("key");
     create_cluster(&path).unwrap();
+
     let mut seen = Vec::new();
     for step in [Rotation::Add, Rotation::Use, Rotation::Drop] {
         rotate(&path, step).unwrap();
@@ -144,13 +150,13 @@ fn keys_are_replaced_in_three_steps() {
     fs::remove_dir_all(&directory).unwrap();
 }
 
-/// Nodes take each step one by one, so neighbouring steps must understand each other. 16
-/// replacements use all epochs.
+/// Nodes rotate one at a time, so adjacent steps must interoperate. 16 rotations cover every epoch.
 #[test]
 fn only_neighbouring_steps_of_a_replacement_understand_each_other() {
     let directory = directory();
     let path = directory.join("key");
     create_cluster(&path).unwrap();
+
     let (at, now): (Address, _) = ("127.0.0.1:1".parse().unwrap(), wall_time());
     let protector = |keys: &Keys| ProtectorConfig {
         started: 0,
@@ -165,6 +171,7 @@ fn only_neighbouring_steps_of_a_replacement_understand_each_other() {
             .open(now, 0, at, &mut sealed.to_vec())
             .is_some()
     };
+
     for _ in 0..16 {
         let removed = Keys::read(&path).unwrap();
         for step in [Rotation::Add, Rotation::Use, Rotation::Drop] {
@@ -196,6 +203,7 @@ fn an_aggregator_cannot_send_feedback() {
     create_aggregator(&cluster, &aggregator).unwrap();
     let [cluster, gateway, aggregator] =
         [cluster, gateway, aggregator].map(|path| Keys::read(&path).unwrap());
+
     let (at, now): (Address, _) = ("127.0.0.1:1".parse().unwrap(), wall_time());
     let reaches = |from: ProtectorConfig| {
         let members = r2p2::wire::write_nodes(1, u64::MAX, 0, std::iter::empty());
@@ -208,6 +216,7 @@ fn an_aggregator_cannot_send_feedback() {
         });
         to.open(now, 0, at, &mut sealed.to_vec()).is_some()
     };
+
     assert!(reaches(cluster.node(Vec::new(), false).unwrap()));
     assert!(aggregator.cluster.is_none() && aggregator.gateway.is_none());
     let AggregatorKeys { roles, aggregation } = aggregator.aggregator.unwrap();
@@ -244,6 +253,7 @@ fn a_removed_node_cannot_sign_backups() {
         "state",
     )
     .unwrap();
+
     Keys::read(&path)
         .unwrap()
         .sign_backup(&directory, &snapshot)

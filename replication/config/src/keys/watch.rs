@@ -1,24 +1,21 @@
-//! Notices that a key file was replaced while a process runs.
+//! Reloads keys at runtime.
 
 use super::{KeyError, KeySource, Keys};
 use crate::file_watch::FileWatch;
 
-/// Notices that a key file was replaced.
+/// Reloads a key file when it's replaced.
 #[derive(Debug)]
 pub struct KeyWatch {
     file: FileWatch,
-    /// Whether the last attempt to read the file has failed. The cause may lie outside the file, as
-    /// with the permissions of its directory, so the watch tries again.
+    /// Set after a failed reload. We keep retrying, because the fix (to directory permissions, say)
+    /// may not touch the file.
     is_outdated: bool,
 }
 
 impl KeyWatch {
-    /// Reads the keys, and begins to watch their file. `None` if nothing is to be authenticated.
-    ///
-    /// # Errors
-    /// Why the key file cannot be used.
+    /// Reads the keys and starts watching their file. Returns `None` with `insecure`.
     pub fn load(source: &KeySource) -> Result<Option<(Self, Keys)>, KeyError> {
-        // The watch comes first, so that no change is missed. But loading may create the file.
+        // Watch first so that no change is missed, unless loading has yet to create the file.
         let before = source
             .path()
             .map(FileWatch::new)
@@ -26,21 +23,18 @@ impl KeyWatch {
         let Some(keys) = source.load()? else {
             return Ok(None);
         };
-        let file = before.unwrap_or_else(|| FileWatch::new(&keys.path));
-        Ok(Some((
-            Self {
-                file,
-                is_outdated: false,
-            },
-            keys,
-        )))
+
+        let watch = Self {
+            file: before.unwrap_or_else(|| FileWatch::new(&keys.path)),
+            is_outdated: false,
+        };
+        Ok(Some((watch, keys)))
     }
 
-    /// Reads the key file again if it has changed since the last call, or if the last attempt has
-    /// failed. Returns the keys and the result of `adopt` for them. Otherwise it costs one system
-    /// call.
+    /// Reloads the file if it changed or the last attempt failed, and passes the new keys to
+    /// `adopt`. Otherwise this costs one system call.
     ///
-    /// A file that cannot be read or adopted is logged once, and the caller keeps its old keys.
+    /// Failures are logged once, and the caller keeps its old keys.
     pub fn replaced<T>(
         &mut self,
         adopt: impl FnOnce(&Keys) -> Result<T, KeyError>,
@@ -49,12 +43,13 @@ impl KeyWatch {
         if !self.file.is_regular() || !(has_changed || self.is_outdated) {
             return None;
         }
+
         let path = self.file.path();
         let adopted = Keys::read(path).and_then(|keys| adopt(&keys).map(|adopted| (keys, adopted)));
         self.is_outdated = adopted.is_err();
         match &adopted {
             Ok(_) => {
-                tracing::info!(path = %path.display(), "the key file has changed, and was read again")
+                tracing::info!(path = %path.display(), "reloaded the changed key file")
             }
             Err(_) if !has_changed => {}
             Err(error) => tracing::warn!(

@@ -1,9 +1,8 @@
-//! Addresses in the configuration: `10.0.0.1:7400`, `[fd00::1]:7400`, or with a host name,
-//! `node-1:7400`.
+//! Parses and resolves addresses such as `10.0.0.1:7400`, `[fd00::1]:7400` and `node-1:7400`.
 //!
-//! A name server forgets the name of a container that is down, and the other nodes must still
-//! start. So such a name gets a placeholder address. When the node appears, it is treated as a node
-//! that has changed its address.
+//! A stopped container disappears from DNS, but the other nodes must still start, so an
+//! unresolvable name gets a placeholder address. When the node returns, it's treated as having
+//! changed its address.
 
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 
@@ -12,49 +11,43 @@ use serde::{Deserialize, Deserializer, de};
 
 use super::resolver;
 
-/// Maximum number of addresses that are used for one host name.
 const ADDRESSES_MAX: usize = 16;
-/// The prefix 100::/64, to which nothing is ever delivered (RFC 6666).
+/// The discard-only prefix 100::/64 (RFC 6666).
 const DISCARD: u128 = 0x100 << 112;
 
-/// Returns the preferred address of `text`, a host and a port. This can take seconds.
+/// Resolves `host:port` to its preferred address. May block for seconds.
 ///
 /// # Errors
-/// If `text` is malformed, or its host has no address.
+/// If `text` is malformed or doesn't resolve.
 pub fn look_up(text: &str) -> Result<Address, String> {
     Ok(look_up_all(text)?[0])
 }
 
-/// Resolves `text`, a host and a port, to one or more addresses. Their order does not depend on the
-/// name server. They are sorted by three criteria: non-loopback first, then IPv4 first, then
-/// addresses of this machine first.
+/// Resolves `host:port` to at least one address. Regardless of DNS order, this prefers
+/// non-loopback, then IPv4, then local addresses.
 pub fn look_up_all(text: &str) -> Result<Vec<Address>, String> {
     if let Ok(address) = text.parse() {
         return Ok(vec![address]);
     }
+
     let (host, port) = split(text)?;
     let found = resolver::addresses(host)
         .map_err(|why| format!("cannot look up the host name in `{text}`: {why}"))?;
     let mut all: Vec<Address> = found.into_iter().map(|ip| Address::new(ip, port)).collect();
-    all.sort_by_cached_key(|at| {
-        (
-            at.ip().is_loopback(),
-            at.ip().is_ipv6(),
-            !is_local(at.ip()),
-            *at,
-        )
+    if all.is_empty() {
+        return Err(format!("`{text}` has no address"));
+    }
+
+    all.sort_by_cached_key(|address| {
+        let ip = address.ip();
+        (ip.is_loopback(), ip.is_ipv6(), !is_local(ip), *address)
     });
     all.dedup();
     all.truncate(ADDRESSES_MAX);
-    if all.is_empty() {
-        Err(format!("`{text}` has no address"))
-    } else {
-        Ok(all)
-    }
+    Ok(all)
 }
 
-/// Looks up the SRV records of `name`. Returns their targets as `host:port`, sorted, and at least
-/// one.
+/// Returns the SRV targets of `name` as a sorted, non-empty list of `host:port`.
 pub(crate) fn look_up_service(name: &str) -> Result<Vec<String>, String> {
     let failed = |why| {
         format!(
@@ -66,7 +59,7 @@ pub(crate) fn look_up_service(name: &str) -> Result<Vec<String>, String> {
     Ok(targets)
 }
 
-/// Starts concurrent DNS look-ups for the host names in `addresses`; see [`resolver::prepare`].
+/// See [`resolver::prepare`].
 pub(super) fn prepare<'a>(addresses: impl Iterator<Item = &'a String>) {
     resolver::prepare(
         addresses
@@ -75,7 +68,7 @@ pub(super) fn prepare<'a>(addresses: impl Iterator<Item = &'a String>) {
     );
 }
 
-/// Whether `ip` is an address of this machine.
+/// Whether `ip` belongs to this machine.
 pub fn is_local(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
@@ -84,7 +77,6 @@ pub(crate) fn is_name(text: &str) -> bool {
     text.parse::<Address>().is_err()
 }
 
-/// Splits an address into host and port.
 pub(crate) fn split(text: &str) -> Result<(&str, u16), String> {
     if text.parse::<Ipv6Addr>().is_ok() {
         return Err(format!("`{text}` has no port: write it as `[{text}]:7400`"));
@@ -92,15 +84,13 @@ pub(crate) fn split(text: &str) -> Result<(&str, u16), String> {
     let (host, port) = text
         .rsplit_once(':')
         .ok_or_else(|| format!("`{text}` has no port: write it as `{text}:7400`"))?;
-    Ok((
-        host,
-        port.parse()
-            .map_err(|_| format!("the port of `{text}` is not a number from 1 to 65535"))?,
-    ))
+    let port = port
+        .parse()
+        .map_err(|_| format!("the port of `{text}` is not a number from 1 to 65535"))?;
+    Ok((host, port))
 }
 
-/// Returns a placeholder for a host name that does not resolve: an address that depends only on
-/// `text`, and that reaches no host.
+/// Derives a stable, unroutable address for a name that doesn't resolve.
 pub(crate) fn placeholder(text: &str) -> Result<Address, String> {
     let (host, port) = split(text)?;
     let hash = r2p2::digest(&DigestKey::default(), None, host.as_bytes()).0;
@@ -111,36 +101,29 @@ pub(crate) fn is_placeholder(address: Address) -> bool {
     address.ipv6().to_bits() >> 64 == DISCARD >> 64
 }
 
-/// Resolves `text`, a host and a port. If the look-up fails, returns a placeholder address that
-/// reaches no host.
-pub(crate) fn present(text: &str) -> Result<Address, String> {
+pub(crate) fn look_up_or_placeholder(text: &str) -> Result<Address, String> {
     look_up(text).or_else(|_| placeholder(text))
 }
 
-/// Deserializes an address, or a host name with a port. A name that does not resolve gets a
-/// placeholder address that reaches no host.
+/// Deserializes an address, using a placeholder if its host name doesn't resolve.
 pub(crate) fn one<'de, D: Deserializer<'de>>(from: D) -> Result<Address, D::Error> {
-    present(&String::deserialize(from)?).map_err(de::Error::custom)
+    look_up_or_placeholder(&String::deserialize(from)?).map_err(de::Error::custom)
 }
 
-/// Deserializes an optional field that has an address, or a host name with a port. A name that does
-/// not resolve gets a placeholder address that reaches no host.
 pub(crate) fn optional<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Address>, D::Error> {
     one(from).map(Some)
 }
 
-/// Deserializes the address at which a socket is bound: an IP address, or a host name with a port.
-/// An IP address without a port gets port 0.
+/// Deserializes a bind address. A bare IP address gets port 0.
 pub(crate) fn listen<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Address>, D::Error> {
     let text = String::deserialize(from)?;
-    text.parse::<IpAddr>()
-        .map(|ip| Address::new(ip, 0))
-        .or_else(|_| look_up(&text))
-        .map(Some)
-        .map_err(de::Error::custom)
+    match text.parse::<IpAddr>() {
+        Ok(ip) => Ok(Some(Address::new(ip, 0))),
+        Err(_) => look_up(&text).map(Some).map_err(de::Error::custom),
+    }
 }
 
-/// Deserializes a list of addresses and host names. Each name must have an address.
+/// Deserializes a list of addresses, all of which must resolve.
 pub(crate) fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Address>, D::Error> {
     let all = Vec::<String>::deserialize(from)?;
     all.iter()
@@ -158,8 +141,16 @@ mod tests {
         let local = "127.0.0.1:7400".parse().unwrap();
         assert_eq!(look_up("127.0.0.1:7400"), Ok(local));
         assert_eq!(look_up("localhost:7400"), Ok(local));
-        assert!(present("localhost").unwrap_err().contains("no port"));
-        assert!(present("fd00::1").unwrap_err().contains("[fd00::1]:7400"));
+        assert!(
+            look_up_or_placeholder("localhost")
+                .unwrap_err()
+                .contains("no port")
+        );
+        assert!(
+            look_up_or_placeholder("fd00::1")
+                .unwrap_err()
+                .contains("[fd00::1]:7400")
+        );
         assert!(
             look_up("does-not-exist.invalid:7400")
                 .unwrap_err()

@@ -1,4 +1,4 @@
-//! The host names of a configuration, which running processes look up again.
+//! Host names in the configuration, which running processes keep resolving.
 
 pub mod host;
 pub(crate) mod resolver;
@@ -11,23 +11,21 @@ use hovercraft_core::membership::{Addresses, HostName, Membership};
 use r2p2::Address;
 use toml::{Table, Value};
 
-/// The host names in a configuration file. The default has none.
+/// The host names in a configuration file.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Names {
     pub(crate) nodes: Vec<NodeNames>,
-    /// The value of `nodes` in the configuration, if it is a single DNS name for all nodes instead
-    /// of a list.
+    /// The value of `nodes`, if it's a single DNS name instead of a list.
     pub discovery: Option<String>,
-    /// Host name and port of the aggregator.
+    /// The aggregator's `host:port`.
     pub aggregator: Option<String>,
-    /// Host name and port of the gateway.
+    /// The gateway's `host:port`.
     pub gateway: Option<String>,
-    /// Host name and port of the router.
+    /// The router's `host:port`.
     pub router: Option<String>,
 }
 
-/// The unresolved addresses of a node, as written in the configuration file. At least one of them
-/// is a host name rather than an IP address.
+/// A node's addresses as written in the file. At least one is a host name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeNames {
     pub(crate) node: NodeId,
@@ -36,17 +34,16 @@ pub struct NodeNames {
     pub(crate) peers: String,
 }
 
-/// The present addresses of the host names in a configuration. Names that cannot be looked up are
-/// missing.
+/// The result of [`Names::look_up`]. Names that didn't resolve are omitted.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Found {
-    /// The addresses of each node, the preferred ones first.
+    /// Each node's addresses, in order of preference.
     pub nodes: BTreeMap<NodeId, Vec<Addresses>>,
-    /// Address of the aggregator.
+    /// The aggregator's address.
     pub aggregator: Option<Address>,
-    /// Address of the gateway.
+    /// The gateway's address.
     pub gateway: Option<Address>,
-    /// Address of the router.
+    /// The router's address.
     pub router: Option<Address>,
 }
 
@@ -64,6 +61,7 @@ impl Names {
                 .filter(|text| host::is_name(text))
                 .map(str::to_owned)
         };
+
         Self {
             nodes: nodes.filter_map(NodeNames::of_entry).collect(),
             discovery: file.get("nodes").and_then(Value::as_str).map(str::to_owned),
@@ -78,54 +76,53 @@ impl Names {
         *self == Self::default()
     }
 
-    /// Returns the names of `node`, or `None` if it has only IP addresses.
+    /// Returns `node`'s names, or `None` if it only has IP addresses.
     #[inline]
     pub fn of_node(&self, node: NodeId) -> Option<&NodeNames> {
         self.nodes.iter().find(|names| names.node == node)
     }
 
-    /// Returns the host name at which other nodes reach a node.
+    /// Returns the host name at which peers reach `node`.
     pub fn host_of(&self, node: NodeId) -> Option<HostName> {
-        let name = Some(&self.of_node(node)?.peers).filter(|text| host::is_name(text))?;
-        HostName::parse(host::split(name).ok()?.0.as_bytes())
+        let peers = &self.of_node(node)?.peers;
+        if !host::is_name(peers) {
+            return None;
+        }
+        let (host, _) = host::split(peers).ok()?;
+        HostName::parse(host.as_bytes())
     }
 
-    /// Returns a copy of the configured names, extended by the host names that `membership` records
-    /// for members without a configured name. It adds none for `me`.
-    #[inline] // The network thread calls this, and needs an optimized copy.
+    /// Adds the host names that `membership` records for other members without a configured name.
+    #[inline] // Called from the network thread, which needs an optimized copy.
     pub fn with_members(&self, membership: &Membership, me: NodeId) -> Self {
-        let missing = membership
-            .names
-            .iter()
-            .filter(|(id, _)| id.node() != me && self.of_node(id.node()).is_none());
-        let learnt = missing.filter_map(|(id, name)| {
-            let Addresses {
-                peers,
-                requests,
-                group_requests,
-            } = membership.get(*id)?.addresses;
-            let text = |at: Address| {
-                if at.ip() == peers.ip() {
-                    name.with_port(at.port())
+        let mut all = self.clone();
+        for (id, name) in membership.names.iter() {
+            if id.node() == me || self.of_node(id.node()).is_some() {
+                continue;
+            }
+            let Some(member) = membership.get(*id) else {
+                continue;
+            };
+
+            let addresses = member.addresses;
+            let with_name = |address: Address| {
+                if address.ip() == addresses.peers.ip() {
+                    name.with_port(address.port())
                 } else {
-                    at.to_string()
+                    address.to_string()
                 }
             };
-            let group_requests = group_requests.map(text);
-            Some(NodeNames {
+            all.nodes.push(NodeNames {
                 node: id.node(),
-                requests: text(requests),
-                group_requests,
-                peers: text(peers),
-            })
-        });
-        let mut all = self.clone();
-        all.nodes.extend(learnt);
+                requests: with_name(addresses.requests),
+                group_requests: addresses.group_requests.map(with_name),
+                peers: with_name(addresses.peers),
+            });
+        }
         all
     }
 
-    /// Filters `names`, dropping each name that a configured node uses as its address for client
-    /// requests (`requests`).
+    /// Returns those `names` that aren't a configured node's `requests` address.
     pub fn others(&self, names: &[String]) -> Vec<String> {
         names
             .iter()
@@ -134,20 +131,18 @@ impl Names {
             .collect()
     }
 
-    /// Returns the unresolved host name for which the address `placeholder` stands, if any.
-    pub(crate) fn behind(&self, placeholder: Address) -> Option<&str> {
+    /// Returns the host name that `placeholder` stands in for, if any.
+    pub(crate) fn unresolved(&self, placeholder: Address) -> Option<&str> {
         self.all()
             .find(|name| host::placeholder(name) == Ok(placeholder))
             .map(String::as_str)
     }
 
-    /// The addresses of nodes, aggregator, gateway and router as the configuration file spells
-    /// them, before any look-up. Processes that have only IP addresses are left out.
     fn all(&self) -> impl Iterator<Item = &String> {
-        let nodes = self.nodes.iter().flat_map(|of| {
-            [&of.requests, &of.peers]
+        let nodes = self.nodes.iter().flat_map(|node| {
+            [&node.requests, &node.peers]
                 .into_iter()
-                .chain(&of.group_requests)
+                .chain(&node.group_requests)
         });
         nodes
             .chain(&self.aggregator)
@@ -155,13 +150,12 @@ impl Names {
             .chain(&self.router)
     }
 
-    /// Begins to look up all names at the same time, so that a slow name does not use up the time
-    /// limit of the others.
+    /// Starts all lookups concurrently, so that a slow one doesn't use up the others' time.
     pub(crate) fn prepare(&self) {
         host::prepare(self.all());
     }
 
-    /// Looks up the host names of nodes, aggregator, gateway and router. This can take seconds.
+    /// Resolves the names of all nodes and network roles. May block for seconds.
     pub fn look_up(&self) -> Found {
         let role = |name: &Option<String>| host::look_up(name.as_ref()?).ok();
         Found {
@@ -176,24 +170,25 @@ impl Names {
         }
     }
 
-    /// Looks up the single DNS name for all nodes, and returns their addresses for requests. The
-    /// list is empty if no such name is configured.
+    /// Resolves [`discovery`](Self::discovery), if set, to the nodes' `requests` addresses.
     pub fn discover(&self) -> Result<Vec<Address>, String> {
-        match &self.discovery {
-            None => Ok(Vec::new()),
-            Some(name) if srv::is_service(name) => Ok(host::look_up_service(name)?
-                .iter()
-                .filter_map(|at| host::look_up(at).ok())
-                .collect()),
-            Some(name) => host::look_up_all(name),
+        let Some(name) = &self.discovery else {
+            return Ok(Vec::new());
+        };
+        if !srv::is_service(name) {
+            return host::look_up_all(name);
         }
+
+        let targets = host::look_up_service(name)?;
+        Ok(targets
+            .iter()
+            .filter_map(|target| host::look_up(target).ok())
+            .collect())
     }
 }
 
 impl NodeNames {
-    /// Derives a node's `host:port` names from its `advertise` setting, `name`. Clients send
-    /// requests to the port in `name`, and other nodes use that port plus one. Returns `None` if
-    /// `name` is malformed or has the highest port.
+    /// Expands `advertise`: requests use its port, and peers the next one.
     pub(crate) fn advertised(node: NodeId, name: &str) -> Option<Self> {
         let (host, port) = host::split(name).ok()?;
         Some(Self {
@@ -212,11 +207,15 @@ impl NodeNames {
             .or_else(|| text("listen"))?;
         let peers = text("peers").or_else(|| Some(Self::advertised(node, &requests)?.peers))?;
         let group_requests = text("group_requests");
+
         let has_name = [&requests, &peers]
             .into_iter()
             .chain(&group_requests)
             .any(|text| host::is_name(text));
-        has_name.then_some(Self {
+        if !has_name {
+            return None;
+        }
+        Some(Self {
             node,
             requests,
             group_requests,
@@ -224,9 +223,7 @@ impl NodeNames {
         })
     }
 
-    /// Resolves the node's host names. The name in `peers`, at which other nodes reach this one,
-    /// may resolve to several IP addresses. The result has one complete set of the node's socket
-    /// addresses for each of them.
+    /// Returns a full set of addresses for each IP address that `peers` resolves to.
     pub(crate) fn look_up(&self) -> Result<Vec<Addresses>, String> {
         let (own_host, _) = host::split(&self.peers)?;
         let complete = |peers: Address| {
@@ -240,6 +237,7 @@ impl NodeNames {
                 group_requests: self.group_requests.as_deref().map(other).transpose()?,
             })
         };
+
         host::look_up_all(&self.peers)?
             .into_iter()
             .map(complete)

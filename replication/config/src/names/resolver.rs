@@ -1,8 +1,7 @@
-//! A time limit for the look-ups of names.
+//! DNS lookups with a time limit.
 //!
-//! The resolver of the C library cannot be interrupted, and waits for 10 s or more for each name if
-//! no name server answers. So each look-up gets a thread, which is left behind when the time is
-//! over.
+//! The libc resolver can't be interrupted, and blocks for 10 s or more per name if no server
+//! answers. Each lookup therefore runs on its own thread, which is abandoned on timeout.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,30 +15,28 @@ use r2p2_udp::Clock;
 
 use super::srv;
 
-/// The addresses of a host, or the targets of SRV records, or the reason why there are none.
+/// IP addresses, or SRV targets.
 type Answer = Result<Vec<String>, String>;
 
 thread_local! {
-    /// The name look-ups of the call of [`within`] that is running on this thread. They are
-    /// thread-local because the parser of the configuration looks names up, and serde passes no
-    /// arguments to it.
+    /// The lookups of the enclosing [`within`] call. Thread-local because serde can't pass context
+    /// to the deserializers that resolve names.
     static LIMITED: RefCell<Option<LookUps>> = const { RefCell::new(None) };
 }
 
-/// Runs `work` with a total time limit of `timeout` for its name look-ups, or half of it once any
-/// host has resolved. Each name is looked up once. If calls are nested, the limit of the outer call
-/// applies.
+/// Runs `work`, limiting its DNS lookups to `timeout` in total, or half that once any host has
+/// resolved. Each name is looked up once. In nested calls, the outer limit applies.
 pub fn within<T>(timeout: Duration, work: impl FnOnce() -> T) -> T {
     if LIMITED.with_borrow(Option::is_some) {
         return work();
     }
-    LIMITED.set(Some(LookUps::new(timeout, ask)));
+
+    LIMITED.set(Some(LookUps::new(timeout, query)));
     let result = work();
     LIMITED.set(None);
     result
 }
 
-/// Returns the IP addresses of a host.
 pub(super) fn addresses(host: &str) -> Result<Vec<IpAddr>, String> {
     Ok(look_up(host)?
         .iter()
@@ -47,89 +44,90 @@ pub(super) fn addresses(host: &str) -> Result<Vec<IpAddr>, String> {
         .collect())
 }
 
-/// Starts concurrent DNS look-ups for `hosts`. Does nothing unless this thread's look-ups run under
-/// a time limit.
+/// Starts resolving `hosts` concurrently. A no-op outside [`within`].
 pub(super) fn prepare<'a>(hosts: impl Iterator<Item = &'a str>) {
     LIMITED.with_borrow_mut(|limited| {
         if let Some(look_ups) = limited {
-            hosts.for_each(|host| look_ups.begin(host));
+            for host in hosts {
+                look_ups.start(host);
+            }
         }
     });
 }
 
-/// Returns the addresses of a host, or the targets of SRV records.
 pub(super) fn look_up(name: &str) -> Answer {
-    LIMITED.with_borrow_mut(|limited| {
-        limited
-            .as_mut()
-            .map_or_else(|| ask(name), |look_ups| look_ups.finish(name))
+    LIMITED.with_borrow_mut(|limited| match limited {
+        Some(look_ups) => look_ups.finish(name),
+        None => query(name),
     })
 }
 
-/// Resolves a host name or SRV name with the system's resolver, without a time limit.
-fn ask(name: &str) -> Answer {
+/// Queries the system resolver, without a time limit.
+fn query(name: &str) -> Answer {
     if srv::is_service(name) {
-        return srv::ask(name);
+        return srv::query(name);
     }
-    Ok((name, 0)
+    let addresses = (name, 0)
         .to_socket_addrs()
-        .map_err(|error| error.to_string())?
-        .map(|at| at.ip().to_string())
-        .collect())
+        .map_err(|error| error.to_string())?;
+    Ok(addresses.map(|address| address.ip().to_string()).collect())
 }
 
-/// Look-ups that share a time limit.
+/// Lookups that share a time limit.
 struct LookUps {
     clock: Clock,
     timeout: Duration,
-    ask: fn(&str) -> Answer,
-    /// The reply for each name; `None` while its thread is still looking it up.
+    query: fn(&str) -> Answer,
+    /// `None` while the lookup is in flight.
     answers: BTreeMap<String, Option<Answer>>,
     sender: Sender<(String, Answer)>,
     receiver: Receiver<(String, Answer)>,
 }
 
 impl LookUps {
-    fn new(timeout: Duration, ask: fn(&str) -> Answer) -> Self {
+    fn new(timeout: Duration, query: fn(&str) -> Answer) -> Self {
         let (sender, receiver) = mpsc::channel();
         Self {
             clock: Clock::new(),
             timeout,
-            ask,
+            query,
             answers: BTreeMap::new(),
             sender,
             receiver,
         }
     }
 
-    fn begin(&mut self, name: &str) {
-        if !self.answers.contains_key(name) {
-            let owned = name.to_owned();
-            let ask = self.ask;
-            let sender = self.sender.clone();
-            let work = move || {
-                hovercraft_platform::capabilities::drop_in_helper_thread();
-                _ = sender.send((owned.clone(), ask(&owned)));
-            };
-            let failure = thread::Builder::new()
-                .name("names".to_owned())
-                .spawn(work)
-                .err();
-            self.answers.insert(
-                name.to_owned(),
-                failure.map(|error| Err(format!("cannot start a thread: {error}"))),
-            );
+    fn start(&mut self, name: &str) {
+        if self.answers.contains_key(name) {
+            return;
         }
+
+        let owned_name = name.to_owned();
+        let query = self.query;
+        let sender = self.sender.clone();
+        let spawned = thread::Builder::new()
+            .name("names".to_owned())
+            .spawn(move || {
+                hovercraft_platform::capabilities::drop_in_helper_thread();
+                let answer = query(&owned_name);
+                _ = sender.send((owned_name, answer));
+            });
+
+        let answer = match spawned {
+            Ok(_) => None,
+            Err(error) => Some(Err(format!("cannot start a thread: {error}"))),
+        };
+        self.answers.insert(name.to_owned(), answer);
     }
 
     fn finish(&mut self, name: &str) -> Answer {
-        self.begin(name);
+        self.start(name);
         loop {
             if let Some(Some(reply)) = self.answers.get(name) {
                 return reply.clone();
             }
-            // One node is enough for a client, which then needs the rest of the time for its
-            // request.
+
+            // A client only needs one node, so leave it the remaining time for its request.
             let has_host = self
                 .answers
                 .iter()
@@ -139,11 +137,10 @@ impl LookUps {
             } else {
                 self.timeout
             };
-            let Ok((name, reply)) = self
-                .receiver
-                .recv_timeout((Instant::ZERO + timeout).since(self.clock.now()))
-            else {
-                return Err(format!("no name server has answered within {timeout:.1?}"));
+
+            let remaining = (Instant::ZERO + timeout).since(self.clock.now());
+            let Ok((name, reply)) = self.receiver.recv_timeout(remaining) else {
+                return Err(format!("no name server answered within {timeout:.1?}"));
             };
             self.answers.insert(name, Some(reply));
         }
@@ -156,7 +153,7 @@ mod tests {
 
     #[test]
     fn a_silent_name_server_delays_no_other_name_and_ends_at_the_limit() {
-        let ask = |name: &str| {
+        let query = |name: &str| {
             if name == "known" {
                 return Ok(vec!["127.0.0.1".to_owned()]);
             }
@@ -164,13 +161,13 @@ mod tests {
                 thread::park();
             }
         };
-        let mut look_ups = LookUps::new(Duration::from_secs(60), ask);
-        look_ups.begin("silent");
+        let mut look_ups = LookUps::new(Duration::from_secs(60), query);
+        look_ups.start("silent");
         assert_eq!(look_ups.finish("known").unwrap(), ["127.0.0.1"]);
         look_ups.timeout = Duration::from_millis(2);
         assert_eq!(
             look_ups.finish("silent").unwrap_err(),
-            "no name server has answered within 1.0ms"
+            "no name server answered within 1.0ms"
         );
     }
 }

@@ -1,7 +1,7 @@
-//! SRV records (RFC 2782), which the standard library cannot look up.
+//! SRV lookups (RFC 2782), which the standard library doesn't support.
 //!
-//! The query goes through the resolver of the C library, so it uses the same name servers and
-//! search domains as look-ups of host names.
+//! Queries go through the libc resolver, so they use the same name servers and search domains as
+//! host lookups.
 
 use std::ffi::{CString, c_char, c_int};
 
@@ -9,8 +9,7 @@ use bytes::Buf as _;
 
 const CLASS_INTERNET: c_int = 1;
 const TYPE_SRV: u16 = 33;
-/// Maximum number of labels and compression pointers in a DNS name. The limit stops loops of
-/// pointers.
+/// Limits the labels and compression pointers in a name, to break pointer loops.
 const STEPS_MAX: usize = 128;
 
 #[cfg_attr(target_env = "gnu", link(name = "resolv"))]
@@ -24,18 +23,18 @@ unsafe extern "C" {
     ) -> c_int;
 }
 
-/// Whether a name is that of SRV records, such as `_hovercraft._udp.example.com`.
+/// Whether `name` is an SRV name, such as `_hovercraft._udp.example.com`.
 pub(crate) fn is_service(name: &str) -> bool {
     name.starts_with('_')
 }
 
-/// Asks the system's resolver for the targets of the SRV records of `name`, without a time limit.
-pub(super) fn ask(name: &str) -> Result<Vec<String>, String> {
-    let failed = || "the system has found none".to_owned();
+/// Returns the SRV targets of `name`, without a time limit.
+pub(super) fn query(name: &str) -> Result<Vec<String>, String> {
+    let failed = || "no records found".to_owned();
     let text = CString::new(name).map_err(|_| failed())?;
+
     let mut reply = vec![0; u16::MAX.into()];
-    // SAFETY: the name ends with a zero byte, and the call writes at most the stated length to
-    // `reply`.
+    // SAFETY: `text` is NUL-terminated, and `reply` is as long as the length we pass.
     let len = unsafe {
         res_search(
             text.as_ptr(),
@@ -45,6 +44,7 @@ pub(super) fn ask(name: &str) -> Result<Vec<String>, String> {
             u16::MAX.into(),
         )
     };
+
     reply.truncate(usize::try_from(len).unwrap_or(0));
     targets(&reply)
         .filter(|targets| !targets.is_empty())
@@ -55,26 +55,35 @@ fn targets(message: &[u8]) -> Option<Vec<String>> {
     let mut counts = message.get(4..8)?;
     let mut rest = message.get(12..)?;
     for _question in 0..counts.get_u16() {
-        rest = name(message, rest)?.1.get(4..)?;
+        let (_, after_name) = name(message, rest)?;
+        rest = after_name.get(4..)?;
     }
+
     let mut all = Vec::new();
     for _answer in 0..counts.get_u16() {
-        let (head, after) = name(message, rest)?.1.split_at_checked(10)?;
-        let (data, after) = after.split_at_checked((&head[8..]).get_u16().into())?;
-        rest = after;
-        if head[..2] == TYPE_SRV.to_be_bytes() {
-            let port = data.get(4..6)?.get_u16();
-            let (host, _) = name(message, data.get(6..)?)?;
-            all.extend((!host.is_empty()).then(|| format!("{host}:{port}")));
+        let (_, after_name) = name(message, rest)?;
+        let (header, after_header) = after_name.split_at_checked(10)?;
+        let data_len = (&header[8..]).get_u16();
+        let (data, next) = after_header.split_at_checked(data_len.into())?;
+        rest = next;
+        if header[..2] != TYPE_SRV.to_be_bytes() {
+            continue;
+        }
+
+        let port = data.get(4..6)?.get_u16();
+        let (host, _) = name(message, data.get(6..)?)?;
+        if !host.is_empty() {
+            all.push(format!("{host}:{port}"));
         }
     }
+
     all.sort();
     all.dedup();
     Some(all)
 }
 
-/// Parses the DNS name at the start of `at`, following compression pointers into `message`. Returns
-/// the name and the bytes after it.
+/// Parses the name at the start of `at`, following compression pointers into `message`. Also
+/// returns the remaining bytes.
 fn name<'a>(message: &'a [u8], mut at: &'a [u8]) -> Option<(String, &'a [u8])> {
     let mut labels = Vec::new();
     let mut after = None;

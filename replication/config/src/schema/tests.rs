@@ -1,5 +1,4 @@
-//! Generates the tables of `docs/reference/configuration.md`, and checks what the declarations
-//! promise.
+//! Checks the schema, and generates the tables in `docs/reference/configuration.md`.
 
 use std::path::Path;
 use std::{env, fs};
@@ -11,35 +10,31 @@ use crate::{ClusterConfig, GatewaySection, RouterSection};
 
 const UPDATE: &str = "HOVERCRAFT_UPDATE_DOCS";
 
-/// Calls `visit` for each field of the file, with its section and its name in the documentation.
+/// Visits every field, with its section and its dotted path.
 fn for_each_field(mut visit: impl FnMut(&Section, &Field, String)) {
     for section in ClusterConfig::schema() {
         for field in &section.fields {
-            visit(
-                &section,
-                field,
-                format!("{}.{}", section.name, field.name)
-                    .trim_start_matches('.')
-                    .to_owned(),
-            );
+            let path = format!("{}.{}", section.name, field.name);
+            visit(&section, field, path.trim_start_matches('.').to_owned());
         }
     }
 }
 
-/// The default configuration, with `section` if that is optional.
+/// The default configuration, including `section` even if it's optional.
 fn defaults(section: &Section) -> Value {
     let mut config = ClusterConfig::default();
     match section.name {
         "gateway" => config.gateway = Some(GatewaySection::default()),
         "router" => {
-            (config.mode, config.router) = (Mode::Unreplicated, Some(RouterSection::default()))
+            config.mode = Mode::Unreplicated;
+            config.router = Some(RouterSection::default());
         }
         _ => {}
     }
     Value::try_from(config).unwrap()
 }
 
-/// Reads the default configuration with one other value.
+/// Deserializes the default configuration with one value overridden.
 fn changed(
     section: &Section,
     field: &Field,
@@ -58,50 +53,41 @@ fn changed(
     file.try_into()
 }
 
-/// Returns the names that serde accepts for a field, if the field is an enum.
+/// Lists the variants of an enum field.
 fn choices(section: &Section, field: &Field) -> Option<String> {
     section.value(field, &defaults(section))?.as_str()?;
     let error = changed(section, field, "?".into()).err()?.to_string();
     let (_, expected) = error
         .lines()
         .find_map(|line| line.split_once("unknown variant `?`, expected"))?;
-    Some(
-        expected
-            .split('`')
-            .skip(1)
-            .step_by(2)
-            .map(|name| format!("`\"{name}\"`"))
-            .collect::<Vec<_>>()
-            .join(", "),
-    )
+    let names = expected.split('`').skip(1).step_by(2);
+    let quoted: Vec<_> = names.map(|name| format!("`\"{name}\"`")).collect();
+    Some(quoted.join(", "))
 }
 
-/// Returns the table with the common fields, or with the other fields of one section.
+/// Renders the table of common fields, or of one section's remaining fields.
 fn table(name: &str) -> String {
-    let mut table = "| key | default | values | meaning |\n|---|---|---|---|\n".to_owned();
+    let mut table = "| Key | Default | Values | Description |\n|---|---|---|---|\n".to_owned();
     for_each_field(|section, field, path| {
-        let home = if section.name.is_empty() {
-            "top"
-        } else {
-            section.name
+        let home = match section.name {
+            _ if field.is_common => "common",
+            "" => "top",
+            section => section,
         };
-        if name != if field.is_common { "common" } else { home } {
+        if name != home {
             return;
         }
         let defaults = defaults(section);
-        // The nodes of an empty file have addresses, but a table `[[nodes]]` has no default ones.
+        // An empty file has default nodes, but a `[[nodes]]` table has no default addresses.
         let default = section
             .value(field, &defaults)
             .filter(|value| section.index.is_none() || value.is_bool());
-        let flags = default
-            .filter(|value| value.is_bool())
-            .map(|_| "`true`, `false`".to_owned());
-        let values = field
-            .range
-            .clone()
-            .or(flags)
-            .or_else(|| choices(section, field))
-            .unwrap_or_default();
+        let values = match default {
+            _ if field.range.is_some() => field.range.clone(),
+            Some(Value::Boolean(_)) => Some("`true`, `false`".to_owned()),
+            _ => choices(section, field),
+        };
+        let values = values.unwrap_or_default();
         let default = default
             .map(|value| format!("`{value}`"))
             .unwrap_or_default();
@@ -118,7 +104,7 @@ fn table(name: &str) -> String {
     table
 }
 
-/// The page has a comment such as `<!-- keys: limits -->` in the line before each table.
+/// Each table is preceded by a marker such as `<!-- keys: limits -->`.
 #[test]
 fn the_page_of_the_configuration_is_current() {
     let mut files = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -128,6 +114,7 @@ fn the_page_of_the_configuration_is_current() {
         .find(|file| file.is_file())
         .expect("the repository has docs/reference/configuration.md");
     let found = fs::read_to_string(&file).unwrap();
+
     let mut page = String::new();
     for line in found.lines().filter(|line| !line.starts_with('|')) {
         page += &format!("{line}\n");
@@ -137,6 +124,7 @@ fn the_page_of_the_configuration_is_current() {
                 .map(table),
         );
     }
+
     for_each_field(|_, _, path| {
         assert_eq!(
             page.matches(&format!("\n| `{path}` |")).count(),
@@ -148,8 +136,10 @@ fn the_page_of_the_configuration_is_current() {
         page.matches("`\"auto\"`, `\"").count() >= 2,
         "the page lists the choices of enums"
     );
+
     if env::var_os(UPDATE).is_some() {
-        return fs::write(&file, page).unwrap();
+        fs::write(&file, page).unwrap();
+        return;
     }
     assert!(
         found == page,
@@ -164,12 +154,16 @@ fn the_file_has_at_most_68_fields_and_a_written_one_explains_15() {
     let mut all = 0;
     let mut common = 0;
     for_each_field(|_, field, path| {
-        (all, common) = (all + 1, common + usize::from(field.is_common));
+        all += 1;
+        if field.is_common {
+            common += 1;
+        }
         assert!(
             !field.is_common || text.contains(field.help[0]),
             "{path}:\n{text}"
         );
     });
+
     assert!(
         all <= 68 && common == 15,
         "{all} fields, of which {common} are common"

@@ -1,16 +1,14 @@
-//! Files and directories that no other user can change.
+//! Checks that no other user can tamper with a file or directory.
 //!
-//! A path is *trusted* if only this user and root can change the file that it names. That takes the
-//! file itself, each directory on the way to it, and each symbolic link. A sticky directory such as
-//! `/tmp` is fine on the way, because other users can neither remove nor rename our entries in it.
+//! A path is *trusted* if only this user and root can modify the file, and every directory and
+//! symlink leading to it. Sticky directories such as `/tmp` are fine along the way, because other
+//! users can't remove or rename our entries in them.
 //!
-//! [`check`] is the one rule, and the other functions combine it with a use. There is no race
-//! between them: the check goes from the first component to the last, and no other user can change
-//! a component that has passed. Only a missing component can still appear. So the functions create
-//! missing ones exclusively, and never use one that they have not checked.
+//! Everything here builds on [`check`]. There is no TOCTOU race, because components are checked
+//! from first to last and nobody else can change one that has passed. Missing components could
+//! still appear, so we create those exclusively and never use one unchecked.
 //!
-//! Errors have the kind [`PermissionDenied`](io::ErrorKind::PermissionDenied), and contain an
-//! [`Untrusted`] with the component at fault.
+//! Errors are [`PermissionDenied`](io::ErrorKind::PermissionDenied), wrapping an [`Untrusted`].
 
 #[cfg(test)]
 mod tests;
@@ -27,37 +25,40 @@ use hovercraft_platform::file::{Access, hidden_access};
 pub use hovercraft_platform::process::own_uid;
 use writers::{is_open_to_others, is_trusted_user};
 
-/// Maximum number of symbolic links in a path, as in Linux.
+/// Linux's limit on symlinks in a path.
 const LINKS_MAX: usize = 40;
-/// The permission with which only the owner of an entry can remove it from a directory.
 const STICKY: u32 = 0o1000;
-/// The permissions with which the group and all other users can enter a directory.
+/// Search permission for group and others.
 const OTHERS_ENTER: u32 = 0o011;
 
-/// A file, directory or link with which another user could deceive this process.
+/// A path component that another user could tamper with.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Untrusted {
     /// Another user owns a file or directory.
     #[error(
         "{} belongs to another user (uid {owner}), who can write to it; run the command as that \
-         user, use a path of your own, or check the contents and take them over with `chown`",
+         user, use a path that you own, or check the contents and take ownership with `chown`",
         path.display()
     )]
     Owner {
         /// The file or directory.
         path: PathBuf,
-        /// User id of the other user who owns the file or directory.
+        /// Its owner's uid.
         owner: u32,
     },
-    /// The path goes through a symbolic link that another user owns.
-    #[error("{} is a link of another user (uid {owner}); remove it, or use a path of your own", path.display())]
+    /// Another user owns a symlink in the path.
+    #[error(
+            "{} is a symlink owned by another user (uid {owner}); remove it, or use a path that \
+             you own",
+            path.display()
+        )]
     Link {
-        /// Path of the symbolic link that another user owns.
+        /// The symlink.
         path: PathBuf,
-        /// User id of the other user who owns the link.
+        /// Its owner's uid.
         owner: u32,
     },
-    /// The permissions let other users write.
+    /// The permission bits let other users write.
     #[error(
         "{0} has mode {mode:03o} and group {group}, so another user can write to it; check the \
          contents and run `chmod go-w {0}`, or use another path",
@@ -66,17 +67,20 @@ pub enum Untrusted {
     Writable {
         /// The file or directory.
         path: PathBuf,
-        /// Permission bits of the file or directory.
+        /// Its permission bits.
         mode: u32,
-        /// Id of the group that owns the file or directory.
+        /// Its gid.
         group: u32,
     },
-    /// Other users may have access by a mechanism other than owner and permission bits.
-    #[error("another user may have access to {}, because {why}, or use another path", path.display())]
+    /// Other users may have access despite the permission bits.
+    #[error(
+            "another user may have access to {}, because {why}, or use another path",
+            path.display()
+        )]
     Hidden {
         /// The file or directory.
         path: PathBuf,
-        /// Why other users may have access, and what to do about it.
+        /// The reason, and how to fix it.
         why: &'static str,
     },
 }
@@ -87,15 +91,12 @@ impl From<Untrusted> for io::Error {
     }
 }
 
-/// Checks that only this user and root can change what `path` names. Returns whether it exists. Of
-/// a missing path, the part that exists is checked.
-///
-/// # Errors
-/// [`Untrusted`], or the reason why a component cannot be inspected.
+/// Checks that `path` is trusted as far as it exists, and returns whether all of it does.
 pub fn check(path: &Path) -> io::Result<bool> {
-    // A relative path does not depend on the directories above the current one.
+    // A relative path doesn't depend on the working directory's ancestors.
     let mut reached = PathBuf::from(if path.is_absolute() { "/" } else { "." });
     inspect(&reached, &fs::metadata(&reached)?)?;
+
     let mut rest = path.to_owned();
     let mut links = 0;
     loop {
@@ -105,29 +106,33 @@ pub fn check(path: &Path) -> io::Result<bool> {
         };
         let next = reached.join(component);
         rest = components.as_path().to_owned();
+
         let found = match fs::symlink_metadata(&next) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
             found => found?,
         };
-        // macOS shows a pipe that the caller has handed over itself, where Linux has a link to it.
+        // On macOS, an inherited pipe appears here directly instead of as a link.
         if reached == Path::new("/dev/fd") && found.file_type().is_fifo() {
             return Ok(true);
         }
+
         inspect(&next, &found)?;
-        // In a user namespace, root and all other users may appear as one. Any of them can add an
-        // entry to a sticky directory.
-        if ![0, own_uid()].contains(&found.uid()) && fs::metadata(&reached)?.mode() & STICKY != 0 {
+        // In a user namespace, root and other users may share a uid, and any of them can add
+        // entries to a sticky directory.
+        let is_foreign = found.uid() != 0 && found.uid() != own_uid();
+        if is_foreign && fs::metadata(&reached)?.mode() & STICKY != 0 {
             return Err(Untrusted::Owner {
-                path: shown(&next),
+                path: for_display(&next),
                 owner: found.uid(),
             }
             .into());
         }
+
         if !found.is_symlink() {
             reached = next;
         } else if reached.starts_with("/proc") && reached.ends_with("fd") {
-            // The link stands for an open file, which may have no name. The caller of this process
-            // has handed over a pipe or a terminal, whichever user has created it.
+            // This links to an open file, which may have no name. An inherited pipe or terminal is
+            // fine, whoever created it.
             let found = fs::metadata(&next)?;
             if found.is_file() || found.is_dir() {
                 inspect(&next, &found)?;
@@ -142,11 +147,11 @@ pub fn check(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Checks that no other user can change `path`, a single component whose metadata is `found`.
+/// Checks a single path component.
 fn inspect(path: &Path, found: &Metadata) -> Result<(), Untrusted> {
     check_owner(path, found)?;
     let is_sticky = found.is_dir() && found.mode() & STICKY != 0;
-    // Writes to a device such as `/dev/null` do not change what this process reads.
+    // Writing to a device such as `/dev/null` doesn't change what we read from it.
     if found.is_symlink() || is_sticky || found.file_type().is_char_device() {
         Ok(())
     } else {
@@ -155,23 +160,23 @@ fn inspect(path: &Path, found: &Metadata) -> Result<(), Untrusted> {
 }
 
 fn check_owner(path: &Path, found: &Metadata) -> Result<(), Untrusted> {
-    match found.uid() {
-        owner if is_trusted_user(owner) => Ok(()),
-        owner if found.is_symlink() => Err(Untrusted::Link {
-            path: shown(path),
-            owner,
-        }),
-        owner => Err(Untrusted::Owner {
-            path: shown(path),
-            owner,
-        }),
+    let owner = found.uid();
+    if is_trusted_user(owner) {
+        return Ok(());
+    }
+
+    let path = for_display(path);
+    if found.is_symlink() {
+        Err(Untrusted::Link { path, owner })
+    } else {
+        Err(Untrusted::Owner { path, owner })
     }
 }
 
 fn check_mode(path: &Path, found: &Metadata) -> Result<(), Untrusted> {
     if is_open_to_others(path, found) {
         return Err(Untrusted::Writable {
-            path: shown(path),
+            path: for_display(path),
             mode: found.mode() & 0o7777,
             group: found.gid(),
         });
@@ -180,25 +185,22 @@ fn check_mode(path: &Path, found: &Metadata) -> Result<(), Untrusted> {
 }
 
 fn check_hidden(path: &Path, access: Access) -> Result<(), Untrusted> {
-    hidden_access(path, access).map_or(Ok(()), |why| {
-        Err(Untrusted::Hidden {
-            path: shown(path),
+    match hidden_access(path, access) {
+        Some(why) => Err(Untrusted::Hidden {
+            path: for_display(path),
             why,
-        })
-    })
+        }),
+        None => Ok(()),
+    }
 }
 
-/// Returns `path` as an absolute path for error messages, in which `.` would say too little.
-fn shown(path: &Path) -> PathBuf {
+/// Makes `path` absolute, because `.` isn't much help in an error message.
+fn for_display(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
-/// Checks that no other user can change a directory or anything in it, such as a backup or the data
-/// of a node. Other users must not be able to add files either, so the sticky bit is not enough. A
-/// missing directory passes.
-///
-/// # Errors
-/// As for [`check`].
+/// Checks that `directory` and everything in it is trusted. The sticky bit isn't enough here,
+/// because other users could add files. A missing directory passes.
 pub fn check_tree(directory: &Path) -> io::Result<()> {
     if check(directory)? {
         check_contents(directory, true)
@@ -207,9 +209,8 @@ pub fn check_tree(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Checks that no other user can change the file at `path`, or the directory and its contents.
-/// Ownership is always checked. Permission bits are checked only if other users can reach the path
-/// (`is_reachable`), because this program's own files get their permissions from the umask.
+/// Permission bits only matter where other users can reach the path, since our own files just
+/// follow the umask. Ownership always matters.
 fn check_contents(path: &Path, is_reachable: bool) -> io::Result<()> {
     let found = fs::metadata(path)?;
     check_owner(path, &found)?;
@@ -219,34 +220,29 @@ fn check_contents(path: &Path, is_reachable: bool) -> io::Result<()> {
     if !found.is_dir() {
         return Ok(());
     }
+
+    let is_reachable = is_reachable && found.mode() & OTHERS_ENTER != 0;
     for entry in fs::read_dir(path)? {
         let entry = entry?;
         if hovercraft_storage::directory::is_of_volume(&entry.file_name().to_string_lossy()) {
             continue;
         }
-        let checked = match entry.file_type()?.is_symlink() {
-            true => check_tree(&entry.path()),
-            false => check_contents(
-                &entry.path(),
-                is_reachable && found.mode() & OTHERS_ENTER != 0,
-            ),
+
+        let checked = if entry.file_type()?.is_symlink() {
+            check_tree(&entry.path())
+        } else {
+            check_contents(&entry.path(), is_reachable)
         };
-        // A running node removes files.
-        checked.or_else(|error| {
-            if error.kind() == ErrorKind::NotFound {
-                Ok(())
-            } else {
-                Err(error)
-            }
-        })?;
+        match checked {
+            // A running node may have just removed the file.
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            other => other?,
+        }
     }
     Ok(())
 }
 
 /// Opens a trusted file for reading.
-///
-/// # Errors
-/// As for [`check`], or the reason why the file cannot be opened.
 pub fn open(path: &Path) -> io::Result<File> {
     if check(path)? {
         File::open(path)
@@ -255,47 +251,37 @@ pub fn open(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Opens a trusted file that has secrets. The caller still checks its permissions with
-/// [`is_secret`].
-///
-/// # Errors
-/// As for [`open`], also if other users may read the file in spite of its permissions.
+/// Like [`open`], but also fails if other users may be able to read the file despite its permission
+/// bits. The caller must still check those with [`is_secret`].
 pub fn open_secret(path: &Path) -> io::Result<File> {
     let file = open(path)?;
     check_hidden(path, Access::Read)?;
     Ok(file)
 }
 
-/// Whether the permissions of a file deny all access to other users. A file of root with mode 440
-/// also passes, because Kubernetes and systemd hand secrets over that way.
+/// Whether a file's permission bits keep other users out.
 pub fn is_secret(file: &Metadata) -> bool {
-    // Kubernetes and systemd hand secrets over as read-only files of root that a group may read.
-    let is_handed_over = (file.mode() & 0o777, file.uid()) == (0o440, 0);
-    file.mode() & 0o077 == 0 || is_handed_over
+    // Kubernetes and systemd provide secrets as root-owned, group-readable files.
+    let is_mounted_secret = file.uid() == 0 && file.mode() & 0o777 == 0o440;
+    file.mode() & 0o077 == 0 || is_mounted_secret
 }
 
-/// Reads the text of a trusted file.
-///
-/// # Errors
-/// As for [`open`], or the reason why the file cannot be read.
+/// Reads a trusted file into a string.
 pub fn read_to_string(path: &Path) -> io::Result<String> {
     io::read_to_string(open(path)?)
 }
 
-/// Reads a file of tokens, passwords, certificates or a private key. Fails if any user other than
-/// this one or root can change the file. With `has_secrets`, it also fails if other users can read
-/// the file.
-///
-/// # Errors
-/// A message that names the file.
+/// Reads a trusted file of tokens, passwords, certificates or keys. With `has_secrets`, it must
+/// also be unreadable by other users.
 pub fn read_credentials(path: &Path, has_secrets: bool) -> Result<String, String> {
     let unreadable = |error: io::Error| format!("cannot read {}: {error}", path.display());
-    let file = if has_secrets {
+    let opened = if has_secrets {
         open_secret(path)
     } else {
         open(path)
-    }
-    .map_err(unreadable)?;
+    };
+    let file = opened.map_err(unreadable)?;
+
     let metadata = file.metadata().map_err(unreadable)?;
     if has_secrets && !is_secret(&metadata) {
         return Err(format!(
@@ -308,16 +294,14 @@ pub fn read_credentials(path: &Path, has_secrets: bool) -> Result<String, String
     io::read_to_string(file).map_err(unreadable)
 }
 
-/// Creates or overwrites a file at a trusted path, and never follows the link of another user.
-///
-/// # Errors
-/// As for [`check`], or the reason why the file cannot be written.
+/// Creates or overwrites a file at a trusted path.
 pub fn write(path: &Path, contents: impl AsRef<[u8]>) -> io::Result<()> {
     let exists = check(path)?;
     if !exists && !check(hovercraft_storage::directory::parent(path))? {
         return Err(io::Error::from_raw_os_error(libc::ENOENT));
     }
-    // Whatever the umask, this process must be able to trust the file later.
+
+    // Set the mode so that the file is still trusted under a permissive umask.
     File::options()
         .mode(0o644)
         .write(true)
@@ -327,20 +311,19 @@ pub fn write(path: &Path, contents: impl AsRef<[u8]>) -> io::Result<()> {
         .write_all(contents.as_ref())
 }
 
-/// Makes sure that `path` is a trusted directory. Creates the missing directories with access for
-/// this user alone.
-///
-/// # Errors
-/// As for [`check`], or the reason why a directory cannot be created.
+/// Ensures that `path` is a trusted directory, creating missing ones with mode 700.
 pub fn create_directory(path: &Path) -> io::Result<()> {
     if !check(path)? {
-        path.parent().map_or(Ok(()), create_directory)?;
+        if let Some(parent) = path.parent() {
+            create_directory(parent)?;
+        }
         match DirBuilder::new().mode(0o700).create(path) {
-            // Another process was faster, and it may be that of another user.
+            // We lost a race, possibly to another user.
             Err(error) if error.kind() == ErrorKind::AlreadyExists && check(path)? => {}
             created => created?,
         }
     }
+
     if path.as_os_str().is_empty() || path.is_dir() {
         Ok(())
     } else {
@@ -348,28 +331,26 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Checks that [`create_directory`] would succeed, and that this user could then create a file in
-/// `path`. Changes no file.
-pub(crate) fn rehearse_directory(path: &Path) -> io::Result<()> {
+/// A dry run of [`create_directory`], which also checks that we could create files in `path`.
+pub(crate) fn check_create_directory(path: &Path) -> io::Result<()> {
     check(path)?;
     check_creatable(path)
 }
 
-/// Checks that this user may write to the directory `path` or, if it does not exist, to its nearest
-/// existing ancestor.
+/// Checks that this user can write to the directory `path`, or its nearest existing ancestor.
 pub fn check_creatable(path: &Path) -> io::Result<()> {
     let nearest = path
         .ancestors()
         .find(|path| path.symlink_metadata().is_ok())
         .unwrap_or(Path::new("."));
-    // Only a directory contains the entry `.`.
+    // Appending `.` fails unless it's a directory.
     check_writable(&nearest.join("."))
 }
 
-/// Checks that this user may read and write `path`.
+/// Checks that this user can read and write `path`.
 pub fn check_writable(path: &Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
-    // SAFETY: the string ends with a zero, and lives during the call.
+    // SAFETY: `path` is NUL-terminated and outlives the call.
     let is_permitted = unsafe { libc::access(path.as_ptr(), libc::R_OK | libc::W_OK) } == 0;
     if is_permitted {
         Ok(())

@@ -3,9 +3,9 @@ use std::os::unix::fs::{PermissionsExt, lchown, symlink};
 
 use super::*;
 
-const STRANGER: u32 = 65_534;
+const OTHER_USER: u32 = 65_534;
 
-/// A sticky directory, which is removed at the end of the test.
+/// A sticky directory that is removed on drop.
 struct Shared(PathBuf);
 
 impl Shared {
@@ -24,7 +24,7 @@ impl Shared {
         fs::set_permissions(self.0.join(name), fs::Permissions::from_mode(mode)).unwrap();
     }
 
-    /// The component that `action` refuses.
+    /// The path component that `action` rejects.
     fn culprit<T>(&self, action: impl Fn(&Path) -> io::Result<T>, name: &str) -> Option<String> {
         let (Untrusted::Owner { path, .. }
         | Untrusted::Link { path, .. }
@@ -62,6 +62,7 @@ fn each_component_counts_also_behind_a_link() {
             shared.chmod(name, mode);
         }
     }
+
     symlink("loop", shared.0.join("loop")).unwrap();
     assert_eq!(
         check(&shared.0.join("loop")).unwrap_err().raw_os_error(),
@@ -77,11 +78,12 @@ fn each_component_counts_also_behind_a_link() {
 fn nothing_of_another_user_is_read_or_written() {
     let shared = Shared::new();
     symlink("own", shared.0.join("link")).unwrap();
-    let is_root = own_uid() == 0 && lchown(shared.0.join("link"), Some(STRANGER), None).is_ok();
+    let is_root = own_uid() == 0 && lchown(shared.0.join("link"), Some(OTHER_USER), None).is_ok();
     prerequisites::require!(
         "root",
         prerequisites::holds(is_root, "only root can give a file to another user")
     );
+
     assert_eq!(
         shared.culprit(create_directory, "link/new/newer").unwrap(),
         "link"
@@ -91,11 +93,12 @@ fn nothing_of_another_user_is_read_or_written() {
         "link"
     );
     assert!(!shared.0.join("own/new").exists());
-    lchown(shared.0.join("own/inner"), None, Some(STRANGER)).unwrap();
+
+    lchown(shared.0.join("own/inner"), None, Some(OTHER_USER)).unwrap();
     assert_eq!(shared.culprit(open, "own/inner/file"), None);
     shared.chmod("own/inner", 0o770);
     assert_eq!(shared.culprit(open, "own/inner/file").unwrap(), "own/inner");
-    lchown(shared.0.join("own"), Some(STRANGER), None).unwrap();
+    lchown(shared.0.join("own"), Some(OTHER_USER), None).unwrap();
     assert_eq!(shared.culprit(open, "own/inner/file").unwrap(), "own");
 }
 

@@ -1,5 +1,4 @@
-//! Blocking clients for tools. [`Operator`] administers a cluster, and [`status()`] reads the
-//! status of one node.
+//! Blocking clients for administration ([`Operator`]) and status queries ([`status()`]).
 
 mod operator;
 mod status;

@@ -1,4 +1,4 @@
-//! Administration of a group over a socket. [`hovercraft_admin::operator`] makes all decisions.
+//! A blocking wrapper around [`hovercraft_admin::operator`].
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -21,47 +21,39 @@ use hovercraft_core::snapshot::SnapshotStore;
 use r2p2::Address;
 
 use hovercraft_config::ClientOptions;
-use hovercraft_config::{ClusterConfig, NodeEntry};
+use hovercraft_config::ClusterConfig;
 use hovercraft_runtime::client::ConnectError;
 use hovercraft_runtime::client::Connection;
 
-/// Sends administrative commands to a group and reads the status of its nodes. Each method blocks
-/// until the method of the same name in [`operator::Operator`] has ended.
+/// A blocking administration client for a group.
 ///
-/// It learns the members from any running node in [`ClientOptions::nodes`], and the leader from any
-/// node that answers.
+/// It discovers the members through any running node in [`ClientOptions::nodes`]. See the methods
+/// of [`operator::Operator`] for details and errors.
 #[derive(Debug)]
 pub struct Operator {
     core: operator::Operator<Connection>,
 }
 
 impl Operator {
-    /// Opens a socket and sends nothing yet.
-    ///
-    /// # Errors
-    /// Why no socket can be opened, and what to do about it.
+    /// Opens a socket, without sending anything yet.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
+        let connection = Connection::open(&options.for_reports())?;
         Ok(Self {
-            core: operator::Operator::new(Connection::open(&options.for_reports())?),
+            core: operator::Operator::new(connection),
         })
     }
 
-    /// Lets the next command choose its cluster again; see [`operator::Operator::forget_cluster`].
+    /// Lets the next command pick its cluster again.
     pub fn forget_cluster(&mut self) {
         self.core.forget_cluster();
     }
 
-    /// Returns another cluster of the group that has answered; see
-    /// [`operator::Operator::ignored_cluster`].
+    /// Returns a different cluster that also answered for this group, if any.
     pub const fn ignored_cluster(&self) -> Option<(hovercraft_core::ClusterId, Address)> {
         self.core.ignored_cluster()
     }
 
-    /// Initializes a new cluster from the waiting nodes of `config`. The nodes in `without` need
-    /// not reply.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::init`].
+    /// Creates a cluster from the waiting nodes in `config`. Those in `without` need not reply.
     pub fn init(
         &mut self,
         config: &ClusterConfig,
@@ -69,25 +61,23 @@ impl Operator {
         timeout: Duration,
     ) -> Result<MembersReport, InitError> {
         if config.mode == Mode::Unreplicated {
-            // Such nodes have no group, and serve as soon as they run.
+            // Unreplicated nodes serve as soon as they start.
             return Ok(self.members(timeout)?);
         }
-        let node = |entry: &NodeEntry| ConfiguredNode {
-            node: entry.node(),
-            address: entry.requests,
-            joins: entry.join,
-        };
-        finish(self.core.init(
-            &config.nodes.iter().map(node).collect::<Vec<_>>(),
-            without,
-            timeout,
-        ))
+
+        let nodes: Vec<_> = config
+            .nodes
+            .iter()
+            .map(|entry| ConfiguredNode {
+                node: entry.node(),
+                address: entry.requests,
+                joins: entry.join,
+            })
+            .collect();
+        finish(self.core.init(&nodes, without, timeout))
     }
 
-    /// Returns the status of the node whose `requests` address is `address`.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::status`].
+    /// Returns the status of the node at `address`.
     pub fn status(
         &mut self,
         address: Address,
@@ -96,10 +86,7 @@ impl Operator {
         finish(self.core.status(address, timeout))
     }
 
-    /// Asks the nodes at `addresses` at once, and returns the reports that arrive within `timeout`.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::statuses`].
+    /// Queries `addresses` concurrently, and returns the reports that arrive within `timeout`.
     pub fn statuses(
         &mut self,
         addresses: &[Address],
@@ -108,18 +95,12 @@ impl Operator {
         finish(self.core.statuses(addresses, timeout))
     }
 
-    /// Returns the newest membership that any node reports within `timeout`.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::members`].
+    /// Returns the latest membership that any node reports within `timeout`.
     pub fn members(&mut self, timeout: Duration) -> Result<MembersReport, OperatorError> {
         finish(self.core.members(timeout))
     }
 
-    /// Returns the membership that the node at `address` reports.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::members_of`].
+    /// Returns the membership according to the node at `address`.
     pub fn members_of(
         &mut self,
         address: Address,
@@ -128,28 +109,17 @@ impl Operator {
         finish(self.core.members_of(address, timeout))
     }
 
-    /// Returns the membership that the leader reports.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::members_by_leader`].
+    /// Returns the membership according to the leader.
     pub fn members_by_leader(&mut self, timeout: Duration) -> Result<MembersReport, OperatorError> {
         finish(self.core.members_by_leader(timeout))
     }
 
-    /// Returns the description of the service version that is in force on the leader.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::service`].
+    /// Returns the service's active version according to the leader.
     pub fn service(&mut self, timeout: Duration) -> Result<Arc<Descriptor>, OperatorError> {
         finish(self.core.service(timeout))
     }
 
-    /// Asks `nodes` which version of the service is active in their cluster, and returns the newest
-    /// one that they report.
-    ///
-    /// # Errors
-    ///
-    /// See [`operator::Operator::service_of`].
+    /// Returns the latest active version that any of `nodes` reports.
     pub(crate) fn service_of(
         &mut self,
         nodes: &[Address],
@@ -158,10 +128,7 @@ impl Operator {
         finish(self.core.service_of(nodes, timeout))
     }
 
-    /// Repeats a command until a leader accepts it.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::command`].
+    /// Retries `command` until a leader accepts it.
     pub fn command(
         &mut self,
         command: &AdminCommand,
@@ -170,10 +137,7 @@ impl Operator {
         finish(self.core.command(command, timeout))
     }
 
-    /// Sends a command to the node at `address`.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::command_to`].
+    /// Sends `command` to the node at `address`.
     pub fn command_to(
         &mut self,
         address: Address,
@@ -183,10 +147,7 @@ impl Operator {
         finish(self.core.command_to(address, command, timeout))
     }
 
-    /// Repeats a command until `done` returns true for the reported membership.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::carry_out`].
+    /// Retries `command` until the membership satisfies `done`.
     pub fn carry_out(
         &mut self,
         command: &AdminCommand,
@@ -196,10 +157,7 @@ impl Operator {
         finish(self.core.carry_out(command, timeout, done))
     }
 
-    /// Repeats a command until `done` returns true for the status of the leader.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::settle`].
+    /// Retries `command` until the leader's status satisfies `done`.
     pub fn settle(
         &mut self,
         command: &AdminCommand,
@@ -209,10 +167,7 @@ impl Operator {
         finish(self.core.settle(command, timeout, done))
     }
 
-    /// Adds a node before it is started.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::add`].
+    /// Adds a node that hasn't started yet.
     pub fn add(
         &mut self,
         node: NodeId,
@@ -223,10 +178,7 @@ impl Operator {
         finish(self.core.add(node, addresses, learner, timeout))
     }
 
-    /// Removes a node, whether it runs or not.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::remove`].
+    /// Removes a node, whether or not it's running.
     pub fn remove(
         &mut self,
         node: NodeId,
@@ -235,10 +187,7 @@ impl Operator {
         finish(self.core.remove(node, timeout))
     }
 
-    /// Transfers the leadership. Returns the former leader, and a report that names the new one.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::transfer`].
+    /// Transfers leadership. Returns the old leader, and a report showing the new one.
     pub fn transfer(
         &mut self,
         to: Option<NodeId>,
@@ -247,28 +196,17 @@ impl Operator {
         finish(self.core.transfer(to, timeout))
     }
 
-    /// Skips the operation of the entry at `index` on which the service has panicked.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::skip`].
+    /// Skips the operation at `index`, on which the service panicked.
     pub fn skip(&mut self, index: u64, timeout: Duration) -> Result<(), OperatorError> {
         finish(self.core.skip(index, timeout))
     }
 
-    /// Holds back an upgrade: the current version of the service stays in force, even when all
-    /// members run a newer program.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::hold_upgrade`].
+    /// Pins the active version, even once all members run a newer build.
     pub fn hold_upgrade(&mut self, timeout: Duration) -> Result<(), OperatorError> {
         finish(self.core.hold_upgrade(timeout))
     }
 
-    /// Ends the hold on an upgrade, so that the version of the service can change. It changes even
-    /// if the nodes in `without` are down.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::release_upgrade`].
+    /// Lets a held upgrade proceed, even if the nodes in `without` are down.
     pub fn release_upgrade(
         &mut self,
         without: &[NodeId],
@@ -277,11 +215,7 @@ impl Operator {
         finish(self.core.release_upgrade(without, timeout))
     }
 
-    /// Returns the status of the node at `address` once its view of the leader is stable, or `None`
-    /// after `timeout`. See [`operator::Operator::steady_status`].
-    ///
-    /// # Errors
-    /// If the node does not answer.
+    /// Returns a node's status once its view of the leader is stable, or `None` on timeout.
     pub fn steady_status(
         &mut self,
         address: Address,
@@ -290,12 +224,8 @@ impl Operator {
         finish(self.core.steady_status(address, timeout))
     }
 
-    /// Tells `node` to continue as the only member after a majority of the cluster was lost.
-    /// Returns the node's membership report once it is the leader, or `None` after `timeout`. See
-    /// [`operator::Operator::recover`].
-    ///
-    /// # Errors
-    /// If the node does not answer, or refuses the command.
+    /// Makes `node` the only member after the loss of a majority. Returns its membership once it
+    /// leads, or `None` on timeout.
     pub fn recover(
         &mut self,
         node: NodeId,
@@ -305,26 +235,17 @@ impl Operator {
         finish(self.core.recover(node, address, timeout))
     }
 
-    /// Waits for a moment, so that the caller does not retry a request at once.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::pause`].
+    /// Waits briefly before a retry.
     pub fn pause(&mut self) -> Result<(), OperatorError> {
         finish(self.core.pause())
     }
 
-    /// Asks for the members, and then each of them for its status.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::overview`].
+    /// Fetches the membership and each member's status.
     pub fn overview(&mut self, timeout: Duration) -> Result<Overview, OperatorError> {
         finish(self.core.overview(timeout))
     }
 
-    /// Waits until `node` is ready; with `None`, until all members are.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::wait_ready`].
+    /// Waits until `node` is ready, or all members if `None`.
     pub fn wait_ready(
         &mut self,
         node: Option<NodeId>,
@@ -333,10 +254,7 @@ impl Operator {
         finish(self.core.wait_ready(node, timeout))
     }
 
-    /// Returns whether the other voters keep a majority if `node` stops now.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::can_stop`].
+    /// Checks whether the other voters would keep a majority if `node` stopped now.
     pub fn can_stop(
         &mut self,
         node: NodeId,
@@ -345,10 +263,7 @@ impl Operator {
         finish(self.core.can_stop(node, timeout))
     }
 
-    /// Makes `node` begin a snapshot; with `None`, all members.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::begin_snapshots`].
+    /// Starts a snapshot on `node`, or on all members if `None`.
     pub fn begin_snapshots(
         &mut self,
         node: Option<NodeId>,
@@ -357,10 +272,7 @@ impl Operator {
         finish(self.core.begin_snapshots(node, timeout))
     }
 
-    /// Makes a node take a snapshot, and copies the snapshot into `snapshot_store`.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::backup`].
+    /// Takes a snapshot on a node and copies it into `snapshot_store`.
     pub fn backup(
         &mut self,
         from: Option<NodeId>,
@@ -374,30 +286,24 @@ impl Operator {
         )
     }
 
-    /// Returns the time on this operator's clock.
+    /// Returns the current time on the operator's clock.
     pub fn now(&self) -> r2p2::Instant {
         self.core.now()
     }
 
-    /// Lets `archiver` take one step with this operator.
-    ///
-    /// # Errors
-    /// See [`Archiver::step`].
+    /// Runs [`Archiver::step`].
     pub fn step_archiver(&mut self, archiver: &mut Archiver) -> Result<(), ArchiverError> {
         finish(archiver.step(&mut self.core))
     }
 
-    /// Lets `archiver` fetch and write the last entries.
-    ///
-    /// # Errors
-    /// See [`Archiver::finish`].
+    /// Runs [`Archiver::finish`].
     pub fn finish_archiver(&mut self, archiver: &mut Archiver) -> Result<(), ArchiveError> {
         finish(archiver.finish(&mut self.core))
     }
 }
 
-/// Runs the future of an operator command to completion. One poll is enough, because the connection
-/// blocks instead of returning `Pending`.
+/// Runs an operator future to completion. One poll is enough, because the connection blocks instead
+/// of returning `Pending`.
 pub(crate) fn finish<R>(command: impl Future<Output = R>) -> R {
     match pin!(command).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result,

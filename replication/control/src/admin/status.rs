@@ -1,4 +1,4 @@
-//! Requests status reports from nodes, gateways, routers and aggregators.
+//! Status queries for nodes and network roles.
 
 use std::io;
 
@@ -16,10 +16,7 @@ use hovercraft_config::ClientOptions;
 use hovercraft_runtime::client::ConnectError;
 use hovercraft_runtime::client::Connection;
 
-/// Returns the status of `node`. Waits for its reply for at most [`ClientOptions::timeout`].
-///
-/// # Errors
-/// Why no status was received, and what to do about it.
+/// Queries `node`'s status, waiting up to [`ClientOptions::timeout`].
 pub fn status(options: &ClientOptions, node: NodeId) -> Result<StatusReport, StatusError> {
     let Some((_, address)) = options.nodes.iter().copied().find(|(id, _)| *id == node) else {
         return Err(StatusError::NoSuchNode {
@@ -27,32 +24,31 @@ pub fn status(options: &ClientOptions, node: NodeId) -> Result<StatusReport, Sta
             known: options.nodes.iter().map(|(id, _)| *id).collect(),
         });
     };
-    match ask(Connection::open(&options.for_reports())?, options, address)? {
-        Outcome::Ok(report) => match AdminReply::forbidden(&report) {
-            Some(refusal) => Err(StatusError::Forbidden(refusal.text)),
-            None => {
-                StatusReport::decode(report).map_err(|_| StatusError::Unreadable { node, address })
+
+    let connection = Connection::open(&options.for_reports())?;
+    match query(connection, options, address)? {
+        Outcome::Ok(report) => {
+            if let Some(refusal) = AdminReply::forbidden(&report) {
+                return Err(StatusError::Forbidden(refusal.text));
             }
-        },
+            StatusReport::decode(report).map_err(|_| StatusError::Unreadable { node, address })
+        }
         Outcome::Unknown => Err(StatusError::NoReply { node, address }),
         _ => Err(StatusError::Unreadable { node, address }),
     }
 }
 
-/// Returns the status of the gateway, router or aggregator at `address`. Waits for its reply for at
-/// most [`ClientOptions::timeout`].
-///
-/// # Errors
-/// Why no status was received, and what to do about it.
+/// Queries the status of a gateway, router or aggregator, waiting up to [`ClientOptions::timeout`].
 pub fn role_status(options: &ClientOptions, address: Address) -> Result<RoleStatus, StatusError> {
     let keys = options.keys.load().map_err(ConnectError::from)?;
     let protector = keys
         .map(|keys| keys.role_status())
         .transpose()
         .map_err(ConnectError::from)?;
-    let client =
+
+    let connection =
         Connection::with_protector(&options.for_reports(), protector.map(PacketProtector::new))?;
-    match ask(client, options, address)? {
+    match query(connection, options, address)? {
         Outcome::Ok(report) => {
             RoleStatus::decode(report).map_err(|_| StatusError::UnreadableRole { address })
         }
@@ -61,15 +57,17 @@ pub fn role_status(options: &ClientOptions, address: Address) -> Result<RoleStat
     }
 }
 
-fn ask(
-    mut client: Connection,
+fn query(
+    mut connection: Connection,
     options: &ClientOptions,
     address: Address,
 ) -> Result<Outcome, StatusError> {
-    let ticket = client.submit_admin(address, Bytes::from_static(b"status"))?;
+    let ticket = connection.submit_admin(address, Bytes::from_static(b"status"))?;
     loop {
-        // The core ends every operation by itself, so the timeout of a single wait does not matter.
-        let completed = client.wait(options.timeout).map_err(StatusError::Socket)?;
+        // The client core times out every operation, so this loop terminates.
+        let completed = connection
+            .wait(options.timeout)
+            .map_err(StatusError::Socket)?;
         if let Some(completion) = completed
             .into_iter()
             .find(|completion| completion.ticket == ticket)
@@ -79,11 +77,11 @@ fn ask(
     }
 }
 
-/// Reason why there is no status report.
+/// A status query failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StatusError {
-    /// The configuration does not list the node.
+    /// The node isn't in the configuration.
     #[error(
         "there is no node {node} in the configuration; its nodes are {}",
         known.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
@@ -91,61 +89,59 @@ pub enum StatusError {
     NoSuchNode {
         /// The requested node.
         node: NodeId,
-        /// The nodes in the configuration.
+        /// The configured nodes.
         known: Vec<NodeId>,
     },
-    /// The key of this program is revoked, or lacks the rights of an operator. Contains the node's
-    /// explanation.
+    /// The key is revoked or has no operator permissions. Contains the node's explanation.
     #[error("{0}")]
     Forbidden(String),
-    /// The node did not answer.
+    /// The node didn't answer.
     #[error(
         "node {node} does not answer at {address}; check that it is running, that this is its \
-         `requests` address, and that this program has the key of the cluster"
+         `requests` address, and that this process has the cluster's key"
     )]
     NoReply {
-        /// The node that did not reply.
+        /// The queried node.
         node: NodeId,
-        /// The address to which the status request was sent.
+        /// The queried address.
         address: Address,
     },
-    /// The reply cannot be decoded.
+    /// The node's reply can't be decoded.
     #[error(
-        "the reply from {address} is not a status report of this version; check that {address} is \
-         the `requests` address of node {node}, and that the node runs the same version of this \
-         program"
+        "cannot decode the status report from {address}; check that this is the `requests` \
+         address of node {node}, and that the node runs the same version as this binary"
     )]
     Unreadable {
-        /// The node whose status was requested.
+        /// The queried node.
         node: NodeId,
-        /// The address to which the status request was sent.
+        /// The queried address.
         address: Address,
     },
-    /// The gateway, router or aggregator did not answer.
+    /// The network role didn't answer.
     #[error(
         "no process answers at {address}; check that it is running, that this is its `address`, \
-         and that this program has the key of the cluster"
+         and that this process has the cluster's key"
     )]
     Silent {
-        /// The address to which the status request was sent.
+        /// The queried address.
         address: Address,
     },
-    /// The reply cannot be decoded.
+    /// The network role's reply can't be decoded.
     #[error(
-        "the reply from {address} is not a status report of this version; check `address`, and \
-         that the process there runs the same version of this program"
+        "cannot decode the status report from {address}; check `address`, and that the process \
+         there runs the same version as this binary"
     )]
     UnreadableRole {
-        /// The address to which the status request was sent.
+        /// The queried address.
         address: Address,
     },
-    /// The client cannot open a socket, or cannot use its key file.
+    /// The socket or key file couldn't be opened.
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    /// The client did not accept the request.
+    /// The request couldn't be submitted.
     #[error(transparent)]
     Submit(#[from] SubmitError),
-    /// The socket has failed.
-    #[error("the client's socket has failed: {0}")]
+    /// The socket failed.
+    #[error("the client's socket failed: {0}")]
     Socket(#[source] io::Error),
 }

@@ -1,4 +1,4 @@
-//! The metrics and health of `cluster backup --follow`.
+//! Metrics and health checks for `cluster backup --follow`.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -14,10 +14,10 @@ use super::http::{Request, Response};
 use super::text::Families;
 use super::{MetricsListener, MetricsServer};
 
-/// Age from which an archiver is not ready. The `HovercraftArchiveStale` alert has the same limit.
+/// Matches the threshold of the `HovercraftArchiveStale` alert.
 const READY_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// Serves the metrics of an archiver until it is dropped.
+/// Serves an archiver's metrics until dropped.
 #[derive(Debug)]
 pub struct ArchiverMetrics {
     clock: Clock,
@@ -26,10 +26,7 @@ pub struct ArchiverMetrics {
 }
 
 impl ArchiverMetrics {
-    /// Starts an HTTP server at `address`, which demands the same token as the nodes of `config`.
-    ///
-    /// # Errors
-    /// Why metrics cannot be served, and what to do about it.
+    /// Starts a server at `address` that requires the same token as the nodes in `config`.
     pub fn start(address: Address, config: &ClusterConfig) -> Result<Self, MetricsError> {
         let clock = Clock::new();
         let started = clock.now();
@@ -53,8 +50,8 @@ impl ArchiverMetrics {
         })
     }
 
-    /// Publishes the archiver's progress. The age grows by itself until the next call, so an
-    /// archiver that hangs shows as behind.
+    /// Publishes the archiver's progress. The age keeps growing between calls, so a hung archiver
+    /// shows up as lagging.
     pub fn update(&self, progress: Status) {
         *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = Update {
             at: self.clock.now(),

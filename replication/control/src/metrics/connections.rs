@@ -1,5 +1,4 @@
-//! The connections of the metrics server. One thread serves all of them, so a client that sends
-//! nothing, or reads nothing, delays no other client.
+//! Non-blocking connection handling, so that a stalled client can't delay the others.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
@@ -15,51 +14,45 @@ use r2p2_udp::Clock;
 
 use super::http::{REQUEST_MAX, Request, Response};
 
-/// Maximum number of open connections. A further connection makes the server close the oldest.
+/// Beyond this, the oldest connection is evicted.
 pub(super) const CONNECTIONS_MAX: usize = 64;
-/// Time after which a connection is closed, whatever its state.
+/// Connections are closed after this long, whatever their state.
 const LIFETIME: Duration = Duration::from_secs(10);
-/// Pause after the system has refused to accept a connection, for example because it has run out of
-/// file descriptors.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Delay after `accept` fails, for example when we're out of file descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 const LISTENER: Token = Token(0);
-/// Token of the waker that ends the server.
+/// The waker that stops the server.
 pub(super) const STOP: Token = Token(1);
 
 pub(super) struct Connections {
     poll: Poll,
     listener: TcpListener,
-    /// The bearer token that clients have to send for the metrics.
+    /// The token required for `/metrics`.
     bearer: Option<String>,
-    /// Detects a replaced key file, so that the server derives a new bearer token from it.
     watch: Option<KeyWatch>,
-    /// Whether the metrics server listens on a loopback address. Only then may processes of the
-    /// same OS user omit the bearer token. On other addresses, a local connection may come from a
-    /// proxy that forwards any user's requests.
+    /// Only loopback connections can be exempt from the token. Elsewhere, a local connection could
+    /// be a proxy that forwards anyone's requests.
     is_on_loopback: bool,
     clock: Clock,
     open: BTreeMap<Token, Connection>,
     last_token: Token,
-    /// Time at which the metrics server resumes accepting connections. It pauses after an `accept`
-    /// call has failed.
+    /// When to resume accepting after a failure.
     accept_at: Option<Instant>,
 }
 
 struct Connection {
     stream: TcpStream,
-    /// Whether the client may omit the bearer token: the server listens on loopback, and the client
-    /// is a process of this user or of root.
+    /// Whether the client is this user or root on loopback, and so needs no token.
     is_exempt: bool,
     received: Vec<u8>,
-    /// The rest of the reply, once the request is complete.
+    /// The unsent part of the response.
     answer: Option<Vec<u8>>,
     closes_at: Instant,
 }
 
 impl Connections {
-    /// Creates a server on `listener`. With `keys`, clients need the token derived from them to get
-    /// the metrics. On a loopback address, this user and root are exempt.
+    /// Without `keys`, no token is required.
     pub(super) fn new(
         poll: Poll,
         mut listener: TcpListener,
@@ -73,7 +66,7 @@ impl Connections {
             listener,
             bearer: keys
                 .as_ref()
-                .map(|(_, keys)| keys.metrics_token().unwrap_or_else(unknown_token)),
+                .map(|(_, keys)| keys.metrics_token().unwrap_or_else(unguessable_token)),
             watch: keys.map(|(watch, _)| watch),
             clock: Clock::new(),
             open: BTreeMap::new(),
@@ -82,35 +75,35 @@ impl Connections {
         })
     }
 
-    /// Answers requests until the waker for [`STOP`] is used.
+    /// Serves requests until the [`STOP`] waker fires.
     pub(super) fn serve(mut self, mut reply: impl FnMut(Request) -> Response) {
         let mut events = Events::with_capacity(CONNECTIONS_MAX);
         loop {
-            let due = self
+            let deadline = self
                 .open
                 .values()
                 .map(|connection| connection.closes_at)
                 .chain(self.accept_at)
                 .min();
-            let timeout = due.map(|at| at.since(self.clock.now()) + Duration::from_millis(1));
-            match self.poll.poll(&mut events, timeout) {
-                Err(error) if error.kind() != ErrorKind::Interrupted => {
-                    tracing::warn!(%error, "the metrics server stops, because it cannot wait for connections");
-                    return;
-                }
-                _ => {}
+            let timeout = deadline.map(|at| at.since(self.clock.now()) + Duration::from_millis(1));
+            if let Err(error) = self.poll.poll(&mut events, timeout)
+                && error.kind() != ErrorKind::Interrupted
+            {
+                tracing::warn!(%error, "cannot poll for connections; stopping the metrics server");
+                return;
             }
-            let mut accepts = self.accept_at.is_some_and(|at| self.clock.now() >= at);
+            let mut should_accept = self.accept_at.is_some_and(|at| self.clock.now() >= at);
             for event in &events {
                 match event.token() {
                     STOP => return,
-                    LISTENER => accepts = true,
+                    LISTENER => should_accept = true,
                     token => self.advance(token, &mut reply),
                 }
             }
-            if accepts {
+            if should_accept {
                 self.accept(&mut reply);
             }
+
             let now = self.clock.now();
             self.open.retain(|_, connection| now < connection.closes_at);
         }
@@ -118,19 +111,18 @@ impl Connections {
 
     fn accept(&mut self, reply: &mut impl FnMut(Request) -> Response) {
         self.accept_at = None;
-        // A file without a token must not open the metrics to all.
-        if let Some((_, Some(token))) = self
-            .watch
-            .as_mut()
-            .and_then(|watch| watch.replaced(|keys| Ok(keys.metrics_token())))
+        // Keep the old token if the new file has none, rather than opening the metrics to everyone.
+        if let Some(watch) = &mut self.watch
+            && let Some((_, Some(token))) = watch.replaced(|keys| Ok(keys.metrics_token()))
         {
             self.bearer = Some(token);
         }
+
         loop {
             match self.listener.accept() {
                 Ok((stream, _)) => self.add(stream, reply),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
-                // The client has closed the connection before it was accepted.
+                // The client hung up before we accepted.
                 Err(error)
                     if matches!(
                         error.kind(),
@@ -139,7 +131,7 @@ impl Connections {
                 Err(error) => {
                     tracing::debug!(%error, "cannot accept a connection for metrics");
                     self.close_oldest();
-                    self.accept_at = Some(self.clock.now() + PAUSE);
+                    self.accept_at = Some(self.clock.now() + ACCEPT_BACKOFF);
                     return;
                 }
             }
@@ -150,34 +142,36 @@ impl Connections {
         if self.open.len() >= CONNECTIONS_MAX {
             self.close_oldest();
         }
+
         self.last_token.0 += 1;
+        let token = self.last_token;
         let interest = Interest::READABLE | Interest::WRITABLE;
         if self
             .poll
             .registry()
-            .register(&mut stream, self.last_token, interest)
-            .is_ok()
+            .register(&mut stream, token, interest)
+            .is_err()
         {
-            let closes_at = self.clock.now() + LIFETIME;
-            let ends = stream
-                .local_addr()
-                .ok()
-                .zip(stream.peer_addr().ok())
-                .filter(|_| self.is_on_loopback);
-            let is_exempt = ends.is_some_and(|(local, peer)| is_own_connection(local, peer));
-            let connection = Connection {
-                stream,
-                is_exempt,
-                received: Vec::new(),
-                answer: None,
-                closes_at,
-            };
-            self.open.insert(self.last_token, connection);
-            self.advance(self.last_token, answer);
+            return;
         }
+
+        let closes_at = self.clock.now() + LIFETIME;
+        let is_exempt = match (stream.local_addr(), stream.peer_addr()) {
+            (Ok(local), Ok(peer)) => self.is_on_loopback && is_own_connection(local, peer),
+            _ => false,
+        };
+        let connection = Connection {
+            stream,
+            is_exempt,
+            received: Vec::new(),
+            answer: None,
+            closes_at,
+        };
+        self.open.insert(token, connection);
+        self.advance(token, answer);
     }
 
-    /// Closes the oldest connection, if possible one without a complete request.
+    /// Evicts the oldest connection, preferring one that hasn't sent a full request.
     fn close_oldest(&mut self) {
         let idle = self
             .open
@@ -191,30 +185,25 @@ impl Connections {
         }
     }
 
-    /// Reads the request of a connection and writes the reply, as far as possible without waiting.
     fn advance(&mut self, token: Token, answer: &mut impl FnMut(Request) -> Response) {
         let Some(connection) = self.open.get_mut(&token) else {
             return;
         };
-        // An error means that the client has closed the connection.
-        if connection
-            .advance(self.bearer.as_deref(), answer)
-            .unwrap_or(true)
-        {
-            self.open.remove(&token);
+        match connection.advance(self.bearer.as_deref(), answer) {
+            Ok(false) => {}
+            // Finished, or the client hung up.
+            Ok(true) | Err(_) => _ = self.open.remove(&token),
         }
     }
 }
 
-/// Returns an unguessable token. A client's key file has none, and must not open the metrics to
-/// all.
-fn unknown_token() -> String {
+/// Locks the metrics when the key file is a client's, which has no token.
+fn unguessable_token() -> String {
     entropy::secret().map(|byte| format!("{byte:02x}")).concat()
 }
 
 impl Connection {
-    /// Reads and writes as far as possible without waiting. Returns whether the whole reply was
-    /// sent.
+    /// Reads and writes until it would block. Returns whether the whole response was sent.
     fn advance(
         &mut self,
         bearer: Option<&str>,
@@ -227,6 +216,7 @@ impl Connection {
                 None => return Ok(false),
             },
         };
+
         while !rest.is_empty() {
             match self.stream.write(&rest) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
@@ -242,9 +232,7 @@ impl Connection {
         Ok(true)
     }
 
-    /// Reads from the connection without blocking. Returns the HTTP request once it is complete, or
-    /// `None` if more bytes are needed. `bearer` is the token that requests must present, if one is
-    /// required.
+    /// Reads until it would block, and returns the request once it's complete.
     fn receive(&mut self, bearer: Option<&str>) -> io::Result<Option<Request>> {
         let mut buffer = [0; REQUEST_MAX];
         loop {

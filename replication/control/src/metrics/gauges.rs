@@ -1,37 +1,34 @@
-//! The gauges that are derived from the fields of a node's status report, and the metrics of the
-//! supervisor and the archiver.
+//! Metrics derived from status reports, and those of the supervisor and archiver.
 
 r2p2::counters! {
-    /// Gauges that are exported as metrics from individual fields of a node's status report, such
-    /// as its term.
+    /// Gauges derived from the fields of a node's status report.
     pub(super) struct NodeGauges;
 
-    /// Current term of the node.
+    /// The node's current Raft term.
     term,
     /// 1 if the node is the leader or an unreplicated server, otherwise 0.
     is_leader,
-    /// 1 if the node knows a leader or is an unreplicated server, otherwise 0.
+    /// 1 if the node knows of a leader or is an unreplicated server, otherwise 0.
     has_leader,
-    /// 1 if the node is a voter, knows a leader, and has executed everything that was committed a
-    /// second ago; otherwise 0.
+    /// 1 if the node is a voter, has a leader, and has applied everything that was committed a
+    /// second ago, otherwise 0.
     is_ready,
-    /// 1 if the node has intact state and a leader that commits, and has not left its waiting work
-    /// unexecuted for 5 s; otherwise 0.
+    /// 1 if the node's state is intact, its leader is committing, and its pending work has not been
+    /// stalled for 5 s, otherwise 0.
     is_serving,
     /// 1 on the leader while the cluster is overloaded, otherwise 0.
     overloaded,
-    /// Recent mean time for which datagrams of clients have waited in the node's sockets.
+    /// Recent mean time that client datagrams spent queued in the node's sockets.
     socket_wait_us,
-    /// Recent mean time for which entries have waited for the node's disk.
+    /// Recent mean time that entries spent waiting for the node's disk.
     disk_wait_us,
-    /// Recent mean time for which entries have waited for the node's service.
+    /// Recent mean time that entries spent waiting for the node's service.
     service_wait_us,
-    /// 1 if the node has a vote, otherwise 0.
+    /// 1 if the node is a voter, otherwise 0.
     is_voter,
-    /// Voters in the last committed membership.
+    /// Number of voters in the last committed membership.
     voters,
-    /// Index of the entry on which the service has panicked, or 0. The node executes nothing after
-    /// it.
+    /// Index of the entry on which the service panicked, or 0. The node applies nothing after it.
     halted_index,
     /// Index of the first entry in the log.
     log_first_index,
@@ -39,47 +36,46 @@ r2p2::counters! {
     log_last_index,
     /// Index of the last committed entry.
     log_commit_index,
-    /// Index of the last executed entry.
+    /// Index of the last applied entry.
     log_applied_index,
-    /// Size of the tables above which writes are refused.
+    /// Table size above which writes are rejected.
     quota_bytes,
-    /// Size of the tables that counts against the quota.
+    /// Table size that counts toward the quota.
     quota_used_bytes,
-    /// 1 while this replica differs from a majority, or replicas differ and no majority agrees.
-    diverged,
-    /// Bytes of disk space that the node lacks to catch up, to take a snapshot, or to serve a
-    /// backup.
-    missing_room_bytes,
-    /// 1 while this node's system clock has jumped and the node does not trust the new time;
+    /// 1 if this replica differs from the majority, or replicas differ and there is no majority,
     /// otherwise 0.
+    diverged,
+    /// Additional disk space that the node needs to catch up, take a snapshot or serve a backup.
+    disk_shortfall_bytes,
+    /// 1 if the system clock has jumped and the node does not trust the new time, otherwise 0.
     clock_refused,
-    /// Version of the service in the node's program.
-    program_version,
-    /// Version of the service that the cluster executes, or 0 if the node knows none yet.
-    version_in_force,
-    /// 1 while an operator is holding back the next upgrade of the service's version, otherwise 0.
+    /// Version of the service in the node's binary.
+    build_version,
+    /// Version of the service that the cluster is executing, or 0 if the node does not know it yet.
+    active_version,
+    /// 1 while an operator is holding back the next upgrade, otherwise 0.
     upgrade_held,
-    /// 1 on a leader while a member has a newer program and the version cannot change, otherwise 0.
+    /// 1 on the leader while a member runs a newer build but the active version cannot change,
+    /// otherwise 0.
     upgrade_waiting,
-    /// Requests that were received but are not in the log yet.
+    /// Requests that have been received but are not in the log yet.
     unordered_requests,
-    /// Version number (epoch) of the last committed cluster membership. It increases with each
-    /// membership change.
+    /// Epoch of the last committed membership. It increases with every membership change.
     membership_epoch,
 }
 
 r2p2::counters! {
-    /// Progress of another node, as reported by the leader.
+    /// A peer's progress, as seen by the leader.
     pub(super) struct PeerGauges;
 
-    /// Index up to which the log of the peer matches that of the leader.
+    /// Highest index at which the peer's log matches the leader's.
     matched_index,
-    /// Index of the last entry that the peer has executed.
+    /// Index of the last entry that the peer has applied.
     applied_index,
 }
 
 r2p2::counters! {
-    /// The outcome of collecting the service's own metrics.
+    /// The result of collecting the service's own metrics.
     pub(super) struct ServiceGauges;
 
     /// 1 if this scrape includes the service's own metrics, or the service has none; 0 if they are
@@ -88,19 +84,18 @@ r2p2::counters! {
 }
 
 r2p2::counters! {
-    /// Counters of the supervisor of a node, which outlive its restarts.
+    /// Counters that survive a node's restarts.
     pub(crate) struct SupervisorCounters;
 
-    /// Restarts of the node within its process, after a failure.
+    /// In-process restarts of the node after a failure.
     restarts,
 }
 
 r2p2::counters! {
-    /// The state of an archive.
     pub(super) struct ArchiveGauges;
 
-    /// Time since the last moment whose acknowledged writes can all be recovered from the archive.
-    /// Until the archiver has caught up, the time since its start.
+    /// Age of the latest point up to which the archive holds every acknowledged write. Until the
+    /// archiver first catches up, this is its uptime.
     age_us,
     /// 1 if the archive has been up to date at least once since the archiver started, otherwise 0.
     has_caught_up,
@@ -109,15 +104,14 @@ r2p2::counters! {
 }
 
 r2p2::counters! {
-    /// Counters of an archiver.
     pub(super) struct ArchiveCounters;
 
-    /// Gaps in the archive: the nodes had deleted entries before the archiver fetched them.
+    /// Gaps in the archive, where the nodes deleted entries before the archiver fetched them.
     gaps,
     /// Base backups written to the archive.
     bases,
-    /// Attempts at a base backup that have failed.
+    /// Base backups that failed.
     bases_failed,
-    /// Bytes written to the archive's files of entries.
+    /// Bytes written to the archive's log segments.
     written_bytes,
 }

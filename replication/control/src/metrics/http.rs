@@ -1,23 +1,21 @@
-//! A minimal form of HTTP: one request per connection, with a limit on its length.
+//! Minimal HTTP, with one size-limited request per connection.
 
 use std::fmt::Display;
 use std::net::IpAddr;
 
 use r2p2_seal::is_equal;
 
-/// Maximum length of a request in bytes.
+/// Maximum request size, in bytes.
 pub(super) const REQUEST_MAX: usize = 8 << 10;
-/// Maximum number of header fields in a request.
-const FIELDS_MAX: usize = 64;
+const HEADERS_MAX: usize = 64;
 
-/// A request to the server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Request {
     /// `GET /metrics`
     Metrics,
-    /// `GET /livez`: whether the process responds.
+    /// `GET /livez`
     Live,
-    /// `GET /readyz`: whether the process is ready, that is, participates fully in the group.
+    /// `GET /readyz`
     Ready,
     /// `GET /metrics` without the required bearer token.
     Unauthorized,
@@ -28,47 +26,38 @@ pub(super) enum Request {
 }
 
 impl Request {
-    /// Parses the bytes received so far as an HTTP request. Returns `None` if the request is
-    /// incomplete. If `token` is set, a request for the metrics must carry it
-    /// (`Authorization: Bearer`). `is_exempt` waives the token, except for requests that a browser
-    /// sends on behalf of a web page.
+    /// Returns `None` until the request is complete. `/metrics` requires the bearer `token`, if
+    /// any, unless the client `is_exempt` and isn't a web page.
     pub(super) fn parse(received: &[u8], token: Option<&str>, is_exempt: bool) -> Option<Self> {
-        let mut fields = [httparse::EMPTY_HEADER; FIELDS_MAX];
-        let mut request = httparse::Request::new(&mut fields);
+        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+        let mut request = httparse::Request::new(&mut headers);
         match request.parse(received) {
-            Ok(httparse::Status::Complete(_)) => {
-                let path = request
-                    .path
-                    .map(|path| path.split('?').next().unwrap_or(path));
-                let mut fields = request
-                    .headers
-                    .iter()
-                    .filter(|field| field.name.eq_ignore_ascii_case("authorization"));
-                let stated = fields
-                    .next()
-                    .and_then(|field| field.value.strip_prefix(b"Bearer "));
-                let may_read = is_exempt && !request.headers.iter().any(is_of_web_page)
-                    || token.is_none_or(|token| {
-                        stated.is_some_and(|stated| is_equal(stated, token.as_bytes()))
-                    });
-                Some(match (request.method, path) {
-                    (Some("GET"), Some("/metrics")) if !may_read => Self::Unauthorized,
-                    (Some("GET"), Some("/metrics")) => Self::Metrics,
-                    (Some("GET"), Some("/livez")) => Self::Live,
-                    (Some("GET"), Some("/readyz")) => Self::Ready,
-                    (Some("GET"), _) => Self::OtherPath,
-                    _ => Self::OtherMethod,
-                })
+            Ok(httparse::Status::Complete(_)) => {}
+            Ok(httparse::Status::Partial) if received.len() < REQUEST_MAX => return None,
+            Ok(httparse::Status::Partial) | Err(httparse::Error::TooManyHeaders) => {
+                return Some(Self::TooLong);
             }
-            Ok(httparse::Status::Partial) => {
-                (received.len() >= REQUEST_MAX).then_some(Self::TooLong)
-            }
-            Err(httparse::Error::TooManyHeaders) => Some(Self::TooLong),
-            Err(_) => Some(Self::Invalid),
+            Err(_) => return Some(Self::Invalid),
         }
+
+        let is_exempt = is_exempt && !request.headers.iter().any(is_from_web_page);
+        let is_authorized =
+            is_exempt || token.is_none_or(|token| has_bearer(request.headers, token));
+
+        let path = request
+            .path
+            .map(|path| path.split('?').next().unwrap_or(path));
+        Some(match (request.method, path) {
+            (Some("GET"), Some("/metrics")) if !is_authorized => Self::Unauthorized,
+            (Some("GET"), Some("/metrics")) => Self::Metrics,
+            (Some("GET"), Some("/livez")) => Self::Live,
+            (Some("GET"), Some("/readyz")) => Self::Ready,
+            (Some("GET"), _) => Self::OtherPath,
+            _ => Self::OtherMethod,
+        })
     }
 
-    /// Returns the error response, or `None` for a request that the server answers.
+    /// The error response, if the request can't be served.
     pub(super) fn refusal(self) -> Option<Response> {
         Some(match self {
             Self::Metrics | Self::Live | Self::Ready => return None,
@@ -90,21 +79,30 @@ impl Request {
     }
 }
 
-/// Whether a header field suggests that a web page has sent the request. A page can read the reply
-/// if the name of its own host resolves to this machine (DNS rebinding).
-fn is_of_web_page(field: &httparse::Header<'_>) -> bool {
-    let value = str::from_utf8(field.value).unwrap_or_default();
-    let host = value
-        .rsplit_once(':')
-        .filter(|(_, port)| !port.ends_with(']'))
-        .map_or(value, |(host, _)| host);
-    let is_local = host.eq_ignore_ascii_case("localhost")
-        || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
-    field.name.eq_ignore_ascii_case("origin")
-        || field.name.eq_ignore_ascii_case("host") && !is_local
+fn has_bearer(headers: &[httparse::Header<'_>], token: &str) -> bool {
+    headers
+        .iter()
+        .find(|header| header.name.eq_ignore_ascii_case("authorization"))
+        .and_then(|header| header.value.strip_prefix(b"Bearer "))
+        .is_some_and(|bearer| is_equal(bearer, token.as_bytes()))
 }
 
-/// A reply to a request.
+/// Whether `header` suggests that a web page sent the request. Using DNS rebinding, such a page
+/// could read the response.
+fn is_from_web_page(header: &httparse::Header<'_>) -> bool {
+    if !header.name.eq_ignore_ascii_case("host") {
+        return header.name.eq_ignore_ascii_case("origin");
+    }
+
+    let value = str::from_utf8(header.value).unwrap_or_default();
+    let host = match value.rsplit_once(':') {
+        Some((host, port)) if !port.ends_with(']') => host,
+        _ => value,
+    };
+    let is_ip = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    !is_ip && !host.eq_ignore_ascii_case("localhost")
+}
+
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Response {
     pub(super) status: &'static str,
@@ -123,7 +121,6 @@ impl Response {
         Self::new("503 Service Unavailable", format!("not ready: {reason}\n"))
     }
 
-    /// Returns the bytes to send.
     pub(super) fn emit(&self) -> Vec<u8> {
         let Self { status, body } = self;
         format!(

@@ -1,28 +1,23 @@
-//! Metrics and health of a node, a network role or an archiver, served over HTTP.
+//! Metrics and health checks over HTTP, for nodes, network roles and archivers.
 //!
-//! | path | answer |
+//! | Path | Response |
 //! |---|---|
-//! | `/metrics` | the exported counters, gauges and histograms, in the text format of Prometheus |
-//! | `/livez` | status 200 if the process responds |
-//! | `/readyz` | status 200 if the process also takes its full part in the group, else 503 with the reason |
+//! | `/metrics` | The metrics in `docs/reference/metrics.md`, in the Prometheus text format |
+//! | `/livez` | 200 if the process is responsive |
+//! | `/readyz` | 200 if it also participates fully in the group, otherwise 503 with the reason |
 //!
-//! A [`MetricsServer`] is a thread that serves all connections. For a request, it asks for the
-//! status of the node or role with a datagram, like an operator, and converts the reply. So metrics
-//! cost the other threads nothing while no client reads them, and they contain only what any
-//! operator can see. The service's own metrics come from a local read of the node's replica. An
-//! archiver answers no datagrams, so it publishes its progress to [`ArchiverMetrics`].
+//! A [`MetricsServer`] runs on its own thread and queries the process's status over UDP, as an
+//! operator would, returning 503 if there is no answer. Metrics therefore cost nothing until
+//! they're scraped, and reveal nothing that an operator can't see. The service's own metrics come
+//! from a local read. Archivers don't answer datagrams, so they publish to [`ArchiverMetrics`].
 //!
-//! The server of a node outlives the node's restarts. In between, `/livez` succeeds, and the other
-//! two paths return 503 with the reason.
+//! A node's server outlives its restarts, during which only `/livez` succeeds.
 //!
-//! `/metrics` demands a token that is derived from the cluster's key. At a loopback address it
-//! exempts this user and root, who can read the key file anyway, but not a web page in their
-//! browser.
+//! `/metrics` requires a bearer token derived from the cluster key. On loopback, this user and root
+//! are exempt because they can read the key anyway; web pages in their browser are not.
 //!
-//! Counters are named `hovercraft_<part>_<name>_total`, and gauges `hovercraft_<part>_<name>`. Each
-//! has the labels `group` and `node` or `role`. If the process does not answer, the server responds
-//! with status 503. `docs/reference/metrics.md` lists the exported metrics. The status has further
-//! counters.
+//! Metrics are named `hovercraft_<part>_<name>`, plus `_total` for counters, and are labeled with
+//! `group` and either `node` or `role`.
 
 mod archiver;
 mod connections;
@@ -53,10 +48,8 @@ pub(crate) use self::gauges::SupervisorCounters;
 use self::http::{Request, Response};
 use crate::admin;
 
-/// Time within which the process has to report its status.
-const TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for which the server reuses the result of a status request. If the process does not answer,
-/// several HTTP clients then share one wait for the timeout.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a status result is cached, so that concurrent scrapes share a single timeout.
 const REPORT_AGE_MAX: Duration = Duration::from_millis(100);
 
 /// The process whose metrics are served.
@@ -68,11 +61,10 @@ pub enum Subject {
     Role(Address),
 }
 
-/// Says why the [`Subject`] is not running at present, or returns `None` if it is.
+/// Returns why the [`Subject`] isn't running, or `None` if it is.
 pub(crate) type Outage = Box<dyn Fn() -> Option<String> + Send>;
 
-/// Returns all metrics of a node in this process and of its service, in the Prometheus text format.
-/// It sends no datagram. A node that is not running reports only that it is not ready.
+/// Renders the metrics of an in-process node and its service, without using the network.
 pub(crate) async fn collect(group: GroupId, node: NodeId, local: &LocalReplica) -> String {
     let report = local.status().await.unwrap_or_else(|| StatusReport {
         group: group.0,
@@ -84,7 +76,7 @@ pub(crate) async fn collect(group: GroupId, node: NodeId, local: &LocalReplica) 
     text::of_node(&report) + &text::of_service(&report, &service)
 }
 
-/// Serves metrics until it is dropped.
+/// Serves metrics until dropped.
 #[derive(Debug)]
 pub struct MetricsServer {
     address: Address,
@@ -92,8 +84,7 @@ pub struct MetricsServer {
     thread: Option<JoinHandle<()>>,
 }
 
-/// The listening socket of the metrics server, bound but not serving yet. A node opens it early in
-/// its startup, before any step that cannot be undone.
+/// A metrics socket that isn't serving yet. Nodes bind it before doing anything irreversible.
 #[derive(Debug)]
 pub(crate) struct MetricsListener {
     address: Address,
@@ -102,17 +93,17 @@ pub(crate) struct MetricsListener {
 
 impl MetricsListener {
     pub(crate) fn bind(address: Address) -> Result<Self, MetricsError> {
-        let refused = |source| MetricsError::Listen { address, source };
-        let listener = TcpListener::bind(address).map_err(refused)?;
-        let port = listener.local_addr().map_err(refused)?.port();
-        listener.set_nonblocking(true).map_err(refused)?;
+        let listen_error = |source| MetricsError::Listen { address, source };
+        let listener = TcpListener::bind(address).map_err(listen_error)?;
+        let port = listener.local_addr().map_err(listen_error)?.port();
+        listener.set_nonblocking(true).map_err(listen_error)?;
         Ok(Self {
             address: Address::new(address.ip(), port),
             listener,
         })
     }
 
-    /// Starts to serve. `local` adds the service's metrics, if `subject` is a node in this process.
+    /// Starts serving. Pass `local` for an in-process node, to include its service's metrics.
     pub(crate) fn serve(
         self,
         subject: Subject,
@@ -122,7 +113,7 @@ impl MetricsListener {
     ) -> Result<MetricsServer, MetricsError> {
         let keys = options.keys.clone();
         let options = ClientOptions {
-            timeout: TIMEOUT,
+            timeout: STATUS_TIMEOUT,
             ..options
         };
         let mut reporter = Reporter {
@@ -136,20 +127,19 @@ impl MetricsListener {
         self.spawn(&keys, move |request| reporter.answer(request))
     }
 
-    /// Starts the server's thread. `answer` gets the valid, authorized requests for the three
-    /// paths.
+    /// Spawns the server thread. `answer` only sees valid, authorized requests.
     fn spawn(
         self,
         keys: &KeySource,
         mut answer: impl FnMut(Request) -> Response + Send + 'static,
     ) -> Result<MetricsServer, MetricsError> {
         let Self { address, listener } = self;
-        let refused = |source| MetricsError::Listen { address, source };
-        let poll = Poll::new().map_err(refused)?;
-        let stop = Waker::new(poll.registry(), STOP).map_err(refused)?;
+        let listen_error = |source| MetricsError::Listen { address, source };
+        let poll = Poll::new().map_err(listen_error)?;
+        let stop = Waker::new(poll.registry(), STOP).map_err(listen_error)?;
         let keys = KeyWatch::load(keys)?;
         let connections = Connections::new(poll, mio::net::TcpListener::from_std(listener), keys)
-            .map_err(refused)?;
+            .map_err(listen_error)?;
 
         let serve = move || {
             connections.serve(|request| request.refusal().unwrap_or_else(|| answer(request)))
@@ -159,6 +149,7 @@ impl MetricsListener {
             .spawn(serve)
             .map_err(MetricsError::Thread)?;
         tracing::info!(%address, "serving metrics");
+
         Ok(MetricsServer {
             address,
             stop,
@@ -168,12 +159,7 @@ impl MetricsListener {
 }
 
 impl MetricsServer {
-    /// Starts an HTTP server at `address` for the metrics of `subject`: a node, or a process such
-    /// as a gateway. `options` configure the client with which the server asks `subject` for its
-    /// status.
-    ///
-    /// # Errors
-    /// Why metrics cannot be served, and what to do about it.
+    /// Serves `subject`'s metrics at `address`, using `options` to query its status.
     pub fn start(
         address: Address,
         subject: Subject,
@@ -182,7 +168,7 @@ impl MetricsServer {
         MetricsListener::bind(address)?.serve(subject, None, options, Box::new(|| None))
     }
 
-    /// Address at which the metrics are served.
+    /// Returns the address that the server is listening on.
     pub fn address(&self) -> Address {
         self.address
     }
@@ -198,36 +184,40 @@ impl Drop for MetricsServer {
     }
 }
 
-/// Status of the process whose metrics are served.
 #[derive(Clone, Debug)]
 enum Report {
     Node(Box<StatusReport>),
     Role(RoleStatus),
 }
 
-/// Requests the status of the monitored process, and answers HTTP requests from that status.
+/// Answers HTTP requests from the subject's status.
 struct Reporter {
     subject: Subject,
     local: Option<LocalReplica>,
     options: ClientOptions,
     outage: Outage,
     clock: Clock,
-    /// The time of the last status request, with the report or the reason why there was none.
-    last: Option<(Instant, Result<Report, String>)>,
+    last: Option<CachedReport>,
+}
+
+struct CachedReport {
+    at: Instant,
+    result: Result<Report, String>,
 }
 
 impl Reporter {
-    /// Returns the reply to an HTTP request.
     fn answer(&mut self, request: Request) -> Response {
         match (self.outage)() {
             Some(_) if request == Request::Live => return Response::new("200 OK", "ok\n"),
             Some(reason) => return Response::not_ready(reason),
             None => {}
         }
+
         let report = match self.report() {
             Ok(report) => report,
             Err(error) => return Response::new("503 Service Unavailable", error + "\n"),
         };
+
         if request == Request::Metrics {
             let text = match (&report, &self.local) {
                 (Report::Node(report), Some(local)) => {
@@ -239,21 +229,22 @@ impl Reporter {
             };
             return Response::new("200 OK", text);
         }
-        let unready = match &report {
-            Report::Node(report) if request == Request::Ready => report.unready(),
-            Report::Node(_) | Report::Role(_) => None,
-        };
-        unready.map_or_else(|| Response::new("200 OK", "ok\n"), Response::not_ready)
+
+        if request == Request::Ready
+            && let Report::Node(report) = &report
+            && let Some(reason) = report.unready()
+        {
+            return Response::not_ready(reason);
+        }
+        Response::new("200 OK", "ok\n")
     }
 
     fn report(&mut self) -> Result<Report, String> {
         let now = self.clock.now();
-        if let Some((_, report)) = self
-            .last
-            .as_ref()
-            .filter(|(at, _)| now.since(*at) < REPORT_AGE_MAX)
+        if let Some(last) = &self.last
+            && now.since(last.at) < REPORT_AGE_MAX
         {
-            return report.clone();
+            return last.result.clone();
         }
         let report = match self.subject {
             Subject::Node(node) => {
@@ -261,9 +252,12 @@ impl Reporter {
             }
             Subject::Role(address) => admin::role_status(&self.options, address).map(Report::Role),
         };
-        let report = report.map_err(|error| error.to_string());
-        self.last = Some((self.clock.now(), report.clone()));
-        report
+        let result = report.map_err(|error| error.to_string());
+        self.last = Some(CachedReport {
+            at: self.clock.now(),
+            result: result.clone(),
+        });
+        result
     }
 }
 
@@ -286,7 +280,7 @@ mod tests {
         stream
             .set_read_timeout(Some(Duration::from_secs(60)))
             .unwrap();
-        // The server may reject the request before it has read all of it.
+        // The server may reject the request before reading all of it.
         _ = stream.write_all(request);
         let mut reply = Vec::new();
         _ = stream.read_to_end(&mut reply);
@@ -308,6 +302,7 @@ mod tests {
         }
         .client_options();
         let server = MetricsServer::start(ANY, Subject::Role(gateway.address()), options).unwrap();
+
         let reply = ask(&server, b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n");
         assert!(reply.starts_with("HTTP/1.1 200 OK\r\n"), "{reply}");
         for line in [
@@ -321,6 +316,7 @@ mod tests {
                 "{line} in\n{reply}"
             );
         }
+
         for path in ["livez", "readyz"] {
             let healthy = ask(&server, format!("GET /{path} HTTP/1.1\r\n\r\n").as_bytes());
             assert!(
@@ -328,6 +324,7 @@ mod tests {
                 "{healthy}"
             );
         }
+
         let not_found = ask(&server, b"GET /else HTTP/1.1\r\n\r\n");
         assert!(not_found.starts_with("HTTP/1.1 404 "), "{not_found}");
         drop(server);
@@ -341,6 +338,7 @@ mod tests {
         }
         .client_options();
         let server = MetricsServer::start(ANY, Subject::Node(NodeId(250)), options).unwrap();
+
         for (request, status) in [
             (&b"\x00\x01 noise\r\n\r\n"[..], "400"),
             (b"POST /metrics HTTP/1.1\r\n\r\n", "405"),
@@ -349,6 +347,7 @@ mod tests {
             let reply = ask(&server, request);
             assert!(reply.starts_with(&format!("HTTP/1.1 {status} ")), "{reply}");
         }
+
         let long = [
             b"GET /metrics HTTP/1.1\r\nx: ".to_vec(),
             vec![b'x'; http::REQUEST_MAX],
@@ -370,7 +369,8 @@ mod tests {
         }
         .client_options();
         let server = MetricsServer::start(ANY, Subject::Node(NodeId(250)), options).unwrap();
-        // One connection more than the server keeps open closes the first one.
+
+        // Exceeding the limit evicts the oldest connection.
         let connect = |_| TcpStream::connect(server.address()).unwrap();
         let mut idle: Vec<TcpStream> = (0..=connections::CONNECTIONS_MAX).map(connect).collect();
         idle[1].write_all(b"GET /metrics HTT").unwrap();

@@ -1,11 +1,10 @@
-//! Names, types, labels and help texts of all metrics.
+//! The name, type, labels and help text of every metric.
 //!
-//! Status reports contain only names and values. Everything else about a metric is derived here
-//! from the declarations of the counters, so that it cannot contradict them.
-//! `docs/reference/metrics.md` is generated from the same table. Only the metrics in [`EXPORTED`]
-//! are served.
+//! Status reports only carry names and values. The rest is derived from the counter declarations,
+//! as is `docs/reference/metrics.md`, so they can't drift apart.
 
 use std::collections::BTreeMap;
+use std::iter;
 use std::sync::LazyLock;
 
 use hovercraft_core::applier::ApplierCounters;
@@ -32,7 +31,6 @@ use super::gauges::{
     ArchiveCounters, ArchiveGauges, NodeGauges, PeerGauges, ServiceGauges, SupervisorCounters,
 };
 
-/// Type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
     Counter,
@@ -41,7 +39,6 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// Name of the type in the text format.
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Counter => "counter",
@@ -51,42 +48,34 @@ impl Kind {
     }
 }
 
-/// Metric with one or more time series.
 #[derive(Debug)]
 pub(super) struct Metric {
     pub(super) kind: Kind,
-    /// Name of the metric's additional Prometheus label, if any. In a status report, the label's
-    /// value is the last component of the counter's name: `part.name.value`.
+    /// An extra label, whose value is the last component of `part.name.value` in status reports.
     pub(super) label: Option<&'static str>,
-    /// Help text for each value of the label `reason`. A metric without that label has only the key
-    /// "".
+    /// Help text for each `reason` label value, or a single entry for "" if there is no such label.
     reasons: BTreeMap<&'static str, String>,
 }
 
-/// The Prometheus time series that corresponds to one counter in a status report.
+/// The time series for one counter in a status report.
 #[derive(Debug)]
 pub(super) struct Series {
-    /// Name of the metric.
     pub(super) metric: String,
-    /// Value of the label `reason`, or "" without that label.
+    /// Empty if the metric has no `reason` label.
     pub(super) reason: &'static str,
 }
 
-/// Table of metrics.
 #[derive(Debug, Default)]
 pub(super) struct Reference {
-    /// Metrics by name.
     pub(super) metrics: BTreeMap<String, Metric>,
-    /// Series by the name of the counter in reports, in the form `part.name`.
+    /// Keyed by `part.name`, as in status reports.
     pub(super) series: BTreeMap<String, Series>,
 }
 
-/// Names of the metrics that `/metrics` serves. Counters that only this project's developers need
-/// are left out, because Prometheus would store each of them for every node. `status --counters`
-/// still shows them.
+/// The metrics that `/metrics` serves. Developer-only counters are omitted to keep the number of
+/// series down, but `status --counters` still shows them.
 const EXPORTED: &[&str] = &[
-    // The stable metrics (docs/reference/compatibility.md). The alerts and the dashboard use only
-    // these.
+    // Stable (docs/reference/compatibility.md). The alerts and the dashboard use only these.
     "hovercraft_aggregator_armed_groups",
     "hovercraft_applier_queue_length",
     "hovercraft_applier_reads_executed_total",
@@ -105,8 +94,11 @@ const EXPORTED: &[&str] = &[
     "hovercraft_gateway_in_flight_requests",
     "hovercraft_gateway_requests_admitted_total",
     "hovercraft_gateway_requests_refused_total",
+    "hovercraft_node_active_version",
     "hovercraft_node_bodies_fetched_total",
+    "hovercraft_node_build_version",
     "hovercraft_node_clock_refused",
+    "hovercraft_node_disk_shortfall_bytes",
     "hovercraft_node_disk_wait_seconds",
     "hovercraft_node_diverged",
     "hovercraft_node_elections_started_total",
@@ -117,16 +109,13 @@ const EXPORTED: &[&str] = &[
     "hovercraft_node_is_ready",
     "hovercraft_node_is_serving",
     "hovercraft_node_is_voter",
-    "hovercraft_node_journal_damaged_total",
     "hovercraft_node_log_applied_index",
     "hovercraft_node_log_commit_index",
     "hovercraft_node_log_first_index",
     "hovercraft_node_log_last_index",
     "hovercraft_node_membership_epoch",
-    "hovercraft_node_missing_room_bytes",
     "hovercraft_node_overloaded",
     "hovercraft_node_peer_messages_ignored_total",
-    "hovercraft_node_program_version",
     "hovercraft_node_quota_bytes",
     "hovercraft_node_quota_used_bytes",
     "hovercraft_node_requests_received_total",
@@ -142,8 +131,8 @@ const EXPORTED: &[&str] = &[
     "hovercraft_node_unordered_requests",
     "hovercraft_node_upgrade_held",
     "hovercraft_node_upgrade_waiting",
-    "hovercraft_node_version_in_force",
     "hovercraft_node_voters",
+    "hovercraft_node_wal_damaged_total",
     "hovercraft_operation_duration_seconds",
     "hovercraft_operation_slow_total",
     "hovercraft_operation_stage_duration_seconds",
@@ -158,7 +147,7 @@ const EXPORTED: &[&str] = &[
     "hovercraft_server_packets_refused_total",
     "hovercraft_socket_datagrams_dropped_total",
     "hovercraft_socket_received_datagrams_total",
-    // Not stable, but named on a page for users.
+    // Unstable, but mentioned in the user documentation.
     "hovercraft_applier_requests_on_workers_total",
     "hovercraft_archive_bases_failed_total",
     "hovercraft_archive_bases_total",
@@ -181,10 +170,10 @@ const EXPORTED: &[&str] = &[
     "hovercraft_tables_prefetches_total",
     "hovercraft_tables_reads_total",
     "hovercraft_tables_slow_reads_total",
-    "hovercraft_tables_waits_for_room_total",
+    "hovercraft_tables_waits_for_space_total",
 ];
 
-/// The metrics that this version of the program serves.
+/// The exported metrics.
 pub(super) static REFERENCE: LazyLock<Reference> = LazyLock::new(|| {
     let mut exported = declared();
     exported
@@ -196,157 +185,105 @@ pub(super) static REFERENCE: LazyLock<Reference> = LazyLock::new(|| {
     exported
 });
 
-/// Returns the descriptions of the metrics for all counters, gauges and histograms that this
-/// program declares, whether they are exported or not.
+/// Every declared metric, exported or not.
 fn declared() -> Reference {
     let mut all = Reference::default();
-    all.add("node", Kind::Gauge, None, NodeGauges::describe());
-    all.add("node", Kind::Counter, None, node::Counters::describe());
+
+    all.gauges("node", NodeGauges::describe());
+    all.counters("node", node::Counters::describe());
     all.add("peer", Kind::Gauge, Some("peer"), PeerGauges::describe());
-    all.add("service", Kind::Gauge, None, ServiceGauges::describe());
-    all.add("server", Kind::Counter, None, ServerCounters::describe());
-    all.add(
-        "applier",
-        Kind::Counter,
-        None,
-        ApplierCounters::describe().chain(QueueCounters::describe()),
-    );
-    all.add("applier", Kind::Gauge, None, QueueGauges::describe());
-    all.add("disk", Kind::Counter, None, DiskCounters::describe());
-    all.add(
-        "disk",
-        Kind::Gauge,
-        None,
-        DiskGauges::describe().chain(SpaceGauges::describe()),
-    );
-    for (part, name, label, help) in HISTOGRAMS {
-        all.add(part, Kind::Histogram, label, [(name, help)].into_iter());
+    all.gauges("service", ServiceGauges::describe());
+    all.counters("server", ServerCounters::describe());
+    all.counters("applier", ApplierCounters::describe());
+    all.counters("applier", QueueCounters::describe());
+    all.gauges("applier", QueueGauges::describe());
+    all.counters("disk", DiskCounters::describe());
+    all.gauges("disk", DiskGauges::describe());
+    all.gauges("disk", SpaceGauges::describe());
+    for histogram in HISTOGRAMS {
+        let described = iter::once((histogram.name, histogram.help));
+        all.add(histogram.part, Kind::Histogram, histogram.label, described);
     }
-    all.add(
-        "operation",
-        Kind::Counter,
-        None,
-        OperationCounters::describe(),
-    );
-    all.add("process", Kind::Counter, None, ProcessCounters::describe());
-    all.add("process", Kind::Gauge, None, ProcessGauges::describe());
-    all.add(
-        "snapshot_store",
-        Kind::Counter,
-        None,
-        SnapshotStoreCounters::describe(),
-    );
-    all.add(
-        "snapshot_store",
-        Kind::Gauge,
-        None,
-        SnapshotStoreGauges::describe(),
-    );
-    all.add("tables", Kind::Counter, None, TableCounters::describe());
-    all.add("watch", Kind::Counter, None, WatchCounters::describe());
-    all.add(
-        "runtime",
-        Kind::Counter,
-        None,
-        LoopCounters::describe().chain(AdminCounters::describe()),
-    );
-    all.add(
-        "supervisor",
-        Kind::Counter,
-        None,
-        SupervisorCounters::describe(),
-    );
-    all.add("log", Kind::Counter, None, LogCounters::describe());
-    all.add(
-        "runtime",
-        Kind::Counter,
-        None,
-        shell::ShellCounters::describe(),
-    );
+    all.counters("operation", OperationCounters::describe());
+    all.counters("process", ProcessCounters::describe());
+    all.gauges("process", ProcessGauges::describe());
+    all.counters("snapshot_store", SnapshotStoreCounters::describe());
+    all.gauges("snapshot_store", SnapshotStoreGauges::describe());
+    all.counters("tables", TableCounters::describe());
+    all.counters("watch", WatchCounters::describe());
+    all.counters("runtime", LoopCounters::describe());
+    all.counters("runtime", AdminCounters::describe());
+    all.counters("supervisor", SupervisorCounters::describe());
+
+    all.counters("log", LogCounters::describe());
+    all.counters("runtime", shell::ShellCounters::describe());
     all.add(
         "socket",
         Kind::Counter,
         Some("socket"),
         SocketCounters::describe(),
     );
-    all.add(
-        "protector",
-        Kind::Counter,
-        None,
-        ProtectorCounters::describe(),
-    );
+    all.counters("protector", ProtectorCounters::describe());
     all.add(
         "faults",
         Kind::Counter,
         Some("socket"),
         FaultCounters::describe(),
     );
-    all.add("gateway", Kind::Counter, None, GatewayCounters::describe());
-    all.add(
-        "gateway",
-        Kind::Counter,
-        None,
-        CreditsCounters::describe().chain(InboxCounters::describe()),
-    );
-    all.add("gateway", Kind::Gauge, None, GatewayGauges::describe());
-    all.add(
-        "router",
-        Kind::Counter,
-        None,
-        RouterCounters::describe().chain(CreditsCounters::describe()),
-    );
-    all.add("router", Kind::Gauge, None, RouterGauges::describe());
+
+    all.counters("gateway", GatewayCounters::describe());
+    all.counters("gateway", CreditsCounters::describe());
+    all.counters("gateway", InboxCounters::describe());
+    all.gauges("gateway", GatewayGauges::describe());
+    all.counters("router", RouterCounters::describe());
+    all.counters("router", CreditsCounters::describe());
+    all.gauges("router", RouterGauges::describe());
     all.add(
         "router",
         Kind::Gauge,
         Some("worker"),
         WorkerGauges::describe(),
     );
-    all.add(
-        "aggregator",
-        Kind::Counter,
-        None,
-        aggregator::Counters::describe(),
-    );
-    all.add(
-        "aggregator",
-        Kind::Gauge,
-        None,
-        aggregator::Gauges::describe(),
-    );
-    all.add("archive", Kind::Counter, None, ArchiveCounters::describe());
-    all.add("archive", Kind::Gauge, None, ArchiveGauges::describe());
+    all.counters("aggregator", aggregator::Counters::describe());
+    all.gauges("aggregator", aggregator::Gauges::describe());
+
+    all.counters("archive", ArchiveCounters::describe());
+    all.gauges("archive", ArchiveGauges::describe());
     all
 }
 
-/// Component, name, additional Prometheus label and help text of each histogram.
-const HISTOGRAMS: [(&str, &str, Option<&str>, &str); 3] = [
-    (
-        "operation",
-        "duration",
-        None,
-        "Time from the arrival of a request to its reply, on the node that answers.",
-    ),
-    (
-        "operation",
-        "stage_duration",
-        Some("stage"),
-        "Time of an operation in the stage order, commit, execute or reply.",
-    ),
-    (
-        "disk",
-        "sync_duration",
-        None,
-        "Time that the disk thread takes to write its batches and make them safe.",
-    ),
+struct Histogram {
+    part: &'static str,
+    name: &'static str,
+    label: Option<&'static str>,
+    help: &'static str,
+}
+
+const HISTOGRAMS: [Histogram; 3] = [
+    Histogram {
+        part: "operation",
+        name: "duration",
+        label: None,
+        help: "Time from a request's arrival to its reply, measured on the node that replies.",
+    },
+    Histogram {
+        part: "operation",
+        name: "stage_duration",
+        label: Some("stage"),
+        help: "Time that an operation spent in each stage: order, commit, execute or reply.",
+    },
+    Histogram {
+        part: "disk",
+        name: "sync_duration",
+        label: None,
+        help: "Time that the disk thread takes to write its batches and make them durable.",
+    },
 ];
 
-/// Suffix of the names of times in status reports, whose values are whole microseconds. The
-/// exported metrics have seconds instead.
+/// Marks a value in a status report as microseconds. It's exported as seconds.
 pub(super) const MICROSECONDS: &str = "_us";
 
-/// Verbs at which a counter's name is split for export. The text after the verb becomes the value
-/// of the metric's `reason` label, such as `full` in `requests_refused_full`.
+/// Whatever follows one of these in a counter's name becomes its `reason` label.
 const VERBS: [&str; 5] = [
     "_refused_",
     "_dropped_",
@@ -355,17 +292,34 @@ const VERBS: [&str; 5] = [
     "_transferred_",
 ];
 
-/// Splits a counter's name into the metric name and the value of its `reason` label. For example,
-/// `requests_refused_full` gives `requests_refused` and `full`. The second string is empty if the
-/// name contains no reason.
+/// Splits `requests_refused_full` into `requests_refused` and `full`. The reason may be empty.
 fn split(name: &'static str) -> (&'static str, &'static str) {
-    let verb = VERBS
-        .iter()
-        .find_map(|verb| name.find(verb).map(|at| at + verb.len()));
-    verb.map_or((name, ""), |end| (&name[..end - 1], &name[end..]))
+    for verb in VERBS {
+        if let Some(start) = name.find(verb) {
+            let end = start + verb.len();
+            return (&name[..end - 1], &name[end..]);
+        }
+    }
+    (name, "")
 }
 
 impl Reference {
+    fn counters(
+        &mut self,
+        part: &'static str,
+        described: impl Iterator<Item = (&'static str, &'static str)>,
+    ) {
+        self.add(part, Kind::Counter, None, described);
+    }
+
+    fn gauges(
+        &mut self,
+        part: &'static str,
+        described: impl Iterator<Item = (&'static str, &'static str)>,
+    ) {
+        self.add(part, Kind::Gauge, None, described);
+    }
+
     fn add(
         &mut self,
         part: &'static str,
@@ -387,6 +341,7 @@ impl Reference {
             };
             let family = family.trim_end_matches(MICROSECONDS);
             let metric = format!("hovercraft_{part}_{family}{unit}{total}");
+
             let new = || Metric {
                 kind,
                 label,
@@ -405,13 +360,12 @@ impl Reference {
 }
 
 impl Metric {
-    /// Returns the metric's help text: the documentation of its counter. If the metric has one
-    /// counter for each value of a reason label, the text combines the documentation of all of
-    /// them.
+    /// The counter's documentation, or that of all its reasons combined.
     pub(super) fn help(&self) -> String {
         if let Some(only) = self.reasons.get("") {
             return only.clone();
         }
+
         let mut by_text: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for (reason, documentation) in &self.reasons {
             by_text.entry(documentation).or_default().push(reason);
@@ -431,38 +385,36 @@ mod tests {
 
     use super::*;
 
-    /// Environment variable with which the test writes the page instead of comparing it.
+    /// Set this to regenerate the page.
     const UPDATE: &str = "HOVERCRAFT_UPDATE_DOCS";
 
     const HEAD: &str = "\
 # Metrics
 
-Every metric of nodes, gateways, routers, aggregators and archivers. How to read them:
-[operating](../operations/operating.md#metrics). All have the label `group`, and `node` or `role`. \
-                        Only those that
-[compatibility.md](compatibility.md#metrics) lists are stable.
+These are the metrics exported by nodes, gateways, routers, aggregators and archivers. See
+[Operating](../operations/operating.md#metrics) for how to scrape them. Every metric has a `group`
+label, and either `node` or `role`. Only those listed under
+[Compatibility](compatibility.md#metrics) are stable.
 
-`hovercraft status --counters` prints the counters as `part.name`, and many internal ones that are
-not exported. There, the value of another label is the end of the name:
-`node.requests_refused_full` is
+`hovercraft status --counters` prints the same counters as `part.name`, along with many internal
+ones that aren't exported. It appends any other label value to the name, so
+`node.requests_refused_full` corresponds to
 `hovercraft_node_requests_refused_total{reason=\"full\"}`.
 
 This page is generated from the source code. To update it, run
 `HOVERCRAFT_UPDATE_DOCS=1 cargo test -p hovercraft-control metrics`.
 
-| metric | type | labels | unit | help |
+| Metric | Type | Labels | Unit | Description |
 |---|---|---|---|---|
 ";
 
     fn page() -> String {
         let mut page = HEAD.to_owned();
         for (name, metric) in &REFERENCE.metrics {
-            let has_reasons = !metric.reasons.contains_key("");
-            let labels: Vec<_> = metric
-                .label
-                .into_iter()
-                .chain(has_reasons.then_some("reason"))
-                .collect();
+            let mut labels = Vec::from_iter(metric.label);
+            if !metric.reasons.contains_key("") {
+                labels.push("reason");
+            }
             let unit = ["bytes", "seconds"]
                 .into_iter()
                 .find(|unit| name.contains(unit))
@@ -494,6 +446,7 @@ This page is generated from the source code. To update it, run
                 "no counter declares {name}"
             );
         }
+
         let mut paths =
             Vec::from(["README.md", "docs", "deploy"].map(|path| repository().join(path)));
         while let Some(path) = paths.pop() {
@@ -503,23 +456,26 @@ This page is generated from the source code. To update it, run
                         .unwrap()
                         .map(|entry| entry.unwrap().path()),
                 );
-            } else if !path.ends_with("metrics.md") {
-                let bytes = fs::read(&path).unwrap();
-                for word in String::from_utf8_lossy(&bytes)
-                    .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
-                {
-                    let of_histogram = ["_bucket", "_count", "_sum"]
-                        .iter()
-                        .find_map(|end| word.strip_suffix(end));
-                    for name in of_histogram.into_iter().chain([word]) {
-                        let is_missing =
-                            declared.metrics.contains_key(name) && !EXPORTED.contains(&name);
-                        assert!(
-                            !is_missing,
-                            "{} names {name}; add it to EXPORTED",
-                            path.display()
-                        );
-                    }
+                continue;
+            }
+            if path.ends_with("metrics.md") {
+                continue;
+            }
+
+            let bytes = fs::read(&path).unwrap();
+            let text = String::from_utf8_lossy(&bytes);
+            for word in text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_') {
+                let histogram = ["_bucket", "_count", "_sum"]
+                    .iter()
+                    .find_map(|suffix| word.strip_suffix(suffix));
+                for name in histogram.into_iter().chain([word]) {
+                    let is_missing =
+                        declared.metrics.contains_key(name) && !EXPORTED.contains(&name);
+                    assert!(
+                        !is_missing,
+                        "{} names {name}; add it to EXPORTED",
+                        path.display()
+                    );
                 }
             }
         }
@@ -555,6 +511,7 @@ This page is generated from the source code. To update it, run
                 metric.reasons
             );
         }
+
         let series = &REFERENCE.series["node.requests_refused_full"];
         assert_eq!(
             (&series.metric[..], series.reason),

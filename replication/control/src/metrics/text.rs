@@ -1,4 +1,4 @@
-//! Conversion of status reports into the text format of Prometheus.
+//! Renders status reports in the Prometheus text format.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,42 +11,9 @@ use hovercraft_multicast::RoleStatus;
 use super::gauges::{NodeGauges, PeerGauges, ServiceGauges};
 use super::reference::{MICROSECONDS, REFERENCE};
 
-/// Returns the metrics of a node's report.
 pub(super) fn of_node(report: &StatusReport) -> String {
     let mut families = Families::of_node(report);
-    let own = NodeGauges {
-        term: report.term,
-        is_leader: u64::from(matches!(report.role.as_str(), "leader" | "unreplicated")),
-        has_leader: u64::from(report.leader != 0 || report.role == "unreplicated"),
-        is_ready: report.unready().is_none().into(),
-        is_serving: report.is_serving.into(),
-        overloaded: report.is_overloaded.into(),
-        socket_wait_us: report.waits.socket_us.into(),
-        disk_wait_us: report.waits.disk_us.into(),
-        service_wait_us: report.waits.service_us.into(),
-        is_voter: report.voters.contains(&report.node).into(),
-        voters: report.voters.len() as u64,
-        halted_index: report.halted.unwrap_or(0),
-        log_first_index: report.first,
-        log_last_index: report.last,
-        log_commit_index: report.commit,
-        log_applied_index: report.applied,
-        quota_bytes: report.quota.map_or(0, |quota| quota.bytes),
-        quota_used_bytes: report.quota.map_or(0, |quota| quota.used),
-        missing_room_bytes: report
-            .missing_room
-            .as_ref()
-            .map_or(0, |missing| missing.bytes),
-        diverged: report.diverged_at.or(report.disputed_at).is_some().into(),
-        clock_refused: report.refuses_clock().into(),
-        program_version: report.program_version.into(),
-        version_in_force: report.version_in_force.into(),
-        upgrade_held: report.is_upgrade_held.into(),
-        upgrade_waiting: report.upgrade_waits.is_some().into(),
-        unordered_requests: report.unordered,
-        membership_epoch: report.epoch,
-    };
-    for (name, value) in own.iter() {
+    for (name, value) in node_gauges(report).iter() {
         families.add(&format!("node.{name}"), value);
     }
     for peer in &report.peers {
@@ -67,23 +34,56 @@ pub(super) fn of_node(report: &StatusReport) -> String {
     families.render()
 }
 
-/// Returns the service's own metrics with the labels of the node that has sent `report`, or a
-/// comment that says why they are missing.
+fn node_gauges(report: &StatusReport) -> NodeGauges {
+    NodeGauges {
+        term: report.term,
+        is_leader: u64::from(matches!(report.role.as_str(), "leader" | "unreplicated")),
+        has_leader: u64::from(report.leader != 0 || report.role == "unreplicated"),
+        is_ready: report.unready().is_none().into(),
+        is_serving: report.is_serving.into(),
+        overloaded: report.is_overloaded.into(),
+        socket_wait_us: report.waits.socket_us.into(),
+        disk_wait_us: report.waits.disk_us.into(),
+        service_wait_us: report.waits.service_us.into(),
+        is_voter: report.voters.contains(&report.node).into(),
+        voters: report.voters.len() as u64,
+        halted_index: report.halted.unwrap_or(0),
+        log_first_index: report.first,
+        log_last_index: report.last,
+        log_commit_index: report.commit,
+        log_applied_index: report.applied,
+        quota_bytes: report.quota.map_or(0, |quota| quota.bytes),
+        quota_used_bytes: report.quota.map_or(0, |quota| quota.used),
+        disk_shortfall_bytes: report
+            .missing_room
+            .as_ref()
+            .map_or(0, |missing| missing.bytes),
+        diverged: report.diverged_at.or(report.disputed_at).is_some().into(),
+        clock_refused: report.refuses_clock().into(),
+        build_version: report.program_version.into(),
+        active_version: report.version_in_force.into(),
+        upgrade_held: report.is_upgrade_held.into(),
+        upgrade_waiting: report.upgrade_waits.is_some().into(),
+        unordered_requests: report.unordered,
+        membership_epoch: report.epoch,
+    }
+}
+
+/// Renders the service's own metrics with the node's labels, or a comment explaining their absence.
 pub(super) fn of_service(
     report: &StatusReport,
     metrics: &Result<Metrics, LocalReadError>,
 ) -> String {
     let mut families = Families::of_node(report);
-    for (name, value) in (ServiceGauges {
+    let gauges = ServiceGauges {
         metrics_up: metrics.is_ok().into(),
-    })
-    .iter()
-    {
+    };
+    for (name, value) in gauges.iter() {
         families.add(&format!("service.{name}"), value);
     }
 
     let mut text = families.render();
-    // Writing to a string cannot fail.
+    // Writing to a `String` can't fail.
     _ = match metrics {
         Ok(metrics) => metrics.encode(&families.common, &mut text),
         Err(error) => writeln!(
@@ -95,8 +95,6 @@ pub(super) fn of_service(
     text
 }
 
-/// Returns the status of a gateway, router or aggregator as metrics in the text format of
-/// Prometheus.
 pub(super) fn of_role(status: &RoleStatus) -> String {
     let mut families = Families::new([
         ("group", status.group.to_string()),
@@ -108,12 +106,11 @@ pub(super) fn of_role(status: &RoleStatus) -> String {
     families.render()
 }
 
-/// Samples grouped by metric, because the format requires all samples of a metric to be adjacent.
+/// Samples grouped by metric, as the text format requires.
 pub(super) struct Families {
-    /// The Prometheus labels that every sample carries, already formatted as `name="value"` pairs
-    /// with commas.
+    /// The labels shared by every sample, already formatted.
     common: String,
-    /// For each metric, the text of its sample lines after the name.
+    /// Each metric's sample lines, without the leading name.
     samples: BTreeMap<&'static str, Vec<String>>,
 }
 
@@ -135,8 +132,7 @@ impl Families {
         ])
     }
 
-    /// Adds a value whose name in the report is `part.name` or `part.name.label`. Values that this
-    /// version does not export are left out.
+    /// Adds a `part.name` or `part.name.label` value, unless it isn't exported.
     pub(super) fn add(&mut self, name: &str, value: u64) {
         let Some((labels, samples)) = self.series(name) else {
             return;
@@ -153,29 +149,27 @@ impl Families {
         let Some((labels, samples)) = self.series(&histogram.name) else {
             return;
         };
+
         for (bound, count) in histogram.cumulative() {
-            samples.push(format!(
-                "_bucket{{{labels},le=\"{}\"}} {count}",
-                bound.as_micros() as f64 / 1e6
-            ));
+            let seconds = bound.as_micros() as f64 / 1e6;
+            samples.push(format!("_bucket{{{labels},le=\"{seconds}\"}} {count}"));
         }
-        samples.push(format!(
-            "_bucket{{{labels},le=\"+Inf\"}} {}",
-            histogram.count()
-        ));
+        let count = histogram.count();
+        samples.push(format!("_bucket{{{labels},le=\"+Inf\"}} {count}"));
         samples.push(format!("_sum{{{labels}}} {}", histogram.sum_ns / 1e9));
-        samples.push(format!("_count{{{labels}}} {}", histogram.count()));
+        samples.push(format!("_count{{{labels}}} {count}"));
     }
 
-    /// Maps the name of a value in a status report to its Prometheus metric. Returns the labels for
-    /// the value, and the metric's list of sample lines. `None` for an unknown name.
+    /// Looks up a status report name, and returns its labels and its metric's samples.
     fn series(&mut self, name: &str) -> Option<(String, &mut Vec<String>)> {
-        let label_at = name.match_indices('.').nth(1).map(|(at, _)| at);
-        let (name, label) = label_at.map_or((name, ""), |at| (&name[..at], &name[at + 1..]));
+        let (name, label) = match name.match_indices('.').nth(1) {
+            Some((dot, _)) => (&name[..dot], &name[dot + 1..]),
+            None => (name, ""),
+        };
         let series = REFERENCE.series.get(name)?;
         let (metric, about) = REFERENCE.metrics.get_key_value(&series.metric)?;
+
         let mut labels = self.common.clone();
-        // Writing to a string cannot fail.
         if let Some(name) = about.label {
             _ = write!(labels, ",{name}=\"{}\"", escape(label));
         }
@@ -189,11 +183,8 @@ impl Families {
         let mut text = String::new();
         for (name, samples) in &self.samples {
             let metric = &REFERENCE.metrics[*name];
-            _ = writeln!(
-                text,
-                "# HELP {name} {}",
-                metric.help().replace('\\', "\\\\")
-            );
+            let help = metric.help().replace('\\', "\\\\");
+            _ = writeln!(text, "# HELP {name} {help}");
             _ = writeln!(text, "# TYPE {name} {}", metric.kind.name());
             for sample in samples {
                 _ = writeln!(text, "{name}{sample}");
@@ -241,10 +232,11 @@ mod tests {
             ],
             ..StatusReport::default()
         };
+
         let text = of_node(&report);
         for part in [
-            "# HELP hovercraft_node_term Current term of the node.\n# TYPE hovercraft_node_term \
-             gauge\nhovercraft_node_term{group=\"7\",node=\"2\"} 5\n",
+            "# HELP hovercraft_node_term The node's current Raft term.\n# TYPE \
+             hovercraft_node_term gauge\nhovercraft_node_term{group=\"7\",node=\"2\"} 5\n",
             "hovercraft_peer_matched_index{group=\"7\",node=\"2\",peer=\"3\"} 9\n",
             "# TYPE hovercraft_socket_received_datagrams_total \
              counter\nhovercraft_socket_received_datagrams_total{group=\"7\",node=\"2\",socket=\"\

@@ -1,4 +1,4 @@
-//! [`NodeError`]: the one error type through which a node reports failures to its application.
+//! The error type for node failures.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -12,11 +12,10 @@ use hovercraft_runtime::metrics::MetricsError;
 use hovercraft_runtime::node::{RunError, StartError};
 use r2p2_udp::SetupError;
 
-/// The reason why a node could not start, or has stopped.
+/// Why a node failed to start, or stopped.
 ///
-/// The message says what happened and what to do. If the operating system reported the failure, its
-/// [`io::Error`] is the [`source`](Error::source). The alternate format, `{:#}`, includes that
-/// error in the message.
+/// The message says what happened and what to do. An underlying [`io::Error`] is available as the
+/// [`source`](Error::source), and is included in the message by the alternate format, `{:#}`.
 #[derive(Clone)]
 pub struct NodeError {
     node: NodeId,
@@ -28,30 +27,30 @@ pub struct NodeError {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum NodeErrorKind {
-    /// The configuration is invalid, or does not list the node.
+    /// The configuration is invalid or doesn't list the node.
     Config,
-    /// This build is incompatible with the stored data or with the cluster, or replaying the log
-    /// gave different replies. A restart would fail in the same way.
+    /// This build is incompatible with the stored data or the cluster, or replaying the log
+    /// produced different replies. Restarting won't help.
     Incompatible,
-    /// The key file cannot be used.
+    /// The key file is unusable.
     Key,
-    /// A socket cannot be opened, or has failed.
+    /// A socket failed or couldn't be opened.
     Network,
     /// The disk is full.
     DiskFull,
     /// Stored data is damaged.
     Damaged,
-    /// The data directory cannot be used for another reason, such as a failing disk.
+    /// Any other storage failure, such as a failing disk.
     Storage,
     /// The process has run out of file descriptors or threads.
     Resources,
-    /// The service has called `stop_node`, or failed in a way from which only a restart recovers.
+    /// The service called `stop_node`, or failed in a way that requires a restart.
     Service,
-    /// An operator has removed the node from the cluster.
+    /// An operator removed the node from the cluster.
     Removed,
-    /// The cluster does not accept the node with its present data.
+    /// The cluster won't accept the node with its current data.
     Membership,
-    /// A thread of the node, or the function that creates the service, has panicked.
+    /// One of the node's threads, or the service factory, panicked.
     Panicked,
     /// The node was asked to stop while the caller was waiting for it.
     Stopped,
@@ -104,14 +103,15 @@ impl NodeError {
         }
     }
 
-    /// Returns the message, including the text of the operating system's error.
+    /// The full message, including the OS error.
     fn message(&self) -> String {
         let node = self.node.0;
         let Some(cause) = self.cause.as_deref() else {
             return format!("node {node} was asked to stop");
         };
+
         let what = match self.os_error() {
-            // The advice of the step that happened to need a descriptor would mislead.
+            // Whichever step ran out of descriptors, its own advice would be misleading.
             Some(error) if is_out_of_descriptors(error) => format!(
                 "the process is out of file descriptors: {error}. No acknowledged request is \
                  lost; limit its connections, or raise the hard limit (`ulimit -Hn`, or \
@@ -119,6 +119,7 @@ impl NodeError {
             ),
             _ => cause.to_string(),
         };
+
         match cause {
             RunError::Start(StartError::Config(_)) => what,
             RunError::Start(_) => format!("cannot start node {node}: {what}"),
@@ -131,7 +132,7 @@ impl fmt::Display for NodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let message = self.message();
         match self.os_error() {
-            // Reporters print the source themselves.
+            // Error reporters print the source separately.
             Some(source) if !f.alternate() => {
                 f.write_str(&message.replacen(&format!(": {source}"), "", 1))
             }
@@ -142,7 +143,7 @@ impl fmt::Display for NodeError {
 
 impl fmt::Debug for NodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // `main` and `unwrap` print this, so it must have the advice.
+        // `main` and `unwrap` print this, so include the advice.
         f.debug_struct("NodeError")
             .field("kind", &self.kind())
             .field("message", &self.message())

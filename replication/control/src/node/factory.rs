@@ -1,4 +1,4 @@
-//! [`ServiceFactory`]: creates the service for each start of a node.
+//! Type-erased service construction.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use hovercraft_core::service::{IntoStateMachine, Machine};
 
 type Create = dyn Fn(&ClusterConfig) -> Result<Box<dyn Machine>, String> + Send + Sync;
 
-/// A type-erased function that creates a service in its initial state.
+/// Creates a service in its initial state each time a node starts.
 #[derive(Clone)]
 pub struct ServiceFactory(Arc<Create>);
 
@@ -20,7 +20,7 @@ impl ServiceFactory {
         Self::fallible(move |_| Ok(new()))
     }
 
-    /// Wraps a function that also acquires the service's resources, or says why it cannot.
+    /// Wraps a function that also acquires the service's resources, and may fail.
     pub fn fallible<Kind, S: IntoStateMachine<Kind>>(
         create: impl Fn(&ClusterConfig) -> Result<S, String> + Send + Sync + 'static,
     ) -> Self {

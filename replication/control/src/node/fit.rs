@@ -1,10 +1,9 @@
-//! Checks the configuration, the data directory, and that the program is compatible with the node's
-//! data, before the node votes or changes a file
-//! (docs/internals/protocol/upgrades.md#rolling-upgrade).
+//! Checks that run before a node votes or modifies any files. See
+//! docs/internals/protocol/upgrades.md#rolling-upgrade.
 //!
-//! The check of the data reads the journal and loads the snapshot, which the start then does again.
-//! So a [`Stamp`] remembers the program that has passed, and an ordinary restart skips the check.
-//! The stamp only saves time: the node core checks the stored versions at every start.
+//! Checking the data means reading the WAL and snapshot twice, so a [`Stamp`] records the build
+//! that passed and lets ordinary restarts skip it. That's purely an optimization: the core checks
+//! the stored versions on every start.
 
 use std::fs;
 use std::path::Path;
@@ -20,18 +19,18 @@ use hovercraft_storage::snapshot_store::SNAPSHOT_SUFFIX;
 
 use super::stored_state::StoredState;
 
-/// Checks that `node` can start with this configuration, and returns the node's own entry in the
-/// configured list of nodes.
+/// Validates the configuration for `node`, and returns its entry.
 pub(super) fn own_entry(config: &ClusterConfig, node: NodeId) -> Result<NodeEntry, StartError> {
     config.validate()?;
     config.check_own_name(node)?;
-    Ok(*config
+    let entry = config
         .entry(node)
-        .ok_or_else(|| config.no_such_node(node))?)
+        .ok_or_else(|| config.no_such_node(node))?;
+    Ok(*entry)
 }
 
-/// Returns the versions of the service that this program can execute. Logs a warning for each part
-/// of the service's Rust types whose compatibility between versions cannot be checked.
+/// Returns the service versions that this build supports, warning about any types whose
+/// compatibility can't be checked.
 pub(super) fn versions_of(name: &str, service: &dyn Machine) -> Result<Arc<Versions>, StartError> {
     let versions = service.versions(name).map_err(StartError::Types)?;
     for warning in versions.warnings() {
@@ -40,34 +39,36 @@ pub(super) fn versions_of(name: &str, service: &dyn Machine) -> Result<Arc<Versi
     Ok(Arc::new(versions))
 }
 
-/// Checks that this program is compatible with the stored data of a durable node. The check is
-/// skipped if `stamp` is `None`, if that marker file shows an earlier pass, or if the data cannot
-/// be inspected. Changes no file, and returns the service in its initial state.
+/// Checks that this build can load a durable node's data, and returns the service in its initial
+/// state. Skipped if there is no `stamp` or it's already on disk.
 pub(super) fn check_data(
     config: &ClusterConfig,
     node: NodeId,
     stamp: Option<&Stamp>,
-    (service, versions): (Box<dyn Machine>, &Versions),
+    service: Box<dyn Machine>,
+    versions: &Versions,
 ) -> Result<Box<dyn Machine>, StartError> {
     if stamp.is_none_or(Stamp::is_present) {
         return Ok(service);
     }
+
     match StoredState::of_node(config, node) {
         Ok(mut state) => state.check_start(config, node, service, versions),
-        // The start reports damaged data itself. It can also do without the temporary directory
-        // that this check needs.
+        // Startup reports damaged data itself, and doesn't need the temporary directory that this
+        // check does.
         Err(error) => {
-            tracing::debug!(%node, %error, "the stored data cannot be checked before the start");
+            tracing::debug!(%node, %error, "cannot check the stored data before starting");
             Ok(service)
         }
     }
 }
 
-/// Checks that this user can create the data directory, or write to it and to the data in it.
+/// Checks that this user can create the data directory, or write to it and its contents.
 pub(super) fn check_writable(path: &Path) -> Result<(), StorageError> {
     let failed =
         |path: &Path, error| io_error_in(format_args!("cannot write to {}", path.display()), error);
     trusted::check_creatable(path).map_err(|error| failed(path, error))?;
+
     for path in data_in(path)?.into_iter().map(|name| path.join(name)) {
         if fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir()) {
             check_writable(&path)?;

@@ -1,5 +1,4 @@
-//! Determines the identity with which a node starts. [`hovercraft_admin::start`] makes all
-//! decisions; this module reads the files for it, and carries out its writes and its datagrams.
+//! The I/O shell for [`hovercraft_admin::start`], which determines a starting node's identity.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -31,34 +30,33 @@ use r2p2::{Address, Instant};
 use super::fit::check_writable;
 use crate::admin::finish;
 
-/// Longest time for which a waiting node blocks for the replies of the members. It reads its own
-/// sockets in between.
+/// How long a waiting node blocks on members' replies before checking its own sockets.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Interval at which a waiting node checks whether data has appeared in its data directory.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a waiting node checks whether data has appeared in its directory.
+const DATA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A starting node that has read its data directory, but does not know its identity as a cluster
-/// member yet.
+/// A starting node that has read its data directory but has no member identity yet.
 pub(super) struct Unidentified {
     start: StartConfig,
     found: Found,
     files: Files,
 }
 
-/// The data directory of a starting node.
 struct Files {
-    /// The data directory, and whether writes to it are synced. `None` if the node keeps its data
-    /// in memory.
-    directory: Option<(PathBuf, Safety)>,
-    /// The store in the directory, if there is one, and its contents; or why it cannot be loaded.
+    /// `None` for an in-memory node.
+    directory: Option<Directory>,
     store: Result<Option<(DiskStorage, Stored)>, StorageError>,
-    /// Whether the directory had no store at the start, not even an unfinished one.
+    /// Whether there was no store at startup, not even a partial one.
     was_empty: bool,
 }
 
+struct Directory {
+    path: PathBuf,
+    safety: Safety,
+}
+
 impl Unidentified {
-    /// Reads what earlier processes have left in the data directory, and loads the store of a
-    /// durable node. `versions` are the service versions that this program can execute.
+    /// Loads a durable node's store, if it has one.
     pub(super) fn read(
         config: &ClusterConfig,
         entry: &NodeEntry,
@@ -89,6 +87,7 @@ impl Unidentified {
                 ..StatusReport::default()
             },
         };
+
         if durability == Durability::Memory {
             let files = Files {
                 directory: None,
@@ -101,6 +100,7 @@ impl Unidentified {
                 files,
             });
         }
+
         let path = config.node_dir(node)?;
         let safety = if durability == Durability::Sync {
             Safety::Synced
@@ -108,18 +108,20 @@ impl Unidentified {
             Safety::Written
         };
         storage::check_trusted(&path)?;
+
         let find = || DiskStorage::find(&path, group, node, &store_config(safety));
         let (data, store) = match find() {
-            // sled cannot open a database whose creation was interrupted. No journal had been
-            // begun.
+            // sled can't open a database whose creation was interrupted. There is no WAL yet, so
+            // start over.
             (Data::Damaged { .. }, _) if has_only_manifest(&path) => {
                 std::fs::remove_dir_all(path.join(MANIFEST)).map_err(io_error)?;
                 find()
             }
             found => found,
         };
+
         match &store {
-            // No mark permits this node to set aside the data of another process, node or version.
+            // Never set aside data that belongs to another process, node or version, marked or not.
             Err(
                 error @ (StorageError::InUse(_)
                 | StorageError::Foreign { .. }
@@ -127,16 +129,17 @@ impl Unidentified {
             ) => {
                 return Err(error.clone().into());
             }
-            // The node must not learn that it cannot store its identity only when it gets one.
+            // Find out now if we can't store an identity, rather than after being assigned one.
             Ok(None) => {
                 storage::check_disk_size(&path)?;
-                storage::create_directory(&path, Safety::Synced)
-                    .and_then(|()| check_writable(&path))?
+                storage::create_directory(&path, Safety::Synced)?;
+                check_writable(&path)?;
             }
             _ => {}
         }
+
         let found = match stale_store::read(&path) {
-            // Every mark forbids a vote with this data, also one that cannot be read.
+            // Even an unreadable mark forbids voting with this data.
             Err(StorageError::Damaged(what)) => Found {
                 data: Data::Damaged { owner: None, what },
                 mark: None,
@@ -148,23 +151,20 @@ impl Unidentified {
             start,
             found,
             files: Files {
-                directory: Some((path, safety)),
+                directory: Some(Directory { path, safety }),
                 store,
                 was_empty,
             },
         })
     }
 
-    /// Returns the node's identity as a cluster member if it can start at once. `None` if it has to
-    /// wait for an identity.
+    /// Returns the node's identity if it can start without waiting for one.
     pub(super) fn resume(&self) -> Result<Option<Startup>, StartError> {
         start::resume(&self.start, &self.found).or_else(|refusal| self.files.explain(refusal))
     }
 
-    /// Waits until the node has its identity as a member of a cluster. Returns `None` if the node
-    /// is asked to stop first.
-    ///
-    /// `keeps_waiting` is called every few milliseconds, and returns false to end the wait.
+    /// Waits for an identity, polling `keeps_waiting` every few milliseconds. Returns `None` if
+    /// that cancels the wait.
     pub(super) fn wait(
         &mut self,
         config: &ClusterConfig,
@@ -178,30 +178,31 @@ impl Unidentified {
             sockets: WaitingSockets::new(config, endpoint).map_err(StartError::Thread)?,
             keeps_waiting,
             is_stopping: false,
-            look_at: Instant::ZERO,
+            next_data_check: Instant::ZERO,
             has_seen_data: false,
         };
-        let decision =
-            finish(Start::new(&self.start, &mut host).run(std::mem::take(&mut self.found)));
-        decision
-            .map(Some)
-            .or_else(|refusal| self.files.explain(refusal))
+
+        let found = std::mem::take(&mut self.found);
+        match finish(Start::new(&self.start, &mut host).run(found)) {
+            Ok(startup) => Ok(Some(startup)),
+            Err(refusal) => self.files.explain(refusal),
+        }
     }
 
-    /// Returns the opened journal (write-ahead log) and its contents, once startup has determined
-    /// the node's identity. `None` if the node has no journal.
+    /// Returns the open WAL and its contents, if any. Call this once the identity is known.
     pub(super) fn into_store(self) -> Result<Option<(DiskStorage, Stored)>, StorageError> {
         self.files.store
     }
 }
 
 impl Files {
-    /// Converts the reason why the start was refused into a `StartError`. Returns `Ok(None)` if the
-    /// node was merely asked to stop.
+    /// Converts a refusal to an error, or to `Ok(None)` if the node was just asked to stop.
     fn explain(&self, refusal: Refusal) -> Result<Option<Startup>, StartError> {
         Err(match refusal {
             Refusal::Stopped => match &self.directory {
-                Some((path, _)) if self.has_got_data() => StartError::DataAppeared(path.clone()),
+                Some(directory) if self.has_data_appeared() => {
+                    StartError::DataAppeared(directory.path.clone())
+                }
                 _ => return Ok(None),
             },
             Refusal::Incompatible(incompatibility) => StartError::Incompatible(incompatibility),
@@ -218,33 +219,34 @@ impl Files {
         })
     }
 
-    /// Whether a store has appeared in the empty directory, by a restore or because a volume was
-    /// mounted late.
-    fn has_got_data(&self) -> bool {
+    /// Whether a restore or a late mount has put a store in the previously empty directory.
+    fn has_data_appeared(&self) -> bool {
         self.was_empty
             && self
                 .directory
                 .as_ref()
-                .is_some_and(|(path, _)| path.join(MANIFEST).exists())
+                .is_some_and(|directory| directory.path.join(MANIFEST).exists())
     }
 
     fn write(&mut self, node: NodeId, write: Write) -> Result<(), StartError> {
-        let Some((path, safety)) = &self.directory else {
+        let Some(Directory { path, safety }) = &self.directory else {
             return Ok(());
         };
+
         match write {
             Write::Mark(incarnation) => stale_store::set_damaged(path, incarnation)?,
             Write::SetAside(incarnation) => {
-                // This closes the files of the copy.
+                // Close the old store's files.
                 self.store = Ok(None);
                 let aside = stale_store::set_aside(path, incarnation, *safety)?;
                 tracing::warn!(
                     %node,
-                    "the previous data of the node is in {}; nothing uses it any more", aside.display()
+                    "the previous data of the node is in {}, and is no longer used",
+                    aside.display()
                 );
             }
             Write::Store(identity) => {
-                if self.has_got_data() {
+                if self.has_data_appeared() {
                     return Err(StartError::DataAppeared(path.clone()));
                 }
                 if identity.member.incarnation().0 > 1 && stale_store::read(path)?.is_none() {
@@ -256,6 +258,7 @@ impl Files {
                         path.display()
                     );
                 }
+
                 let mut store = DiskStorage::create(path, identity, &store_config(*safety))?;
                 let stored = store.load()?;
                 self.store = Ok(Some((store, stored)));
@@ -266,7 +269,6 @@ impl Files {
     }
 }
 
-/// Whether the manifest is the only entry of a data directory.
 fn has_only_manifest(path: &Path) -> bool {
     let is_manifest = |entry: io::Result<std::fs::DirEntry>| {
         entry.is_ok_and(|entry| entry.file_name() == MANIFEST)
@@ -274,8 +276,7 @@ fn has_only_manifest(path: &Path) -> bool {
     std::fs::read_dir(path).is_ok_and(|mut entries| entries.all(is_manifest))
 }
 
-/// The files and sockets with which a node waits to become a cluster member. Its async methods
-/// block, so their futures are ready at the first poll.
+/// A waiting node's files and sockets. Its async methods block, so they finish on the first poll.
 struct ThisHost<'a> {
     node: NodeId,
     files: &'a mut Files,
@@ -283,9 +284,8 @@ struct ThisHost<'a> {
     sockets: WaitingSockets<'a>,
     keeps_waiting: &'a mut dyn FnMut() -> bool,
     is_stopping: bool,
-    /// Time at which this node next checks whether its data directory contains data. The next
-    /// field, `has_seen_data`, holds the result of the last check.
-    look_at: Instant,
+    next_data_check: Instant,
+    /// The result of the previous data check.
     has_seen_data: bool,
 }
 
@@ -305,13 +305,16 @@ impl Transport for ThisHost<'_> {
                 .completions(timeout.min(POLL_INTERVAL))
                 .await?;
             self.is_stopping = !(self.keeps_waiting)();
-            if self.now() >= self.look_at {
-                // A restore needs a moment to complete the store that it has begun.
-                self.is_stopping |=
-                    std::mem::replace(&mut self.has_seen_data, self.files.has_got_data());
-                self.look_at = self.now() + LOOK_INTERVAL;
+
+            if self.now() >= self.next_data_check {
+                // Stop one check after data appears, to give a restore time to finish.
+                self.is_stopping |= self.has_seen_data;
+                self.has_seen_data = self.files.has_data_appeared();
+                self.next_data_check = self.now() + DATA_CHECK_INTERVAL;
             }
-            self.sockets.read().map(|()| completions)
+
+            self.sockets.read()?;
+            Ok(completions)
         })
     }
 }
@@ -322,11 +325,10 @@ impl Host for ThisHost<'_> {
     }
 
     fn receive(&mut self) -> Option<(Socket, Address, Bytes)> {
-        // A node that is about to restart with new data must not tell `cluster init` that it has
-        // none.
+        // Don't tell `cluster init` that we have no data when we're about to restart with some.
         self.sockets
             .take()
-            .filter(|(socket, ..)| *socket == Socket::Peers || !self.files.has_got_data())
+            .filter(|(socket, ..)| *socket == Socket::Peers || !self.files.has_data_appeared())
     }
 
     fn send(&mut self, socket: Socket, to: Address, packet: Bytes) {

@@ -1,4 +1,4 @@
-//! Initializes a new cluster on behalf of an application.
+//! Cluster initialization for applications.
 
 use std::time::Duration;
 
@@ -7,25 +7,21 @@ use hovercraft_config::ClusterConfig;
 
 use crate::admin::Operator;
 
-/// Initializes the cluster that `config` describes, as `hovercraft cluster init` does. See
+/// Initializes the cluster described by `config`, like `hovercraft cluster init`. See
 /// `hovercraft::init` for details.
 ///
 /// # Errors
-/// If the cluster was not initialized within `timeout`, or if the outcome is unknown.
+/// If the cluster wasn't initialized within `timeout`, or the outcome is unknown.
 pub fn init(config: &ClusterConfig, timeout: Duration) -> Result<(), InitError> {
-    let connected = Operator::connect(&config.client_options());
-    let mut operator = connected
+    let mut operator = Operator::connect(&config.client_options())
         .map_err(|error| InitError(OperatorError::Socket(std::io::Error::other(error)).into()))?;
-    operator
-        .init(config, &[], timeout)
-        .map(drop)
-        .map_err(InitError)
+    operator.init(config, &[], timeout).map_err(InitError)?;
+    Ok(())
 }
 
-/// The reason why a cluster was not initialized, or why the outcome is unknown.
+/// Cluster initialization failed, or its outcome is unknown.
 ///
-/// The message includes the text of any underlying error, so there is no
-/// [`source`](std::error::Error::source).
+/// The message includes any underlying error, so there is no [`source`](std::error::Error::source).
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct InitError(operator::InitError);
@@ -34,15 +30,15 @@ pub struct InitError(operator::InitError);
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum InitErrorKind {
-    /// A node has data, so the cluster exists already. Nothing was changed.
+    /// A node has data, so the cluster already exists. Nothing was changed.
     AlreadyInitialized,
-    /// Some nodes did not answer in time. Nothing was changed.
+    /// Some nodes didn't answer in time. Nothing was changed.
     Unreachable,
-    /// The configuration contradicts the running nodes. Nothing was changed.
+    /// The configuration doesn't match the running nodes. Nothing was changed.
     Mismatch,
-    /// The request could not be sent, or the nodes refused it.
+    /// The request couldn't be sent, or the nodes rejected it.
     Failed,
-    /// The cluster may have been initialized, but does not serve requests yet.
+    /// The cluster may have been initialized, but isn't serving requests yet.
     Incomplete,
 }
 

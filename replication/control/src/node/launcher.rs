@@ -1,4 +1,4 @@
-//! [`Launcher`]: starts one run of a node, from the check of its build to its network thread.
+//! Starts a single run of a node.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -21,28 +21,25 @@ use super::lifecycle::Lifecycle;
 use crate::log_output;
 use crate::metrics::{MetricsListener, MetricsServer, Subject, SupervisorCounters};
 
-/// The network thread of one run. When it has ended, so have the run's other threads.
+/// A run's network thread, which is the last of its threads to exit.
 pub(super) type Run = JoinHandle<Result<(), RunError>>;
 
-/// Everything that a start of a node needs.
 pub(super) struct Launcher {
     config: ClusterConfig,
     entry: NodeEntry,
-    /// All runs use the interface of the first, because the process may have dropped the
-    /// capabilities to attach to another. If that interface is gone, the sockets carry all
-    /// datagrams.
+    /// Reused across runs, because the process may have dropped the capabilities needed to attach
+    /// again. If its interface disappears, traffic falls back to the sockets.
     provider: Provider,
     name: String,
     factory: ServiceFactory,
     lifecycle: Arc<Lifecycle>,
-    /// The first run starts this server, which then also answers between runs.
+    /// Started by the first run, and kept across restarts.
     metrics: Option<MetricsServer>,
 }
 
 impl Launcher {
-    /// Checks the configuration. Restarts must not repeat this: it opens sockets to find the
-    /// machine's addresses, so running out of file descriptors would make the configuration look
-    /// invalid.
+    /// Validates the configuration once. Validation opens sockets, so repeating it on restarts
+    /// could mistake file descriptor exhaustion for an invalid configuration.
     pub(super) fn new(
         config: &ClusterConfig,
         name: &str,
@@ -51,6 +48,7 @@ impl Launcher {
     ) -> Result<Self, StartError> {
         let node = lifecycle.id();
         let entry = fit::own_entry(config, node)?;
+
         if let Some(warning) = config.memory_warning() {
             tracing::warn!(%node, "{warning}");
         }
@@ -58,10 +56,11 @@ impl Launcher {
             tracing::warn!(
                 %node,
                 "realtime = true has no effect, because the system does not permit real-time \
-                 priority; on Linux, run the node as root, give the program the capability \
+                 priority; on Linux, run the node as root, grant the binary the capability \
                  (`setcap cap_sys_nice+ep`), or raise the limit (`ulimit -r 1`)"
             );
         }
+
         let provider = config.attach_datapath(&entry.advertised())?;
         Ok(Self {
             config: config.clone(),
@@ -82,9 +81,9 @@ impl Launcher {
         self.metrics = None;
     }
 
-    /// Starts a run with a new copy of the service. Its sockets are open when this returns.
+    /// Starts a run with a fresh service instance. Its sockets are open when this returns.
     pub(super) fn start(&mut self) -> Result<Run, StartError> {
-        // `rehearse` repeats the steps that can fail, so a new one belongs there too.
+        // Mirror any new fallible step in the dry run.
         let Self {
             config,
             entry,
@@ -95,11 +94,12 @@ impl Launcher {
             metrics,
         } = self;
         let node = entry.node();
+
         let service = factory.create(config).map_err(StartError::Service)?;
         let versions = fit::versions_of(name, &*service)?;
         let stamp = Stamp::new(config, node, &versions)?;
-        // No socket is open yet, so no datagram grows old during this check.
-        let service = fit::check_data(config, node, stamp.as_ref(), (service, &versions))?;
+        // Do this before opening the sockets, so that datagrams don't go stale in the meantime.
+        let service = fit::check_data(config, node, stamp.as_ref(), service, &versions)?;
 
         let endpoint = Endpoint::open(config, *entry, provider)?;
         let datapath = endpoint.datapath();
@@ -132,36 +132,48 @@ impl Launcher {
                 let driver = starting.assemble(startup)?;
                 Box::new(move || driver.run(realtime))
             }
-            None => Box::new(move || {
-                starting
-                    .wait()?
-                    .map_or(Ok(()), |driver| driver.run(realtime))
+            None => Box::new(move || match starting.wait()? {
+                Some(driver) => driver.run(realtime),
+                None => Ok(()),
             }),
         };
 
         lifecycle.set_running();
         if let Some(listener) = listener {
-            let replica = lifecycle.replica().clone();
-            let lifecycle = Arc::clone(lifecycle);
-            // A stalled restart is no excuse for silence, so `/livez` fails then.
-            let outage = Box::new(move || {
-                lifecycle
-                    .outage()
-                    .filter(|_| lifecycle.stalled_for().is_zero())
-            });
-            *metrics = Some(listener.serve(
-                Subject::Node(node),
-                Some(replica),
-                config.client_options(),
-                outage,
-            )?);
+            *metrics = Some(serve_metrics(listener, config, lifecycle)?);
         }
         let run = service_thread(format!("{node}-network"))
             .spawn(run)
             .map_err(StartError::Thread)?;
-        tracing::info!(%node, service = name, requests = %entry.requests, peers = %entry.peers, datapath, "node started");
+        tracing::info!(
+            %node,
+            service = name,
+            requests = %entry.requests,
+            peers = %entry.peers,
+            datapath,
+            "node started"
+        );
         Ok(run)
     }
+}
+
+fn serve_metrics(
+    listener: MetricsListener,
+    config: &ClusterConfig,
+    lifecycle: &Arc<Lifecycle>,
+) -> Result<MetricsServer, StartError> {
+    let subject = Subject::Node(lifecycle.id());
+    let replica = lifecycle.replica().clone();
+    let lifecycle = Arc::clone(lifecycle);
+    let outage = Box::new(move || {
+        let reason = lifecycle.outage()?;
+        // Let `/livez` fail if the restart itself has stalled.
+        if !lifecycle.stalled_for().is_zero() {
+            return None;
+        }
+        Some(reason)
+    });
+    Ok(listener.serve(subject, Some(replica), config.client_options(), outage)?)
 }
 
 fn extra_counters(lifecycle: &Arc<Lifecycle>) -> ExtraCounters {
@@ -176,15 +188,14 @@ fn extra_counters(lifecycle: &Arc<Lifecycle>) -> ExtraCounters {
     })
 }
 
-/// A node that has its parts, but no event loop yet.
+/// A node whose event loop hasn't been built yet.
 struct Starting {
     unidentified: Unidentified,
     parts: Parts,
 }
 
 impl Starting {
-    /// Waits until the node has an identity as a cluster member, and then builds its event loop.
-    /// Returns `None` if the node is asked to stop first.
+    /// Waits for an identity and builds the event loop. Returns `None` if asked to stop first.
     fn wait(mut self) -> Result<Option<Driver>, StartError> {
         let Parts {
             config,
@@ -194,11 +205,12 @@ impl Starting {
             ..
         } = &mut self.parts;
         let mut keeps_waiting = || {
-            // A watchdog must not take the wait for a hang.
+            // Keep publishing, or a watchdog would mistake the wait for a hang.
             publisher.publish(Role::Follower, None);
             publisher.explain(Unready::Waiting);
             !stopper.is_requested()
         };
+
         let startup = self
             .unidentified
             .wait(config, endpoint, &mut keeps_waiting)?;

@@ -1,4 +1,4 @@
-//! [`Lifecycle`]: the state of a node that outlives its restarts.
+//! Node state that survives restarts.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,11 +12,11 @@ use r2p2_udp::Clock;
 
 use super::error::NodeError;
 
-/// Time that a restart may take before it counts as stalled. It reads the WAL and a snapshot, and
-/// reports no progress meanwhile.
+/// How long a restart may take before it counts as stalled. It reports no progress while reading
+/// the WAL and snapshot.
 const START_MAX: Duration = Duration::from_secs(600);
 
-/// The state that the supervisor thread shares with the handles and the metrics server of its node.
+/// State shared by the supervisor thread, the node's handles and the metrics server.
 #[derive(Debug)]
 pub(super) struct Lifecycle {
     id: NodeId,
@@ -24,7 +24,7 @@ pub(super) struct Lifecycle {
     replica: LocalReplica,
     stopper: Stopper,
     clock: Clock,
-    /// The network thread reads this, so it is outside the lock.
+    /// Outside the lock, because the network thread reads it.
     restarts: AtomicU64,
     state: Mutex<State>,
 }
@@ -37,16 +37,16 @@ struct State {
 
 #[derive(Debug)]
 enum Phase {
-    /// The node is loading its data, or waits to do so.
+    /// Loading data, or waiting to.
     Starting {
         since: Instant,
     },
-    /// The network thread runs. The probe is the oldest one that it may not have answered.
+    /// Holds the oldest probe that may still be unanswered.
     Running(Option<Probe>),
     Stopped(Result<(), NodeError>),
 }
 
-/// A wake-up of the network thread, which answers by finishing a loop iteration.
+/// A wake-up, which the network thread answers by completing a loop iteration.
 #[derive(Clone, Copy, Debug)]
 struct Probe {
     sent_at: Instant,
@@ -100,7 +100,7 @@ impl Lifecycle {
         self.restarts.fetch_add(1, Ordering::Release);
     }
 
-    /// Records how the node has ended, and wakes all who wait for it.
+    /// Records the outcome and wakes all waiters.
     pub(super) fn set_stopped(&self, outcome: Result<(), NodeError>) {
         let mut state = self.lock();
         if let Err(error) = &outcome {
@@ -112,7 +112,6 @@ impl Lifecycle {
         self.roles.end();
     }
 
-    /// Returns how the node has ended, or `None` if it has not.
     pub(super) fn outcome(&self) -> Option<Result<(), NodeError>> {
         match &self.lock().phase {
             Phase::Stopped(outcome) => Some(outcome.clone()),
@@ -128,10 +127,8 @@ impl Lifecycle {
         self.lock().last_error.clone()
     }
 
-    /// Says why the node is not running, or returns `None` if it is.
-    ///
-    /// Health checks need no key, so this has only the kind of an error. Its message can quote a
-    /// request.
+    /// Why the node isn't running, if it isn't. Health checks are unauthenticated, so this omits
+    /// the error message, which could quote a request.
     pub(super) fn outage(&self) -> Option<String> {
         let state = self.lock();
         Some(match (&state.phase, &state.last_error) {
@@ -147,7 +144,7 @@ impl Lifecycle {
         })
     }
 
-    /// Probes the network thread, and returns for how long it has not answered earlier probes.
+    /// Probes the network thread, and returns how long earlier probes have gone unanswered.
     pub(super) fn stalled_for(&self) -> Duration {
         let mut state = self.lock();
         let now = self.clock.now();
@@ -156,17 +153,19 @@ impl Lifecycle {
             Phase::Starting { since } => return now.since(*since + START_MAX),
             Phase::Stopped(_) => return Duration::ZERO,
         };
+
         let turns = self.roles.turns();
-        let probe = oldest
-            .filter(|probe| probe.turns == turns)
-            .unwrap_or(Probe {
+        let probe = match *oldest {
+            Some(probe) if probe.turns == turns => probe,
+            _ => Probe {
                 sent_at: now,
                 turns,
-            });
+            },
+        };
         *oldest = Some(probe);
         drop(state);
 
-        // An idle node finishes no iteration unless it is woken.
+        // An idle node only completes an iteration when woken.
         self.stopper.wake();
         now.since(probe.sent_at)
     }

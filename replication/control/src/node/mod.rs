@@ -1,18 +1,14 @@
-//! Starts and supervises a node. This module also has the dry run of a start, and the restore from
-//! a backup.
+//! Starts and supervises nodes, dry-runs their startup and restores them from backups.
 //!
-//! A [`Supervisor`] is the handle to a node. Each *run* of the node checks its build, determines
-//! its identity, and hands over to the [runtime](hovercraft_runtime::node). When a run fails, the
-//! supervisor thread starts another one or gives up. The `node` command and `hovercraft::Node`
-//! differ only in [`OnFailure`].
+//! A [`Supervisor`] is the handle to a node. Each *run* checks the build's compatibility,
+//! determines the node's identity and hands over to the [runtime](hovercraft_runtime::node). When a
+//! run fails, the supervisor either starts another or stops. The `node` command and
+//! `hovercraft::Node` differ only in their [`OnFailure`].
 //!
-//! # Files
-//! A durable node keeps its data in its directory below `data_dir`, and continues from there. A
-//! node without data waits on its network thread until its group adds it, or until [`init`] begins
-//! a cluster (docs/internals/protocol/restart.md). So does a node whose store is stale or cannot be
-//! loaded; it keeps those files aside.
-//!
-//! A node whose program does not fit its data or its cluster changes none of these files.
+//! A durable node resumes from its directory in `data_dir`. A node without data waits until the
+//! group adds it or [`init`] creates a cluster, as does one whose store is stale or unloadable,
+//! after moving those files aside. An incompatible build never modifies any files. See
+//! docs/internals/protocol/restart.md.
 
 mod error;
 mod factory;
@@ -38,8 +34,7 @@ pub use restore::{RestoreNodeError, check_restore, restore};
 pub use stored_state::{StoredState, TrialService};
 pub use supervisor::Supervisor;
 
-/// Tests of a node for which no database engines are available, as is the case in all unit tests of
-/// this crate.
+// This crate's unit tests have no storage engines installed.
 #[cfg(test)]
 mod tests {
     use hovercraft_config::{ClusterConfig, Durability};
@@ -68,8 +63,12 @@ mod tests {
     fn without_engines_a_start_and_a_restore_fail_before_they_write() {
         let directory =
             std::env::temp_dir().join(format!("hovercraft-engines-{:016x}", entropy::draw()));
-        let mut config = ClusterConfig::default();
-        (config.durability, config.data_dir) = (Some(Durability::Os), Some(directory.clone()));
+        let config = ClusterConfig {
+            durability: Some(Durability::Os),
+            data_dir: Some(directory.clone()),
+            ..ClusterConfig::default()
+        };
+
         let start = Supervisor::spawn(
             &config,
             NodeId(1),
@@ -78,6 +77,7 @@ mod tests {
             OnFailure::Stop,
         );
         let restore = check_restore(&config, NodeId(1)).unwrap_err().to_string();
+
         assert_eq!(
             start.unwrap_err().to_string(),
             format!("cannot start node 1: {NoEngines}")

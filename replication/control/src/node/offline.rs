@@ -1,4 +1,4 @@
-//! Runs a service on a backup, without a cluster: [`Offline`].
+//! Runs a service against a backup, without a cluster.
 
 use std::io;
 use std::path::Path;
@@ -21,28 +21,28 @@ use hovercraft_runtime::storage::{Tables, engines};
 use super::factory::ServiceFactory;
 use super::stored_state::on_service_stack;
 
-/// The reason why a service cannot run on a backup.
+/// A service could not run against a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineError {
-    /// The service cannot be created, or cannot acquire its resources.
+    /// The service couldn't be created.
     #[error("{0}")]
     Service(String),
-    /// The backup cannot be loaded.
+    /// The backup couldn't be loaded.
     #[error(transparent)]
     Load(#[from] ArchiveError),
-    /// The backup is from before a migration that has changed requests or replies.
+    /// The backup predates a migration that changed the request or reply types.
     #[error(
-        "the backup's version of the service has other requests or replies: {0}; use a build of \
-         that version"
+        "the backup's version of the service has different request or reply types: {0}; use a \
+         build of that version"
     )]
     OtherMessages(String),
-    /// The service does not classify the request as a read.
+    /// The request isn't a read.
     #[error("the request is a write, and a backup can only be read")]
     NotARead,
-    /// The service has refused the request, or has panicked.
+    /// The service rejected the request or panicked.
     #[error(transparent)]
     Call(#[from] CallError),
-    /// The system does not permit another thread.
+    /// A thread couldn't be spawned.
     #[error("cannot start a thread: {0}")]
     Thread(#[source] io::Error),
 }
@@ -53,10 +53,10 @@ impl From<StorageError> for OfflineError {
     }
 }
 
-/// Loads backups into new copies of a service.
+/// Loads backups into fresh instances of a service.
 ///
-/// If the [storage engines](hovercraft_runtime::storage::Engines) are installed, tables are
-/// unpacked into the system's temporary directory, so they may be larger than memory.
+/// With the [storage engines](hovercraft_runtime::storage::Engines) installed, tables are unpacked
+/// into a temporary directory and can exceed memory.
 #[derive(Debug)]
 pub struct Offline {
     config: ClusterConfig,
@@ -65,7 +65,7 @@ pub struct Offline {
 }
 
 impl Offline {
-    /// Prepares to run the service `name`, which `factory` creates with `config`.
+    /// Prepares to run the service called `name`.
     pub fn new(config: ClusterConfig, name: &str, factory: &ServiceFactory) -> Self {
         Self {
             config,
@@ -74,11 +74,8 @@ impl Offline {
         }
     }
 
-    /// Loads `backup`, read from the file `path`, and passes it to `work` on a thread with a node's
-    /// stack.
-    ///
-    /// # Errors
-    /// The service cannot be created, or cannot load the backup.
+    /// Loads `backup`, which was read from `path`, and passes it to `work` on a thread with a
+    /// node's stack size.
     pub fn replay<T: Send>(
         &self,
         path: &Path,
@@ -86,23 +83,16 @@ impl Offline {
         work: impl FnOnce(Replay) -> T + Send,
     ) -> Result<T, OfflineError> {
         let replay = || {
-            // Later entries may fill tables that the backup does not have yet.
+            // Later entries may write to tables even if the backup has none.
             let directory = directory_for_tables()?;
-            Ok(work(self.load(
-                self.create()?,
-                path,
-                backup,
-                directory.as_ref(),
-            )?))
+            let replay = self.load(self.create()?, path, backup, directory.as_ref())?;
+            Ok(work(replay))
         };
         on_service_stack(replay).map_err(OfflineError::Thread)?
     }
 
-    /// Loads `backup`, read from the file `path`, and returns the reply to the read `request`. The
-    /// service sees an operator without a session, at the backup's last entry.
-    ///
-    /// # Errors
-    /// See [`OfflineError`]. The request is checked before the state is loaded.
+    /// Loads `backup`, which was read from `path`, and executes the read `request` as a sessionless
+    /// operator. The request is validated first.
     pub fn read(
         &self,
         path: &Path,
@@ -118,11 +108,8 @@ impl Offline {
             } else {
                 None
             };
-            query(
-                self.load(service, path, backup, directory.as_ref())?
-                    .into_applier(),
-                &request,
-            )
+            let replay = self.load(service, path, backup, directory.as_ref())?;
+            query(replay.into_applier(), &request)
         };
         on_service_stack(read).map_err(OfflineError::Thread)?
     }
@@ -139,10 +126,11 @@ impl Offline {
         backup: &Opened,
         request: &[u8],
     ) -> Result<(), OfflineError> {
-        // Loading reports a backup of another release.
+        // If the backup is from another release, loading will report that.
         let Some(active) = service_of_snapshot(&backup.meta) else {
             return Ok(());
         };
+
         let versions = service
             .versions(&self.name)
             .map_err(OfflineError::Service)?;
@@ -198,7 +186,7 @@ fn directory_for_tables() -> Result<Option<TemporaryDirectory>, StorageError> {
 
 fn query(mut applier: Applier, request: &Bytes) -> Result<Bytes, OfflineError> {
     let reply = applier.read_as_operator(request);
-    // A failed read of a table looks like a panic of the service.
+    // A failed table read would otherwise look like a service panic.
     if let Some(store) = applier.store() {
         store.check()?;
     }

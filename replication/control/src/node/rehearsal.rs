@@ -1,7 +1,7 @@
-//! Tries the start of a node without starting it, and without changing a file.
+//! A read-only dry run of node startup.
 //!
-//! It calls the functions of the real start, except those that write and those that change the
-//! group. Whether the group admits the node therefore shows only at the start.
+//! It shares code with the real startup, but skips anything that writes files or changes the group,
+//! so it can't tell whether the group would admit the node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,51 +21,70 @@ use super::stored_state::StoredState;
 use crate::admin::Operator;
 use crate::metrics::MetricsListener;
 
-/// Performs a dry run of the start of `node`. Returns the state with which it would start, and the
-/// first error in each of its keys, datapath, ports and data. An invalid configuration ends the run
-/// at once. A datapath that bypasses the kernel stays attached until the process exits.
+/// Dry-runs `node`'s startup, returning its stored state and the first error from each of its keys,
+/// datapath, ports and data.
+///
+/// An invalid configuration is reported alone. A kernel-bypass datapath stays attached until the
+/// process exits.
 pub fn rehearse(config: &ClusterConfig, node: NodeId) -> (StoredState, Vec<StartError>) {
     let entry = match own_entry(config, node) {
         Ok(entry) => entry,
         Err(error) => return (StoredState::default(), vec![error]),
     };
-    let mut errors = Vec::from_iter(keys(config, &entry).err());
-    let provider = config
-        .attach_datapath(&entry.advertised())
-        .map_err(|error| errors.push(error.into()))
-        .unwrap_or_default();
-    errors.extend(ports(config, &entry, &provider).err());
-    let mut state = data(config, &entry)
-        .map_err(|error| errors.push(error))
-        .unwrap_or_default();
-    // A client would create a missing key file.
+
+    let mut errors = Vec::from_iter(check_keys(config, &entry).err());
+    let provider = match config.attach_datapath(&entry.advertised()) {
+        Ok(provider) => provider,
+        Err(error) => {
+            errors.push(error.into());
+            Provider::default()
+        }
+    };
+    errors.extend(check_ports(config, &entry, &provider).err());
+    let mut state = match check_data(config, &entry) {
+        Ok(state) => state,
+        Err(error) => {
+            errors.push(error);
+            StoredState::default()
+        }
+    };
+
+    // Connecting a client would create the key file if it's missing.
     if config.insecure || matches!(config.key_source().peek(), Ok(Some(_))) {
-        state.set_running(service_of_others(config, node));
+        state.set_running(active_version_of_peers(config, node));
     }
     (state, errors)
 }
 
-fn keys(config: &ClusterConfig, entry: &NodeEntry) -> Result<(), StartError> {
-    config
-        .key_source()
-        .peek()?
-        .map(|keys| protectors(config, entry, &keys))
-        .transpose()?;
+fn check_keys(config: &ClusterConfig, entry: &NodeEntry) -> Result<(), StartError> {
+    if let Some(keys) = config.key_source().peek()? {
+        protectors(config, entry, &keys)?;
+    }
     Ok(())
 }
 
-fn ports(config: &ClusterConfig, entry: &NodeEntry, provider: &Provider) -> Result<(), StartError> {
+fn check_ports(
+    config: &ClusterConfig,
+    entry: &NodeEntry,
+    provider: &Provider,
+) -> Result<(), StartError> {
     let _sockets = open_sockets(config, entry, provider, Clock::new(), None)?;
-    entry.metrics.map(MetricsListener::bind).transpose()?;
+    if let Some(address) = entry.metrics {
+        MetricsListener::bind(address)?;
+    }
     Ok(())
 }
 
-fn data(config: &ClusterConfig, entry: &NodeEntry) -> Result<StoredState, StartError> {
+fn check_data(config: &ClusterConfig, entry: &NodeEntry) -> Result<StoredState, StartError> {
     if config.durability() == Durability::Memory {
         return Ok(StoredState::default());
     }
+
     let path = config.node_dir(entry.node())?;
-    storage::check_trusted(&path).or_else(only_untrusted)?;
+    // Leave other errors to `check_writable`, which can name the file.
+    if let Err(error @ StorageError::Untrusted(_)) = storage::check_trusted(&path) {
+        return Err(error.into());
+    }
     check_writable(&path)?;
     if data_in(&path)?.is_empty() {
         storage::check_disk_size(&path)?;
@@ -74,36 +93,21 @@ fn data(config: &ClusterConfig, entry: &NodeEntry) -> Result<StoredState, StartE
     StoredState::of_node(config, entry.node())
 }
 
-/// Passes on an error only if it says that another user can change the data. [`check_writable`]
-/// reports all other errors, because it can name the file.
-fn only_untrusted(error: StorageError) -> Result<(), StorageError> {
-    if matches!(error, StorageError::Untrusted(_)) {
-        Err(error)
-    } else {
-        Ok(())
-    }
-}
-
-/// Returns the `requests` addresses of the other nodes in the group of `node`, by the
-/// configuration.
-fn other_nodes(config: &ClusterConfig, node: NodeId) -> Vec<Address> {
-    let others = config
-        .nodes
-        .iter()
-        .filter(|entry| entry.node() != node && config.mode != Mode::Unreplicated);
-    others.map(|entry| entry.requests).collect()
-}
-
-/// Time to wait for other nodes to report the service version in force. No node reports one before
-/// the first start of a cluster.
+/// How long to wait for peers to report the active version. None will before the cluster's first
+/// start.
 const SERVICE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Asks the other configured nodes once for the service version that the cluster has in force.
-/// `None` if no node reports one promptly.
-fn service_of_others(config: &ClusterConfig, node: NodeId) -> Option<Arc<Descriptor>> {
-    let others = Some(other_nodes(config, node)).filter(|others| !others.is_empty())?;
-    Operator::connect(&config.client_options())
-        .ok()?
-        .service_of(&others, SERVICE_TIMEOUT)
-        .ok()?
+fn active_version_of_peers(config: &ClusterConfig, node: NodeId) -> Option<Arc<Descriptor>> {
+    let peers: Vec<Address> = config
+        .nodes
+        .iter()
+        .filter(|entry| entry.node() != node)
+        .map(|entry| entry.requests)
+        .collect();
+    if peers.is_empty() || config.mode == Mode::Unreplicated {
+        return None;
+    }
+
+    let mut operator = Operator::connect(&config.client_options()).ok()?;
+    operator.service_of(&peers, SERVICE_TIMEOUT).ok()?
 }

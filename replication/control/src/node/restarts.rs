@@ -1,4 +1,4 @@
-//! Decides whether and when a node restarts after a failure: [`RestartPolicy`].
+//! Decides whether and when to restart a failed node.
 
 use std::time::Duration;
 
@@ -8,43 +8,39 @@ use hovercraft_core::node::StopReason;
 use hovercraft_runtime::node::{RunError, StartError};
 use r2p2::Instant;
 
-/// Maximum number of immediate restarts to repair damaged data within `REPAIRS_WITHIN`. A disk that
-/// damages data more often needs an operator.
+/// Limits repair restarts within `REPAIRS_WITHIN`. A disk that corrupts data more often needs an
+/// operator.
 const REPAIRS_MAX: usize = 3;
 const REPAIRS_WITHIN: Duration = Duration::from_secs(600);
 
-/// Delay after a first failure. It doubles with each further one, up to `BACKOFF_MAX`.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
-/// Time without a failure after which the delay is `BACKOFF_MIN` again.
+/// The backoff resets after this long without a failure.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
-/// A node's response to a failure for which the shipped systemd unit would restart its process.
+/// How to handle a failure on which our systemd unit would restart the process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OnFailure {
-    /// It restarts with a backoff. An embedded node does this, because its process lives on.
+    /// Restart in process, with exponential backoff. Used by embedded nodes.
     Restart,
-    /// It stops, so that its process can exit and leave the restart to a process supervisor.
+    /// Stop, and leave the restart to a process supervisor.
     Stop,
 }
 
-/// The next step after a failed run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Next {
-    /// The next start is the remedy, so it follows immediately. The text is for the log.
+    /// Restarting is the fix, so do it immediately and log this text.
     Recover(&'static str),
-    /// The next start may succeed once something outside the node has changed.
+    /// A restart may succeed once something external has changed.
     Retry(Duration),
     Stop,
 }
 
-/// The recent failures of a node, from which follows what it does after the next one.
 #[derive(Debug)]
 pub(super) struct RestartPolicy {
     on_failure: OnFailure,
     durability: Durability,
-    /// Whether the state exists only in this node's memory, so that a restart would lose it
-    /// unnoticed.
+    /// Whether a restart would silently lose the only copy of the state.
     is_only_copy: bool,
     repairs: Vec<Instant>,
     backoff: Duration,
@@ -66,9 +62,9 @@ impl RestartPolicy {
         }
     }
 
-    /// Records that a run has failed, and returns what follows.
     pub(super) fn after(&mut self, now: Instant, error: &RunError) -> Next {
         self.repairs.retain(|at| now.since(*at) < REPAIRS_WITHIN);
+
         match error {
             RunError::Stopped(StopReason::StaleStore { .. }) => {
                 Next::Recover("the store is stale, so the node restarts and joins as a new member")
@@ -80,16 +76,16 @@ impl RestartPolicy {
                     "this data directory is superseded, so the node asks to be admitted again",
                 )
             }
-            RunError::Start(StartError::DataAppeared(_)) => {
-                Next::Recover("the data directory has got data, with which the node starts again")
-            }
-            // With `join`, a restart would undo the operator's decision.
+            RunError::Start(StartError::DataAppeared(_)) => Next::Recover(
+                "data has appeared in the data directory, so the node restarts with it",
+            ),
+            // With `join`, restarting would undo the removal.
             RunError::Stopped(StopReason::Removed { .. }) => Next::Stop,
             RunError::Start(StartError::Config(_)) => Next::Stop,
             _ if error.is_incompatible() || self.is_only_copy => Next::Stop,
             _ if error.is_damage() && self.repairs.len() < REPAIRS_MAX => {
                 self.repairs.push(now);
-                Next::Recover("the node starts again to repair its data. Check the disk")
+                Next::Recover("the node restarts to repair its data. Check the disk")
             }
             _ => match self.on_failure {
                 OnFailure::Restart => Next::Retry(self.next_delay(now)),

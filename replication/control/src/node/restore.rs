@@ -1,4 +1,4 @@
-//! Creation of a node's data from a backup, before the node is started for the first time.
+//! Seeds a new node's data directory from a backup.
 
 use std::path::Path;
 
@@ -15,16 +15,16 @@ use hovercraft_runtime::storage::{
     self, DiskTooSmall, NoEngines, Safety, Tables, check_disk_size, files, store_config,
 };
 
-/// Reason why a node's data cannot be restored from a backup.
+/// A node's data could not be restored from a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreNodeError {
-    /// The program includes no storage engines.
+    /// This build has no storage engines.
     #[error(transparent)]
     NoEngines(#[from] NoEngines),
     /// The configuration is invalid or has no data directory.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The backup cannot be read, or the node's data cannot be written.
+    /// Reading the backup or writing the node's data failed.
     #[error("{}", explain(.0))]
     Storage(#[from] StorageError),
     /// The disk is too small for a new data directory.
@@ -36,48 +36,43 @@ pub enum RestoreNodeError {
          cluster backup`, and complete an interrupted one with `--resume`"
     )]
     Empty,
-    /// The snapshot store has several snapshots, which may belong to different timelines (log
-    /// histories of different clusters).
+    /// There are several snapshots, possibly from different timelines.
     #[error("the snapshot store contains several backups; choose one with `backups::latest`")]
     Several,
-    /// Another version of the program wrote the backup.
-    #[error("another version of this program wrote the backup; restore it with that version")]
+    /// The backup was written by a different version.
+    #[error("the backup was written by a different version; restore it with that version")]
     Version,
     /// The node already has data.
     #[error(
-        "node {0} already has data, and restoring would overwrite it; choose a new `data_dir`. \
-         After an interrupted restore, delete the directory of the node first"
+        "node {0} already has data, and restoring would overwrite it; choose a new `data_dir`. If \
+         an earlier restore was interrupted, delete the node's directory first"
     )]
     HasData(NodeId),
 }
 
-/// Describes a storage error during a restore. The error's usual message has advice that applies
-/// only to a running node.
+/// Replaces the error's usual advice, which only applies to a running node.
 fn explain(error: &StorageError) -> String {
     match error {
         StorageError::Full(what) => {
-            format!("the disk is full: {what}. Free disk space, and restore again")
+            format!("the disk is full: {what}. Free some disk space and restore again")
         }
         StorageError::Damaged(what) => {
             format!("the backup is damaged: {what}. Restore another one")
         }
-        StorageError::Io(what) => format!("the disk fails: {what}"),
+        StorageError::Io(what) => format!("disk I/O failed: {what}"),
         other => other.detail(),
     }
 }
 
-/// Checks that `node` can get the data of a backup: it is an initial node, and has no data yet.
-///
-/// # Errors
-/// Why [`restore`] would refuse the node.
+/// Checks the preconditions of [`restore`]: `node` must be an initial member without data.
 pub fn check_restore(config: &ClusterConfig, node: NodeId) -> Result<(), RestoreNodeError> {
     config.validate()?;
-    // A restore copies the snapshot before it opens a database, and must not stop half-way.
+    // Check now, because a restore copies the snapshot before it needs an engine.
     storage::engines()?;
-    config
-        .entry(node)
-        .filter(|entry| !entry.join)
-        .ok_or_else(|| config.no_such_node(node))?;
+    if config.entry(node).is_none_or(|entry| entry.join) {
+        return Err(config.no_such_node(node).into());
+    }
+
     let path = config.node_dir(node)?;
     if has_data(&files(), &path, GroupId(config.group), node)? {
         return Err(RestoreNodeError::HasData(node));
@@ -85,17 +80,15 @@ pub fn check_restore(config: &ClusterConfig, node: NodeId) -> Result<(), Restore
     Ok(check_disk_size(&path)?)
 }
 
-/// Creates the data of `node` from the only snapshot in `backup`.
+/// Creates `node`'s data from the single snapshot in `backup`.
 ///
-/// The node then starts in the state of that snapshot, as a member of a new group that consists of
-/// all initial nodes of `config`. Call this function for each of them.
-///
-/// Writes after the snapshot are lost. The new group is another cluster, whose first entry ends all
-/// sessions (docs/internals/protocol/clusters.md#timelines).
+/// Call this for each initial node in `config`. Together they form a new cluster that starts from
+/// the snapshot, without its sessions or any later writes. See
+/// docs/internals/protocol/clusters.md#timelines.
 ///
 /// # Errors
-/// Why the data cannot be restored. An incomplete copy of the backup is removed. If a partly
-/// written data directory remains, as after a crash, a node refuses to start with it.
+/// On failure, an incomplete copy of the backup is removed. Nodes refuse to start from a partly
+/// written directory, such as one left by a crash.
 pub fn restore(
     config: &ClusterConfig,
     node: NodeId,
@@ -109,6 +102,7 @@ pub fn restore(
         Safety::Synced
     };
     let group = GroupId(config.group);
+
     if backup.list().len() > 1 {
         return Err(RestoreNodeError::Several);
     }
@@ -118,29 +112,38 @@ pub fn restore(
         .copied()
         .ok_or(RestoreNodeError::Empty)?;
     let backup = backup.open(newest.id)?.ok_or(RestoreNodeError::Empty)?;
+
     let first = config.first_membership();
     let store = store_config(safety);
     let engines = storage::engines()?;
     let tables = |directory: &Path| Tables::files(engines, directory, &Default::default(), false);
-    hovercraft_storage::restore::restore(&path, (group, node), &first, backup, (&store, &tables))
-        .map_err(|error| {
-            match error {
-                RestoreError::HasData => RestoreNodeError::HasData(node),
-                RestoreError::Refused(RestoreRefusal::Damaged) => StorageError::Damaged(
-                    "the backup names an index or a term that no log has".to_owned(),
-                )
-                .into(),
-                RestoreError::Refused(RestoreRefusal::Version) => RestoreNodeError::Version,
-                RestoreError::Refused(RestoreRefusal::NoMember) => config.no_such_node(node).into(),
-                RestoreError::Storage(error) => {
-                    // Without a journal beside it, the copy belongs to no node. Another restore may
-                    // hold its lock.
-                    let is_alone = files().list(&path).is_ok_and(|names| names == [SNAPSHOTS]);
-                    if is_alone && !matches!(error, StorageError::InUse(_)) {
-                        _ = std::fs::remove_dir_all(path.join(SNAPSHOTS));
-                    }
-                    error.into()
-                }
-            }
-        })
+    let restored = hovercraft_storage::restore::restore(
+        &path,
+        (group, node),
+        &first,
+        backup,
+        (&store, &tables),
+    );
+
+    restored.map_err(|error| match error {
+        RestoreError::HasData => RestoreNodeError::HasData(node),
+        RestoreError::Refused(RestoreRefusal::Damaged) => {
+            StorageError::Damaged("the backup has an invalid index or term".to_owned()).into()
+        }
+        RestoreError::Refused(RestoreRefusal::Version) => RestoreNodeError::Version,
+        RestoreError::Refused(RestoreRefusal::NoMember) => config.no_such_node(node).into(),
+        RestoreError::Storage(error) => {
+            remove_partial_copy(&path, &error);
+            error.into()
+        }
+    })
+}
+
+/// Removes a copied snapshot that has no WAL and so belongs to no node, unless another restore has
+/// it locked.
+fn remove_partial_copy(path: &Path, error: &StorageError) {
+    let is_orphan = files().list(path).is_ok_and(|names| names == [SNAPSHOTS]);
+    if is_orphan && !matches!(error, StorageError::InUse(_)) {
+        _ = std::fs::remove_dir_all(path.join(SNAPSHOTS));
+    }
 }

@@ -1,4 +1,4 @@
-//! [`Supervisor`]: keeps a node running until it is asked to stop, or no restart can help.
+//! Keeps a node running until it's asked to stop or a restart can't help.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, mpsc};
@@ -21,14 +21,12 @@ use super::lifecycle::Lifecycle;
 use super::restarts::{Next, OnFailure, RestartPolicy};
 use crate::metrics;
 
-/// Time without progress after which a node counts as hung. It is `WatchdogSec` of the systemd
-/// unit.
+/// Matches `WatchdogSec` in the systemd unit.
 const HUNG_AFTER: Duration = Duration::from_secs(30);
 
-/// A cloneable handle to a supervised node in this process. Dropping the last clone stops the node
-/// and waits for that.
+/// A cloneable handle to an in-process node. Dropping the last one stops the node and waits for it.
 ///
-/// `hovercraft::Node` wraps this type, and documents its methods in full.
+/// See `hovercraft::Node`, which wraps this type, for full documentation.
 #[derive(Clone, Debug)]
 #[must_use = "dropping the last handle stops the node"]
 pub struct Supervisor {
@@ -39,13 +37,10 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    /// Starts node `id` on this thread, and then a thread that restarts it after failures.
+    /// Starts node `id`, and a thread that restarts it after failures. If this first start fails,
+    /// it isn't retried.
     ///
-    /// A durable node needs the [storage engines](hovercraft_runtime::storage::Engines) to be
-    /// installed.
-    ///
-    /// # Errors
-    /// Why the first start failed. It is not retried.
+    /// A durable node needs the [storage engines](hovercraft_runtime::storage::Engines) installed.
     pub fn spawn(
         config: &ClusterConfig,
         id: NodeId,
@@ -53,15 +48,16 @@ impl Supervisor {
         factory: ServiceFactory,
         on_failure: OnFailure,
     ) -> Result<Self, NodeError> {
-        // Tables keep hundreds of files open, and the application's connections count against the
-        // same limit. It is usually 1024, and 256 on macOS.
+        // Tables keep hundreds of files open, and share the limit (typically 1024, or 256 on macOS)
+        // with the application's connections.
         raise_open_files();
+
         let failed = |error: StartError| NodeError::new(id, error);
         let lifecycle = Arc::new(Lifecycle::new(id));
         let mut launcher =
             Launcher::new(config, name, factory, Arc::clone(&lifecycle)).map_err(failed)?;
 
-        // The thread comes first, so that no node ever runs without one.
+        // Spawn the supervisor first, so that a node never runs unsupervised.
         let (hand_over, handed_over) = mpsc::sync_channel(1);
         let supervise = move || {
             if let Ok((supervision, run)) = handed_over.recv() {
@@ -85,6 +81,7 @@ impl Supervisor {
         hand_over
             .send((supervision, run))
             .expect("the supervisor thread waits for this");
+
         Ok(Self {
             _owner: Arc::new(StopOnDrop(Arc::clone(&lifecycle))),
             lifecycle,
@@ -93,49 +90,46 @@ impl Supervisor {
         })
     }
 
-    /// Returns the id of the node.
+    /// Returns the node's id.
     pub fn id(&self) -> NodeId {
         self.lifecycle.id()
     }
 
-    /// Returns the address at which the node serves its metrics, if the configuration has one.
+    /// Returns the metrics server's address, if one is configured.
     pub fn metrics_address(&self) -> Option<Address> {
         self.metrics_address
     }
 
-    /// Returns the metrics of the node and its service in the Prometheus text format.
+    /// Renders the node's and service's metrics in the Prometheus text format.
     pub async fn metrics(&self) -> String {
         metrics::collect(self.group, self.id(), self.replica()).await
     }
 
-    /// Returns the handle for reading the node's replica.
+    /// Returns a handle for local reads.
     pub fn replica(&self) -> &LocalReplica {
         self.lifecycle.replica()
     }
 
-    /// Whether the node is the leader, as far as it knows.
+    /// Whether the node believes it's the leader.
     pub fn is_leader(&self) -> bool {
         self.lifecycle.roles().is_leader()
     }
 
-    /// Subscribes to the roles of the node.
+    /// Subscribes to role changes.
     pub fn role_changes(&self) -> RoleChanges {
         self.lifecycle.roles().role_changes()
     }
 
-    /// Whether the node is ready, as `cluster wait` defines it.
+    /// Whether the node is ready, as defined by `cluster wait`.
     pub fn is_ready(&self) -> bool {
         self.lifecycle.roles().is_ready()
     }
 
-    /// Says why the node is not ready, or returns `None` if it is.
+    /// Returns why the node isn't ready, or `None` if it is.
     pub fn unready_reason(&self) -> Option<String> {
         let unready = self.lifecycle.roles().unready()?;
-        Some(
-            self.lifecycle
-                .outage()
-                .unwrap_or_else(|| unready.to_string()),
-        )
+        let outage = self.lifecycle.outage();
+        Some(outage.unwrap_or_else(|| unready.to_string()))
     }
 
     /// Whether the node has neither stopped nor been [stalled](Self::stalled_for) for 30 s.
@@ -143,14 +137,13 @@ impl Supervisor {
         self.lifecycle.outcome().is_none() && self.stalled_for() < HUNG_AFTER
     }
 
-    /// Wakes the network thread, and returns for how long it has not reacted to earlier calls. That
-    /// is zero if it has made progress since the last call, and for the first ten minutes of a
-    /// restart.
+    /// Wakes the network thread, and returns how long it has failed to respond to earlier calls. A
+    /// restart gets ten minutes before it counts.
     pub fn stalled_for(&self) -> Duration {
         self.lifecycle.stalled_for()
     }
 
-    /// Returns the number of failures after which the node has restarted or is about to.
+    /// Returns the number of restarts, including a pending one.
     pub fn restarts(&self) -> u64 {
         self.lifecycle.restarts()
     }
@@ -160,15 +153,12 @@ impl Supervisor {
         self.lifecycle.last_error()
     }
 
-    /// Asks the node to stop, and returns immediately.
+    /// Asks the node to stop, without waiting.
     pub fn stop(&self) {
         self.lifecycle.stopper().stop();
     }
 
-    /// Waits until the node is ready.
-    ///
-    /// # Errors
-    /// If the node stops first.
+    /// Waits until the node is ready. Fails if it stops first.
     pub async fn ready(&self) -> Result<(), NodeError> {
         if self.lifecycle.roles().ready().await {
             return Ok(());
@@ -177,10 +167,7 @@ impl Supervisor {
         Err(NodeError::stopped(self.id()))
     }
 
-    /// Waits until the node has stopped for good, and has closed its sockets and files.
-    ///
-    /// # Errors
-    /// The failure that ended it.
+    /// Waits until the node has stopped for good and closed its sockets and files.
     pub async fn stopped(&self) -> Result<(), NodeError> {
         self.lifecycle.roles().ended().await;
         self.lifecycle
@@ -189,19 +176,18 @@ impl Supervisor {
     }
 }
 
-/// Stops the node when the last handle is gone.
 #[derive(Debug)]
 struct StopOnDrop(Arc<Lifecycle>);
 
 impl Drop for StopOnDrop {
     fn drop(&mut self) {
         self.0.stopper().stop();
-        // Otherwise a `main` that returns would end a leader before it has handed over.
+        // Wait, or returning from `main` would kill a leader before it has handed over.
         block_on(self.0.roles().ended());
     }
 }
 
-/// The state of the supervisor thread.
+/// The supervisor thread's state.
 struct Supervision {
     launcher: Launcher,
     policy: RestartPolicy,
@@ -214,14 +200,14 @@ impl Supervision {
         let outcome = self.keep_running(first);
         self.attach_to_stopper();
         self.launcher.stop_metrics();
-        // The factory is dropped only after this, because it may own the last handle.
+        // Keep the factory alive until after this, because it may own the last handle.
         self.lifecycle.set_stopped(outcome);
     }
 
     fn keep_running(&mut self, first: Run) -> Result<(), NodeError> {
         let node = self.lifecycle.id();
-        let mut ended = self.join(first);
-        while let Err(cause) = ended {
+        let mut outcome = self.join(first);
+        while let Err(cause) = outcome {
             let next = self.policy.after(self.clock.now(), &cause);
             let error = NodeError::new(node, cause);
             let delay = match next {
@@ -230,7 +216,11 @@ impl Supervision {
                     Duration::ZERO
                 }
                 Next::Retry(delay) if !self.lifecycle.stopper().is_requested() => {
-                    tracing::warn!(%node, error = %format_args!("{error:#}"), "the node restarts in {delay:?}");
+                    tracing::warn!(
+                        %node,
+                        error = %format_args!("{error:#}"),
+                        "the node restarts in {delay:?}"
+                    );
                     delay
                 }
                 Next::Retry(_) | Next::Stop => return Err(error),
@@ -241,7 +231,7 @@ impl Supervision {
             if self.lifecycle.stopper().is_requested() {
                 break;
             }
-            ended = self.restart().and_then(|run| self.join(run));
+            outcome = self.restart().and_then(|run| self.join(run));
         }
         Ok(())
     }
@@ -253,8 +243,7 @@ impl Supervision {
         }))
     }
 
-    /// Makes a request to stop wake this thread. That also closes the descriptor of the last run's
-    /// waker.
+    /// Makes stop requests wake this thread. This also closes the previous run's waker.
     fn attach_to_stopper(&self) {
         let this_thread = thread::current();
         self.lifecycle
@@ -263,12 +252,14 @@ impl Supervision {
     }
 
     fn restart(&mut self) -> Result<Run, RunError> {
-        // The start runs code of the application, such as the factory.
-        let started = catch_unwind(AssertUnwindSafe(|| self.launcher.start()));
-        Ok(started.map_err(|_| RunError::Panicked {
-            node: self.lifecycle.id(),
-            thread: "supervisor",
-        })??)
+        // Starting runs application code, such as the factory.
+        match catch_unwind(AssertUnwindSafe(|| self.launcher.start())) {
+            Ok(started) => Ok(started?),
+            Err(_) => Err(RunError::Panicked {
+                node: self.lifecycle.id(),
+                thread: "supervisor",
+            }),
+        }
     }
 
     /// Waits for `delay`, or until the node is asked to stop.

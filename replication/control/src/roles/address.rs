@@ -1,4 +1,4 @@
-//! The addresses of a gateway, router or aggregator, which can change while it runs.
+//! A network role's addresses, which can change while it runs.
 
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -11,15 +11,13 @@ use hovercraft_config::bind::{BindError, bind};
 use hovercraft_config::names::host;
 use hovercraft_runtime::periodic::Periodic;
 
-/// Number of periodic checks between two look-ups of the role's host name.
+/// The host name is resolved again on every nth periodic check.
 const LOOK_UP_EVERY: u32 = 4;
 
-/// The configured addresses of a gateway, router or aggregator.
 #[derive(Debug)]
 pub(super) struct RoleAddress {
     pub(super) advertised: Address,
-    /// The configured host name and port, which are resolved to get the address `advertised`.
-    /// `None` if the configuration gives an IP address.
+    /// The `host:port` that `advertised` was resolved from, if any.
     pub(super) name: Option<String>,
     pub(super) listen: Option<Address>,
 }
@@ -29,35 +27,27 @@ impl RoleAddress {
         let Some(listen) = self.listen else {
             return self.advertised;
         };
-        Address::new(
-            listen.ip(),
-            if listen.port() == 0 {
-                self.advertised.port()
-            } else {
-                listen.port()
-            },
-        )
+        match listen.port() {
+            0 => Address::new(listen.ip(), self.advertised.port()),
+            port => Address::new(listen.ip(), port),
+        }
     }
 
-    /// Opens the socket of the gateway, router or aggregator. `address` and `listen` are the names
-    /// of its configuration keys, for error messages.
+    /// `address` and `listen` are the configuration keys to mention in errors.
     pub(super) fn bind(
         &self,
         address: &'static str,
         listen: &'static str,
     ) -> Result<UdpSocket, BindError> {
-        bind(
-            if self.listen.is_some() {
-                listen
-            } else {
-                address
-            },
-            self.local(),
-        )
+        let field = if self.listen.is_some() {
+            listen
+        } else {
+            address
+        };
+        bind(field, self.local())
     }
 
-    /// The address at which the gateway, router or aggregator is always reachable from within its
-    /// own process.
+    /// An address at which this process can always reach the role.
     pub(super) fn internal(&self) -> Address {
         let local = self.local();
         if local.ip().is_unspecified() {
@@ -67,30 +57,35 @@ impl RoleAddress {
         }
     }
 
-    /// Starts a thread that keeps a running gateway, router or aggregator informed of its own
-    /// addresses, which can change. The thread periodically sends them through `role`. Returns
-    /// `None`, and starts no thread, if the socket is bound directly to the advertised address.
-    pub(super) fn follow(mut self, role: SyncSender<Location>) -> io::Result<Option<Periodic>> {
+    /// Spawns a thread that sends the current addresses to `role`, unless the socket is bound
+    /// directly to the advertised one.
+    pub(super) fn track(mut self, role: SyncSender<Location>) -> io::Result<Option<Periodic>> {
         if self.listen.is_none() {
             return Ok(None);
         }
+
         let mut turns = (1..=LOOK_UP_EVERY).cycle();
-        let look = move || {
-            if let Some(name) = self
-                .name
-                .as_ref()
-                .filter(|_| turns.next() == Some(LOOK_UP_EVERY))
+        let update = move || {
+            if let Some(name) = &self.name
+                && turns.next() == Some(LOOK_UP_EVERY)
             {
                 self.advertised = host::look_up(name).unwrap_or(self.advertised);
             }
-            // Nodes accept a role only from its advertised address.
-            let source = Some(self.advertised.ip())
-                .filter(|ip| self.local().ip().is_unspecified() && host::is_local(*ip));
+
+            // Nodes only accept a role's packets from its advertised address.
+            let ip = self.advertised.ip();
+            let source = if self.local().ip().is_unspecified() && host::is_local(ip) {
+                Some(ip)
+            } else {
+                None
+            };
             _ = role.try_send(Location {
                 addresses: vec![self.advertised, self.internal()],
                 source,
             });
         };
-        Ok(Some(Periodic::spawn("names".to_owned(), look)?.detached()))
+        Ok(Some(
+            Periodic::spawn("names".to_owned(), update)?.detached(),
+        ))
     }
 }

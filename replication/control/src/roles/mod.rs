@@ -1,5 +1,4 @@
-//! Starts the network roles of a configuration: gateway, router and aggregator
-//! ([`hovercraft_multicast::shell`]).
+//! Starts the network roles: gateway, router and aggregator. See [`hovercraft_multicast::shell`].
 
 mod address;
 
@@ -20,38 +19,34 @@ use self::address::RoleAddress;
 use crate::log_output;
 use crate::metrics::{MetricsServer, Subject};
 
-/// Reason why a gateway, router or aggregator cannot be started. Every error message says what to
-/// do.
+/// A gateway, router or aggregator could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum RoleStartError {
     /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The key file cannot be used.
+    /// The key file is unusable.
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// The configuration has no section for the gateway or router that should start.
-    #[error(
-        "the configuration has no section [{section}]; add it, with the `address` of the {section}"
-    )]
+    /// The configuration has no section for the role.
+    #[error("the configuration has no [{section}] section; add one with the {section}'s `address`")]
     NoSection {
-        /// Name of the section that the configuration file lacks, such as `gateway`.
+        /// The missing section.
         section: &'static str,
     },
-    /// The socket cannot be opened at the role's address.
+    /// The role's address couldn't be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// The gateway or router cannot send to `request_group`, the multicast address for client
-    /// requests.
+    /// The gateway can't send to `request_group`.
     #[error("`request_group`: {0}")]
     Sender(#[from] SenderError),
-    /// The aggregator cannot send to the nodes' multicast group.
+    /// The aggregator can't send to `peer_group`.
     #[error("`peer_group`: {0}")]
     PeerSender(SenderError),
-    /// The aggregator cannot receive from the nodes' multicast group.
+    /// The aggregator can't join `peer_group`.
     #[error("`peer_group`: {0}")]
     Join(#[from] hovercraft_multicast::fan_out::JoinError),
-    /// An aggregator was to be started, but the configured replication mode does not use one.
+    /// The configured mode doesn't use an aggregator.
     #[error("mode = \"{mode}\" has no aggregator; set mode = \"hovercraft++\" to use one")]
     NoAggregator {
         /// The configured mode.
@@ -59,125 +54,108 @@ pub enum RoleStartError {
     },
     /// The groups have different aggregator addresses.
     #[error(
-        "aggregator.address is {address} for group {group}, but {first} for the first group; \
-         write the same address for all groups, or start a separate aggregator for each"
+        "aggregator.address is {address} for group {group}, but {first} for the first group; use \
+         the same address for all groups, or start a separate aggregator for each"
     )]
     DifferentAddresses {
-        /// Number of the group whose aggregator address differs from that of the first group.
+        /// The conflicting group.
         group: u32,
-        /// Aggregator address configured for `group`. It conflicts with the address configured for
-        /// the first group.
+        /// Its aggregator address.
         address: Address,
-        /// Aggregator address of the first group.
+        /// The first group's aggregator address.
         first: Address,
     },
     /// The groups have different keys.
     #[error(
-        "group {group} has another key than the first group; set the same `key_file` for all \
+        "group {group} has a different key from the first group; set the same `key_file` for all \
          groups, or start a separate aggregator for each"
     )]
     DifferentKeys {
-        /// Id of the replication group with the differing encryption key. All groups that share an
-        /// aggregator must have the same key as the first group.
+        /// The conflicting group.
         group: u32,
     },
-    /// Two groups have the same number.
+    /// Two groups have the same id.
     #[error(
-        "two configurations have group = {group}, and messages of the two groups could not be \
-         told apart; give each group its own number"
+        "two configurations have group = {group}, so their messages would be indistinguishable; \
+         give each group its own number"
     )]
     SameGroup {
-        /// The Raft group id that occurs in two configuration files. Each group needs a unique id.
+        /// The duplicate id.
         group: u32,
     },
     /// The groups use different multicast interfaces or TTLs.
     #[error(
         "groups {other} and {group} have different values of `interface` or `ttl`, but the \
-         aggregator sends to all groups from one socket; write the same values for both, or start \
-         a separate aggregator for each"
+         aggregator sends to all groups from one socket; use the same values for both, or start a \
+         separate aggregator for each"
     )]
     DifferentInterfaces {
-        /// Number of the group whose `interface` or `ttl` differs from that of the group `other`.
+        /// The conflicting group.
         group: u32,
-        /// Id of the replica group whose multicast `interface` or `ttl` differs from that of
-        /// `group`.
+        /// The group that it conflicts with.
         other: u32,
     },
-    /// The role's metrics cannot be served.
+    /// The metrics server couldn't be started.
     #[error(transparent)]
     Metrics(#[from] MetricsError),
-    /// The thread or the sockets of the gateway, router or aggregator cannot be started.
+    /// The role's thread or sockets couldn't be set up.
     #[error(transparent)]
     Role(#[from] shell::RoleStartError),
 }
 
-/// Starts the gateway of `config` on a thread of this process.
-///
-/// # Errors
-/// Why the role cannot start, and what to do about it.
+/// Starts `config`'s gateway on a new thread.
 pub fn gateway(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     config.validate()?;
-    let no_section = RoleStartError::NoSection { section: "gateway" };
     let (Some(section), Some(gateway)) = (config.gateway, config.gateway_config()) else {
-        return Err(no_section);
+        return Err(RoleStartError::NoSection { section: "gateway" });
     };
-    let at = RoleAddress {
+
+    let address = RoleAddress {
         advertised: section.address,
         name: config.names.gateway.clone(),
         listen: section.listen,
     };
-    let socket = at.bind("gateway.address", "gateway.listen")?;
-    config
-        .request_fan_out()
-        .configure_sender(&socket, config.ttl)?;
-    let address = section.address;
+    let socket = address.bind("gateway.address", "gateway.listen")?;
+    let group = config.request_fan_out();
+    group.configure_sender(&socket, config.ttl)?;
+    let attachments = vec![Attachment::new(&group, &socket, Some(config.ttl))];
+
     let permits_plain = config.sessionless_clients;
-    let protector = move |keys: &Keys| keys.gateway(address, permits_plain);
+    let protector = move |keys: &Keys| keys.gateway(section.address, permits_plain);
     let options = options(config, 0);
-    let attached = vec![Attachment::new(
-        &config.request_fan_out(),
-        &socket,
-        Some(config.ttl),
-    )];
     let run = |options| run_gateway(gateway, socket, options);
-    start(config, run, at, section.metrics, options, protector)?.keep(attached)
+    start(config, run, address, section.metrics, options, protector)?.keep_attached(attachments)
 }
 
-/// Starts the router of `config` on a thread of this process.
-///
-/// # Errors
-/// Why the role cannot start, and what to do about it.
+/// Starts `config`'s router on a new thread.
 pub fn router(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     config.validate()?;
-    let no_section = RoleStartError::NoSection { section: "router" };
     let (Some(section), Some(router)) = (&config.router, config.router_config()) else {
-        return Err(no_section);
+        return Err(RoleStartError::NoSection { section: "router" });
     };
-    let at = RoleAddress {
+
+    let address = RoleAddress {
         advertised: section.address,
         name: config.names.router.clone(),
         listen: section.listen,
     };
-    let socket = at.bind("router.address", "router.listen")?;
-    let send_as_clients = !router.servers.is_empty();
-    let address = section.address;
+    let socket = address.bind("router.address", "router.listen")?;
+
+    let advertised = section.address;
     let permits_plain = config.sessionless_clients;
-    let protector = move |keys: &Keys| keys.gateway(address, permits_plain);
+    let protector = move |keys: &Keys| keys.gateway(advertised, permits_plain);
     let options = RoleOptions {
-        send_as_clients,
+        send_as_clients: !router.servers.is_empty(),
         ..options(config, 0)
     };
     let run = |options| run_router(router, socket, options);
-    start(config, run, at, section.metrics, options, protector)
+    start(config, run, address, section.metrics, options, protector)
 }
 
-/// Starts the aggregator of one or more groups on a thread of this process.
+/// Starts an aggregator for one or more groups on a new thread.
 ///
-/// All groups must have the same key and the same aggregator address. Settings that do not belong
-/// to a group (buffer size, metrics) come from the first configuration.
-///
-/// # Errors
-/// Why the role cannot start, and what to do about it.
+/// The groups must share a key and an aggregator address. Process-wide settings, such as the buffer
+/// size and metrics, come from the first configuration.
 ///
 /// # Panics
 /// If `configs` is empty.
@@ -185,6 +163,75 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
     let first = configs
         .first()
         .expect("the caller passes at least one configuration");
+    let groups = aggregated_groups(first, configs)?;
+
+    let address = RoleAddress {
+        advertised: first.aggregator.address,
+        name: first.names.aggregator.clone(),
+        listen: first.aggregator.listen,
+    };
+    let socket = address.bind("aggregator.address", "aggregator.listen")?;
+
+    let mut joined = Vec::new();
+    let mut attachments = Vec::new();
+    for config in configs {
+        // With unicast, the nodes send us copies instead.
+        if config.fan_out != FanOut::Auto {
+            continue;
+        }
+
+        let group = config.peer_fan_out();
+        group
+            .configure_sender(&socket, config.ttl)
+            .map_err(RoleStartError::PeerSender)?;
+        let member = group.join(first.aggregator.address)?;
+        attachments.extend([
+            Attachment::new(&group, &socket, Some(config.ttl)),
+            Attachment::new(&group, &member, None),
+        ]);
+        joined.push(member);
+    }
+
+    // Every socket receives on behalf of our own address, and replies go out through socket 0.
+    let own = SocketRole {
+        address: first.aggregator.address,
+        answers: 0,
+    };
+    let sockets = vec![own; joined.len() + 1];
+    let protector = move |keys: &Keys| keys.aggregator(sockets.clone());
+
+    // We receive the nodes' internal messages, so their size limit applies.
+    let datagram_max = configs
+        .iter()
+        .map(ClusterConfig::packet_max)
+        .max()
+        .unwrap_or(0);
+    let options = RoleOptions {
+        group: if configs.len() == 1 { first.group } else { 0 },
+        ..options(first, datagram_max)
+    };
+    let run = |options| run_aggregator(groups, socket, joined, options);
+    start(
+        first,
+        run,
+        address,
+        first.aggregator.metrics,
+        options,
+        protector,
+    )?
+    .keep_attached(attachments)
+}
+
+/// Checks that `configs` can share an aggregator, and returns their groups.
+fn aggregated_groups(
+    first: &ClusterConfig,
+    configs: &[ClusterConfig],
+) -> Result<Vec<GroupConfig>, RoleStartError> {
+    // The metrics token is a stand-in for the roles' secret.
+    let secret =
+        |config: &ClusterConfig| config.key_source().load().map(|keys| keys?.metrics_token());
+    let first_multicast = configs.iter().find(|config| config.fan_out == FanOut::Auto);
+
     let mut groups: Vec<GroupConfig> = Vec::new();
     for config in configs {
         config.validate()?;
@@ -192,6 +239,7 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
         let address = config.aggregator().ok_or(RoleStartError::NoAggregator {
             mode: config.mode.name(),
         })?;
+
         if address != first.aggregator.address {
             return Err(RoleStartError::DifferentAddresses {
                 group: config.group,
@@ -204,79 +252,27 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
                 group: config.group,
             });
         }
-        // The token stands for the secret of the network roles.
-        let secret =
-            |config: &ClusterConfig| config.key_source().load().map(|keys| keys?.metrics_token());
         if secret(config)? != secret(first)? {
             return Err(RoleStartError::DifferentKeys {
                 group: config.group,
             });
         }
-        // One socket sends to all groups.
-        let sends = |config: &ClusterConfig| (config.interface.clone(), config.ttl);
-        let is_multicast = |config: &&ClusterConfig| config.fan_out == FanOut::Auto;
-        if let Some(other) = configs
-            .iter()
-            .find(is_multicast)
-            .filter(|_| is_multicast(&config))
-            && sends(other) != sends(config)
+        if config.fan_out == FanOut::Auto
+            && let Some(other) = first_multicast
+            && (other.interface != config.interface || other.ttl != config.ttl)
         {
             return Err(RoleStartError::DifferentInterfaces {
                 group: config.group,
                 other: other.group,
             });
         }
+
         groups.push(group);
     }
-    let at = RoleAddress {
-        advertised: first.aggregator.address,
-        name: first.names.aggregator.clone(),
-        listen: first.aggregator.listen,
-    };
-    let socket = at.bind("aggregator.address", "aggregator.listen")?;
-    let mut joined = Vec::new();
-    let mut attached = Vec::new();
-    // With unicast, the nodes send the aggregator a copy of their messages.
-    for config in configs
-        .iter()
-        .filter(|config| config.fan_out == FanOut::Auto)
-    {
-        let group = config.peer_fan_out();
-        group
-            .configure_sender(&socket, config.ttl)
-            .map_err(RoleStartError::PeerSender)?;
-        let member = group.join(first.aggregator.address)?;
-        attached.extend([
-            Attachment::new(&group, &socket, Some(config.ttl)),
-            Attachment::new(&group, &member, None),
-        ]);
-        joined.push(member);
-    }
-    // The aggregator receives the messages that nodes send to each other.
-    let datagram_max = configs
-        .iter()
-        .map(ClusterConfig::packet_max)
-        .max()
-        .unwrap_or(0);
-    // All sockets receive for the aggregator's own address, and that socket answers.
-    let own = SocketRole {
-        address: first.aggregator.address,
-        answers: 0,
-    };
-    let sockets = vec![own; joined.len() + 1];
-    let protector = move |keys: &Keys| keys.aggregator(sockets.clone());
-    let group = if configs.len() == 1 { first.group } else { 0 };
-    let options = RoleOptions {
-        group,
-        ..options(first, datagram_max)
-    };
-    let run = |options| run_aggregator(groups, socket, joined, options);
-    start(first, run, at, first.aggregator.metrics, options, protector)?.keep(attached)
+    Ok(groups)
 }
 
-/// Loads the authentication keys for a gateway, router or aggregator, and begins to watch their
-/// file. Logs a warning and returns `None` if authentication is turned off.
-fn keys(config: &ClusterConfig) -> Result<Option<(KeyWatch, Keys)>, KeyError> {
+fn load_keys(config: &ClusterConfig) -> Result<Option<(KeyWatch, Keys)>, KeyError> {
     let keys = KeyWatch::load(&config.key_source())?;
     if keys.is_none() {
         tracing::warn!("insecure = true: nothing is authenticated or encrypted");
@@ -284,41 +280,34 @@ fn keys(config: &ClusterConfig) -> Result<Option<(KeyWatch, Keys)>, KeyError> {
     Ok(keys)
 }
 
-/// Returns the options for a gateway, router or aggregator that receives datagrams of up to
-/// `datagram_max` bytes.
 fn options(config: &ClusterConfig, datagram_max: usize) -> RoleOptions {
-    let socket = SocketOptions {
-        receive_buffer: config.limits.receive_buffer,
-        ..SocketOptions::default()
-    };
-    let socket = SocketOptions {
-        datagram_max: socket.datagram_max.max(datagram_max),
-        ..socket
-    };
-    let process_counters = log_output::named_counters;
+    let default = SocketOptions::default();
     RoleOptions {
         group: config.group,
         spin: config.spin(),
-        socket,
-        process_counters,
+        socket: SocketOptions {
+            receive_buffer: config.limits.receive_buffer,
+            datagram_max: default.datagram_max.max(datagram_max),
+            ..default
+        },
+        process_counters: log_output::named_counters,
         ..RoleOptions::default()
     }
 }
 
-/// Starts a gateway, router or aggregator, whose thread `run` spawns. `protector` derives its
-/// configuration for encrypting and authenticating packets from the keys, and is called again
-/// whenever the key file is replaced.
+/// Starts a role with `run`, along with its helper threads. `protector` is called again whenever
+/// the key file is replaced.
 fn start(
     config: &ClusterConfig,
     run: impl FnOnce(RoleOptions) -> Result<RunningRole, shell::RoleStartError>,
-    at: RoleAddress,
+    address: RoleAddress,
     metrics: Option<Address>,
     options: RoleOptions,
     protector: impl Fn(&Keys) -> Result<ProtectorConfig, KeyError> + Send + 'static,
 ) -> Result<StartedRole, RoleStartError> {
-    let (watch, keys) = keys(config)?.unzip();
+    let (watch, keys) = load_keys(config)?.unzip();
     let datapath = config
-        .attach_datapath(&[at.advertised])
+        .attach_datapath(&[address.advertised])
         .map_err(shell::RoleStartError::from)?;
     let options = RoleOptions {
         datapath,
@@ -326,26 +315,28 @@ fn start(
         ..options
     };
     let running = run(options)?;
+
     let rekey = running.rekeyer();
-    let follow = |mut watch: KeyWatch| {
+    let reload_keys = |mut watch: KeyWatch| {
         Periodic::spawn("keys".to_owned(), move || {
-            watch
-                .replaced(&protector)
-                .into_iter()
-                .for_each(|(_, new)| rekey(new))
+            if let Some((_, new)) = watch.replaced(&protector) {
+                rekey(new);
+            }
         })
     };
     let _keys = watch
-        .map(follow)
+        .map(reload_keys)
         .transpose()
         .map_err(shell::RoleStartError::Thread)?;
-    let subject = Subject::Role(at.internal());
-    let _names = at
-        .follow(running.relocator())
+
+    let subject = Subject::Role(address.internal());
+    let _names = address
+        .track(running.relocator())
         .map_err(shell::RoleStartError::Thread)?;
     let _metrics = metrics
         .map(|address| MetricsServer::start(address, subject, config.client_options()))
         .transpose()?;
+
     Ok(StartedRole {
         running,
         _metrics,
@@ -355,8 +346,7 @@ fn start(
     })
 }
 
-/// A gateway, router or aggregator that runs on threads of this process. Dropping this handle stops
-/// it and waits for its threads.
+/// A running gateway, router or aggregator. Dropping it stops the role and joins its threads.
 #[derive(Debug)]
 pub struct StartedRole {
     running: RunningRole,
@@ -367,48 +357,50 @@ pub struct StartedRole {
 }
 
 impl StartedRole {
-    /// Starts a thread that attaches these multicast sockets to their groups again when their
-    /// interface changes. The thread runs as long as the role does.
-    fn keep(
+    /// Spawns a thread that reattaches the multicast `sockets` when their interface changes.
+    fn keep_attached(
         mut self,
         sockets: Vec<std::io::Result<Option<Attachment>>>,
     ) -> Result<Self, RoleStartError> {
-        let sockets: Result<Vec<_>, _> =
-            sockets.into_iter().filter_map(Result::transpose).collect();
-        let mut sockets = sockets.map_err(shell::RoleStartError::Thread)?;
-        if !sockets.is_empty() {
-            let thread = Periodic::spawn("interfaces".to_owned(), move || {
-                sockets.iter_mut().for_each(Attachment::renew)
-            });
-            self.interfaces = Some(thread.map_err(shell::RoleStartError::Thread)?);
+        let mut sockets = sockets
+            .into_iter()
+            .filter_map(Result::transpose)
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(shell::RoleStartError::Thread)?;
+        if sockets.is_empty() {
+            return Ok(self);
         }
+
+        let thread = Periodic::spawn("interfaces".to_owned(), move || {
+            for socket in &mut sockets {
+                socket.renew();
+            }
+        });
+        self.interfaces = Some(thread.map_err(shell::RoleStartError::Thread)?);
         Ok(self)
     }
 
-    /// Name of the network role that is running: gateway, router or aggregator.
+    /// Returns `gateway`, `router` or `aggregator`.
     pub fn name(&self) -> &'static str {
         self.running.name()
     }
 
-    /// Address of this running gateway, router or aggregator.
+    /// Returns the role's address.
     pub fn address(&self) -> Address {
         self.running.address()
     }
 
-    /// Asks the role to stop, and returns at once.
+    /// Asks the role to stop, without waiting.
     pub fn stop(&self) {
         self.running.stop();
     }
 
-    /// Returns a handle that can stop this gateway, router or aggregator from any thread.
+    /// Returns a handle for stopping the role from any thread.
     pub fn stopper(&self) -> RoleStopper {
         self.running.stopper()
     }
 
-    /// Waits until the gateway, router or aggregator has stopped.
-    ///
-    /// # Errors
-    /// Why it stopped, if it was not asked to.
+    /// Waits for the role to stop. Fails if it stopped without being asked to.
     pub fn wait(self) -> Result<(), RoleError> {
         self.running.wait()
     }

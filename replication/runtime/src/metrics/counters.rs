@@ -123,7 +123,7 @@ r2p2::counters! {
     /// Bytes written to the files of the tables, by checkpoints and by compaction.
     bytes_written,
     /// Writes to the files of the tables that were put off, because the disk had no room.
-    waits_for_room,
+    waits_for_space,
 }
 
 r2p2::counters! {

@@ -29,7 +29,7 @@ pub struct Activity {
     prefetches: AtomicU64,
     prefetches_dropped: AtomicU64,
     bytes_written: AtomicU64,
-    waits_for_room: AtomicU64,
+    waits_for_space: AtomicU64,
     working_space: Mutex<WorkingSpace>,
 }
 
@@ -58,7 +58,7 @@ impl Activity {
             prefetches,
             prefetches_dropped,
             bytes_written,
-            waits_for_room,
+            waits_for_space,
         ] = Default::default();
         let clock = Clock::new();
         Self {
@@ -70,7 +70,7 @@ impl Activity {
             prefetches,
             prefetches_dropped,
             bytes_written,
-            waits_for_room,
+            waits_for_space,
             working_space: Mutex::default(),
         }
     }
@@ -152,7 +152,7 @@ impl Activity {
 
     /// Counts a write that must wait, because the disk has no space for it.
     pub fn count_full_disk(&self) {
-        self.waits_for_room.fetch_add(1, Ordering::Relaxed);
+        self.waits_for_space.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(super) fn counters(&self) -> TableCounters {
@@ -163,7 +163,7 @@ impl Activity {
             prefetches: value(&self.prefetches),
             prefetches_dropped: value(&self.prefetches_dropped),
             bytes_written: value(&self.bytes_written),
-            waits_for_room: value(&self.waits_for_room),
+            waits_for_space: value(&self.waits_for_space),
         }
     }
 }

@@ -209,7 +209,7 @@ r2p2::counters! {
     /// new one.
     snapshots_damaged,
     /// Times that part of the WAL was unreadable. It is replaced by a snapshot.
-    journal_damaged,
+    wal_damaged,
     /// Log entries found lost at startup and fetched from other members.
     entries_repaired,
     /// Repair requests sent for lost log entries or snapshots.

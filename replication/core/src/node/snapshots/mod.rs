@@ -598,7 +598,7 @@ impl Snapshots {
              snapshot replaces that part. Check the disk"
         );
 
-        out.counters_mut().journal_damaged += 1;
+        out.counters_mut().wal_damaged += 1;
         self.wal.mark_damaged(last);
         true
     }

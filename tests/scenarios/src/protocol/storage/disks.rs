@@ -141,7 +141,7 @@ fn a_damaged_journal_is_found_and_replaced() {
     assert!(!world.host(leader).volume().is_damaged());
     assert_eq!(
         (
-            counters(&world, leader).journal_damaged,
+            counters(&world, leader).wal_damaged,
             counters(&world, leader).scrub_passes
         ),
         (1, 2)
@@ -167,7 +167,7 @@ fn a_follower_gets_a_snapshot_if_the_leader_can_neither_read_nor_replace_its_jou
     converge(&mut world);
     assert_eq!(
         (
-            counters(&world, leader).journal_damaged,
+            counters(&world, leader).wal_damaged,
             counters(&world, away).snapshots_installed
         ),
         (1, 1)

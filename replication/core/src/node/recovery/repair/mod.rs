@@ -88,7 +88,7 @@ impl Repair {
             // Damaged snapshots are counted when they are replaced.
             Some(Needed::Snapshot(..)) if !restoration.stored().damaged_snapshots.is_empty() => {}
             Some(Needed::Snapshot(..)) => out.counters_mut().snapshots_damaged += 1,
-            _ => out.counters_mut().journal_damaged += 1,
+            _ => out.counters_mut().wal_damaged += 1,
         }
 
         Ok(Self {
