@@ -27,10 +27,10 @@ pub enum KeyError {
     },
     /// The file can't be written.
     #[error(
-            "cannot write the key file {}: {source}; choose another path, or remove the existing \
-             file",
-            path.display()
-        )]
+        "cannot write the key file {}: {source}; choose another path, or remove the existing \
+         file",
+        path.display()
+    )]
     Unwritable {
         /// The file.
         path: PathBuf,
@@ -68,10 +68,10 @@ pub enum KeyError {
     },
     /// The file is malformed.
     #[error(
-            "{} is not a valid key file for this version: {why}; create one with `hovercraft key \
-             new`",
-            path.display()
-        )]
+        "{} is not a valid key file for this version: {why}; create one with `hovercraft key \
+         new`",
+        path.display()
+    )]
     Invalid {
         /// The file.
         path: PathBuf,
@@ -80,9 +80,9 @@ pub enum KeyError {
     },
     /// A key rotation step was run out of order.
     #[error(
-            "this is not the next step for {}; run `hovercraft key replace {next}`",
-            path.display()
-        )]
+        "this is not the next step for {}; run `hovercraft key replace {next}`",
+        path.display()
+    )]
     OutOfOrder {
         /// The file.
         path: PathBuf,

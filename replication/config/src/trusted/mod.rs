@@ -48,10 +48,10 @@ pub enum Untrusted {
     },
     /// Another user owns a symlink in the path.
     #[error(
-            "{} is a symlink owned by another user (uid {owner}); remove it, or use a path that \
-             you own",
-            path.display()
-        )]
+        "{} is a symlink owned by another user (uid {owner}); remove it, or use a path that \
+         you own",
+        path.display()
+    )]
     Link {
         /// The symlink.
         path: PathBuf,
@@ -74,9 +74,9 @@ pub enum Untrusted {
     },
     /// Other users may have access despite the permission bits.
     #[error(
-            "another user may have access to {}, because {why}, or use another path",
-            path.display()
-        )]
+        "another user may have access to {}, because {why}, or use another path",
+        path.display()
+    )]
     Hidden {
         /// The file or directory.
         path: PathBuf,
