@@ -1,19 +1,18 @@
-//! The clients of the admin protocol: the commands of an [`operator`], and the [`start`] of a node.
+//! Clients of the admin protocol: [`operator`] commands and node [`start`]up.
 //!
-//! `hovercraft-core` defines that protocol and answers it. Like that crate, this one performs no
-//! I/O and reads no clock. The runtime drives it over sockets, and the simulator in virtual time.
+//! `hovercraft-core` defines and serves the protocol. Like that crate, this one does no I/O and
+//! reads no clock, so the runtime can drive it over sockets and the simulator in virtual time.
 //!
-//! No request executes this code, so it needs no optimization. But generic code, and the body of an
-//! `async fn`, are compiled in each crate that uses them, with the optimization of that crate. So
-//! the drivers are trait objects here, and large asynchronous functions return a [`BoxFuture`].
+//! This code is off the request path and needn't be optimized. Generic code and `async fn` bodies
+//! would be compiled in every crate that uses them, at that crate's optimization level, so drivers
+//! are trait objects and large async functions return a [`BoxFuture`].
 
 #![forbid(unsafe_code)]
 
 #[macro_use(guard, verify)]
 extern crate r2p2;
 
-/// Whether the mutant of this name is active; see `hovercraft_core::mutation`. Without the
-/// `mutations` feature, the result is the constant `false`.
+/// Whether the named mutant is active. Always `false` without the `mutations` feature.
 #[cfg(feature = "mutations")]
 macro_rules! mutated {
     ($mutation:ident) => {
@@ -32,6 +31,5 @@ pub mod start;
 
 use std::pin::Pin;
 
-/// A future whose type is hidden, so that a trait object can return it, and so that its code is not
-/// compiled in the crate that polls it.
+/// A type-erased future, which trait objects can return and the polling crate needn't compile.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;

@@ -1,9 +1,9 @@
-//! Runs the replication protocol of `hovercraft-core` on real machines: the sockets, threads, disks
-//! and clock of a running node, and blocking clients.
+//! Runs `hovercraft-core` on real sockets, threads, disks and clocks, and provides the blocking
+//! clients.
 //!
-//! This crate makes no protocol decisions; the cores in `hovercraft-core` do. It has the code that
-//! requests pass through, and `hovercraft-control` starts and administers it. Services and their
-//! clients use crate `hovercraft`, which exports the few types that they need.
+//! This crate is the request path's I/O shell and makes no protocol decisions. `hovercraft-control`
+//! starts and administers it. Services and clients should depend on the `hovercraft` crate, which
+//! re-exports the types they need.
 
 pub mod client;
 pub mod metrics;

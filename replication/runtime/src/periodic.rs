@@ -1,4 +1,4 @@
-//! A thread that checks the network of a process at regular intervals.
+//! A thread for periodic network checks.
 
 use std::io;
 use std::thread::{self, JoinHandle};
@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 
-/// Handle of a thread that calls a function at regular intervals. Dropping it ends the thread and
-/// waits for that, so that the thread's sockets are closed.
+/// A thread that calls a function periodically. Dropping the handle joins the thread, so that its
+/// sockets are closed.
 #[derive(Debug)]
 pub struct Periodic {
     stop: Option<Sender<()>>,
@@ -15,16 +15,15 @@ pub struct Periodic {
 }
 
 impl Periodic {
-    /// Time between two calls of the thread's function.
     pub(crate) const INTERVAL: Duration = Duration::from_millis(250);
 
-    /// Starts a thread that calls `look` immediately, and then four times a second.
-    pub fn spawn(name: String, mut look: impl FnMut() + Send + 'static) -> io::Result<Self> {
+    /// Starts a thread that calls `task` immediately, and then four times a second.
+    pub fn spawn(name: String, mut task: impl FnMut() + Send + 'static) -> io::Result<Self> {
         let (stop, is_stopped) = bounded(0);
         let thread = thread::Builder::new().name(name).spawn(move || {
-            look();
+            task();
             while is_stopped.recv_timeout(Self::INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                look();
+                task();
             }
         })?;
         Ok(Self {
@@ -33,8 +32,7 @@ impl Periodic {
         })
     }
 
-    /// Makes dropping this handle return without waiting for the thread, which a name server can
-    /// block for seconds.
+    /// Makes drop return without joining the thread, which DNS can block for seconds.
     pub fn detached(mut self) -> Self {
         self.thread = None;
         self

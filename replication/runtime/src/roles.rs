@@ -1,7 +1,7 @@
-//! Runs the cores of gateway, router and aggregator on threads.
+//! Runs a gateway, router or aggregator on a thread.
 //!
-//! [`shell::start`] is generic, so a role's event loop is compiled in the crate that calls it.
-//! These functions exist to make that an optimized crate. Each fails as [`shell::start`] does.
+//! [`shell::start`] is generic, so a role's event loop is compiled in the calling crate. These
+//! wrappers make sure that's an optimized one. They fail as [`shell::start`] does.
 
 use std::net::UdpSocket;
 
@@ -42,8 +42,7 @@ pub fn run_router(
     )
 }
 
-/// Runs the aggregator of `groups` on `socket`. It also reads the sockets that have `joined` their
-/// multicast groups.
+/// Runs an aggregator for `groups` on `socket`, also reading the `joined` multicast sockets.
 pub fn run_aggregator(
     groups: Vec<GroupConfig>,
     socket: UdpSocket,

@@ -1,10 +1,9 @@
-//! A client for asynchronous programs, in which any number of tasks share one socket.
+//! An async client that lets any number of tasks share one socket.
 //!
-//! One task, the driver, receives replies and sends requests and retransmissions. A caller queues
-//! its request, wakes the driver and waits for the completion. So requests of several tasks share a
-//! bundle, and leave in one system call.
+//! A single driver task does all the I/O. Callers queue a request, wake the driver and await the
+//! completion, so requests from several tasks share a bundle and a system call.
 //!
-//! Users import it from `hovercraft::client`, with the `tokio` feature.
+//! Import it from `hovercraft::client`, with the `tokio` feature.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -32,49 +31,45 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::task::AbortHandle;
 
-/// Maximum size in bytes of the events that wait in a subscription. Further events are only counted
-/// as missed. The limit is large because one retransmitted message can release the client's whole
-/// inbox at once.
-const FEED_BYTES: usize = 2 * INBOX_BYTES;
+/// Buffer limit per subscription, beyond which events are only counted as missed. It's large
+/// because one retransmitted message can release the client's whole inbox at once.
+const QUEUE_BYTES: usize = 2 * INBOX_BYTES;
 
-/// Reason for the error of a call that the driver task can no longer complete.
 const RUNTIME_ENDED: &str = "the tokio runtime of the client has shut down";
 
-/// The encoded reply to a call, or the reason why there is none.
 type Answer = Result<Bytes, CallError>;
 
-/// A client of the service `S` for asynchronous programs.
+/// An async client for the service `S`.
 ///
-/// Clones are cheap and share one socket and one session. Any number of tasks can use them at the
-/// same time. Operations in flight are concurrent: the group may execute them in any order. To
-/// execute one after another, await the first before you start the second.
+/// Clones are cheap, share one socket and session, and can be used from any number of tasks.
+/// Operations in flight may execute in any order, so if one must follow another, await the first
+/// before starting the second.
 ///
-/// The service takes all clones for one client, which holds the same locks. If the tasks serve
-/// different users, set [`ClientOptions::acts_for`], or give each user a client.
+/// To the service, all clones are the same client and hold the same locks. If your tasks act for
+/// different users, set [`ClientOptions::acts_for`] or give each user a client.
 ///
 /// # Backpressure
-/// The client sends only as many operations as the group and the network can take, and keeps at
-/// most [`ClientOptions::outstanding_max`]. Further calls wait for room, in the order in which they
-/// were first polled. They need no memory beside their own futures.
+/// The client sends only as fast as the group and the network allow, and holds at most
+/// [`ClientOptions::outstanding_max`] operations. Further calls wait in the order in which they
+/// were first polled, using no memory beyond their own futures.
 ///
-/// All waiting counts towards [`ClientOptions::timeout`]. An operation that an overload has held
-/// back for half of that time is not sent any more, and fails as [`CallErrorKind::Overloaded`]. The
-/// error of an operation that was never sent always says [`Executed::No`].
+/// All waiting counts towards [`ClientOptions::timeout`]. If overload holds an operation back for
+/// half of that time, it fails with [`CallErrorKind::Overloaded`] instead of being sent. An
+/// operation that was never sent always reports [`Executed::No`].
 ///
-/// # Dropped futures
-/// A future does nothing until it is polled. If it is dropped before it has completed, for example
-/// by a timeout or in `select!`, the client gives the operation up. One that was still waiting is
-/// never executed. One that was sent may have been executed or not, as after [`Executed::Maybe`].
-/// The group may still execute a copy that is on its way, but not after it has executed a later
-/// operation of this client.
+/// # Cancellation
+/// Futures do nothing until polled. Dropping one early, for example on a timeout or in `select!`,
+/// cancels its operation. If it hadn't been sent yet, it's never executed. Otherwise the outcome is
+/// unknown, as with [`Executed::Maybe`]: the group may still execute a copy in transit, though not
+/// after a later operation from this client.
 ///
-/// So do not drop the future of a write whose outcome matters. Await it in a task of its own
-/// (`tokio::spawn(client.call(&request))`), which continues if its caller is cancelled. Or use
-/// [`call_idempotent`](Self::call_idempotent), so that you can retry it.
+/// Don't drop the future of a write whose outcome matters. Either spawn it
+/// (`tokio::spawn(client.call(&request))`) so that it survives the caller's cancellation, or use
+/// [`call_idempotent`](Self::call_idempotent) so that you can retry it.
 ///
 /// # Runtime
-/// The client needs a tokio runtime with I/O and time. When that runtime shuts down, all calls fail
-/// as [`CallErrorKind::Cancelled`].
+/// The client needs a tokio runtime with I/O and time enabled. When that runtime shuts down, all
+/// calls fail with [`CallErrorKind::Cancelled`].
 ///
 /// ```no_run
 /// use hovercraft::ClusterConfig;
@@ -102,14 +97,14 @@ impl<S> Clone for AsyncClient<S> {
 }
 
 impl<S: Interface> AsyncClient<S> {
-    /// Opens a socket and sends nothing yet. The first operation shows whether the group answers.
+    /// Opens a socket without contacting the cluster, which happens on the first operation.
     ///
     /// # Errors
-    /// If the key file cannot be used, no socket can send to the cluster, or the encoding does not
-    /// support a type of `S`.
+    /// Fails if the key file is unusable, no socket can send to the cluster, or the encoding
+    /// doesn't support one of the types of `S`.
     ///
     /// # Panics
-    /// Outside of a tokio runtime, or if the runtime has no I/O or no time.
+    /// Panics outside a tokio runtime, or if the runtime doesn't have I/O and time enabled.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
         let connection = Connection::open_for::<S>(options)?;
         Ok(Self {
@@ -118,13 +113,14 @@ impl<S: Interface> AsyncClient<S> {
         })
     }
 
-    /// Sends a request, and returns the reply. [`classify`](Interface::classify) decides whether it
-    /// is sent as a read or as a write.
+    /// Sends a request and returns the reply.
     ///
-    /// The future borrows neither the client nor the request, so it can be spawned.
+    /// [`classify`](Interface::classify) decides whether it is sent as a read or a write. The
+    /// future borrows neither the client nor the request, so it can be spawned.
     ///
     /// # Errors
-    /// If there is no reply. [`CallError::executed`] says whether the request was executed anyway.
+    /// Fails if there is no reply. [`CallError::executed`] tells you whether the request was
+    /// executed anyway.
     #[must_use = "the request is not sent unless the future is awaited"]
     pub fn call(
         &self,
@@ -133,29 +129,28 @@ impl<S: Interface> AsyncClient<S> {
         self.run(S::classify(request), Ok(S::encode_request(request)))
     }
 
-    /// Returns the position in the log of the latest reply to any clone of this client, or the
-    /// default before the first. See
-    /// [`Client::position`](hovercraft_runtime::client::Client::position).
+    /// Returns the log position of the latest reply to any clone, or the default if there is none
+    /// yet. See [`Client::position`](hovercraft_runtime::client::Client::position).
     pub fn position(&self) -> Position {
         self.driver.shared.state().connection.core().position()
     }
 
-    /// Returns a stream of the messages that the service sends to this client. Each subscription
-    /// gets every event.
+    /// Returns a stream of the events that the service sends to this client.
     ///
-    /// Messages that arrive before any subscription exists are delivered to the first one, provided
-    /// that the cluster still holds them. A subscription that falls 16 MiB behind is told how many
-    /// messages it has missed.
+    /// Every subscription receives every event. Events sent before any subscription exists go to
+    /// the first one, if the cluster still holds them. A subscription that falls 16 MiB behind is
+    /// told how many it missed.
     ///
-    /// If [`ClientOptions::session_expiry`] is set, the client keeps its session alive even while
-    /// it is only waiting for events. It reports [`Event::ContactLost`] if that fails. Without that
-    /// option, the cluster ends the session after a period without operations.
+    /// With [`ClientOptions::session_expiry`] set, the client keeps its session alive even while
+    /// only waiting for events, and reports [`Event::ContactLost`] if it can't. Otherwise the
+    /// cluster ends the session after a period without operations.
     pub fn subscribe(&self) -> Subscription<S> {
         let mut state = self.driver.shared.state();
         state.subscriptions += 1;
         let id = state.subscriptions;
-        state.feeds.insert(id, Feed::default());
-        // The driver delivers what has arrived before.
+        state.queues.insert(id, EventQueue::default());
+
+        // Let the driver deliver any earlier events.
         self.driver.shared.changed.notify_one();
         Subscription {
             driver: Arc::clone(&self.driver),
@@ -164,28 +159,28 @@ impl<S: Interface> AsyncClient<S> {
         }
     }
 
-    /// Ends the session, so that the service knows at once that this client is gone. Completes when
-    /// the group has confirmed it, after [`ClientOptions::timeout`] at the latest. The next
-    /// operation opens another session.
+    /// Closes the session, so that the service learns immediately that this client is gone.
+    ///
+    /// Completes when the group confirms, or after [`ClientOptions::timeout`]. The next operation
+    /// opens a new session.
     #[must_use = "nothing happens unless the future is awaited"]
     pub fn close(&self) -> impl Future<Output = ()> + Send + use<S> {
         self.end(Connection::begin_close)
     }
 
-    /// Ends the session like [`close`](Self::close), but tells the service that the session has
-    /// expired rather than been closed.
+    /// Like [`close`](Self::close), but the service sees the session as expired rather than closed.
     ///
-    /// Use this in a proxy that holds the session on behalf of a remote client, when that client
-    /// has vanished. The remote client may still rely on its leases, and a service may end leases
-    /// at once when a session is closed.
+    /// Use this in a proxy whose remote client has vanished. That client may still rely on its
+    /// leases, which a service may end immediately when a session is closed.
     #[must_use = "nothing happens unless the future is awaited"]
     pub fn abandon(&self) -> impl Future<Output = ()> + Send + use<S> {
         self.end(Connection::begin_abandon)
     }
 
-    /// Renews the client's session now, or opens one if there is none. Returns whether the cluster
-    /// has confirmed the renewal within [`ClientOptions::timeout`]. If so, the session lasts for
-    /// its full expiry time, counted from this call.
+    /// Renews the session now, or opens one if there is none.
+    ///
+    /// Returns whether the cluster confirmed it within [`ClientOptions::timeout`]. If so, the
+    /// session lasts its full expiry time, counted from this call.
     #[must_use = "nothing happens unless the future is awaited"]
     pub fn renew(&self) -> impl Future<Output = bool> + Send + use<S> {
         let driver = Arc::clone(&self.driver);
@@ -194,10 +189,14 @@ impl<S: Interface> AsyncClient<S> {
             let timeout = {
                 let mut state = driver.shared.state();
                 let asked = state.connection.begin_renewal();
-                state.renewing.retain(|(_, caller)| !caller.is_closed());
-                state.renewing.push((asked, renewed));
+                state.renewing.retain(|renewal| !renewal.caller.is_closed());
+                state.renewing.push(Renewal {
+                    asked,
+                    caller: renewed,
+                });
                 state.connection.core().core().config().timeout
             };
+
             driver.shared.changed.notify_one();
             tokio::time::timeout(timeout, confirmed).await == Ok(Ok(()))
         }
@@ -215,19 +214,20 @@ impl<S: Interface> AsyncClient<S> {
                 begin(&mut state.connection);
                 state.closing.push(closed);
             }
+
             driver.shared.changed.notify_one();
             _ = confirmed.await;
         }
     }
 
-    /// Why the client gets no replies, as far as it can see. Call this after
-    /// [`Event::ContactLost`]; a [`CallError`] already includes it.
+    /// Returns the client's best explanation for not receiving replies.
+    ///
+    /// Call this after [`Event::ContactLost`]. A [`CallError`] already includes it.
     pub fn last_error(&self) -> LastError {
         self.driver.shared.state().connection.last_error()
     }
 
-    /// Returns a future that runs one operation. It owns everything that it needs, so that it can
-    /// run in a task of its own.
+    /// The returned future owns everything it needs, so that it can be spawned.
     fn run(
         &self,
         class: Class,
@@ -239,7 +239,7 @@ impl<S: Interface> AsyncClient<S> {
 }
 
 impl<S: Service> AsyncClient<S> {
-    /// Like [`call`](Self::call), but the cluster executes a write only once for each `key`. See
+    /// Like [`call`](Self::call), but executes a write only once per `key`. See
     /// [`Client::call_idempotent`](hovercraft_runtime::client::Client::call_idempotent).
     ///
     /// # Errors
@@ -258,8 +258,10 @@ impl<S: Service> AsyncClient<S> {
 }
 
 impl AsyncClient<Bytes> {
-    /// Like [`call`](Self::call), which sends raw bytes as a write, but with an explicit class. See
-    /// [`Interface::classify`] for its effect.
+    /// Sends raw bytes with an explicit class, whereas [`call`](Self::call) always sends them as a
+    /// write.
+    ///
+    /// See [`Interface::classify`] for what the class means.
     ///
     /// # Errors
     /// As for [`call`](Self::call).
@@ -273,7 +275,7 @@ impl AsyncClient<Bytes> {
     }
 }
 
-/// Stream of the events of a client. [`AsyncClient::subscribe`] returns it.
+/// A stream of service events, returned by [`AsyncClient::subscribe`].
 #[derive(Debug)]
 #[must_use = "dropping a subscription discards its events"]
 pub struct Subscription<S = Bytes> {
@@ -283,8 +285,9 @@ pub struct Subscription<S = Bytes> {
 }
 
 impl<S: Interface> Subscription<S> {
-    /// Returns the next event, or `None` when the runtime of the client has ended. A dropped future
-    /// loses no event.
+    /// Returns the next event, or `None` once the client's runtime has shut down.
+    ///
+    /// This method is cancel safe: dropping the future doesn't lose an event.
     pub async fn next(&mut self) -> Option<Event<S::Event>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
@@ -295,13 +298,14 @@ impl<S: Interface> Stream for Subscription<S> {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut state = self.driver.shared.state();
-        let Some(feed) = state.feeds.get_mut(&self.id) else {
+        let Some(queue) = state.queues.get_mut(&self.id) else {
             return Poll::Ready(None);
         };
-        let Some(event) = feed.take() else {
-            feed.waker = Some(context.waker().clone());
+        let Some(event) = queue.take() else {
+            queue.waker = Some(context.waker().clone());
             return Poll::Pending;
         };
+
         drop(state);
         Poll::Ready(Some(decode_event::<S>(event)))
     }
@@ -309,44 +313,39 @@ impl<S: Interface> Stream for Subscription<S> {
 
 impl<S> Drop for Subscription<S> {
     fn drop(&mut self) {
-        self.driver.shared.state().feeds.remove(&self.id);
+        self.driver.shared.state().queues.remove(&self.id);
     }
 }
 
-/// Queue of the events that were received for one subscriber, and that it has not consumed yet.
+/// One subscription's unread events.
 #[derive(Debug, Default)]
-struct Feed {
+struct EventQueue {
     events: VecDeque<Event>,
-    /// Memory that `events` take, in bytes.
+    /// The total cost of `events`.
     bytes: usize,
-    /// Number of service messages that the subscriber has lost after those queued in `events`.
-    /// Either the queue was full, or the session reported them as missed.
+    /// Events lost after those in `events`, to overflow or as reported by the session.
     missed: u64,
     has_session_ended: bool,
-    /// The duration in [`Event::ContactLost`] for which the group was silent, if that is the most
-    /// recent event.
+    /// Set if the most recent event is [`Event::ContactLost`].
     silence: Option<Duration>,
     waker: Option<Waker>,
 }
 
-impl Feed {
-    /// Returns the bytes that an event counts for in a subscription's buffer: a fixed overhead,
-    /// plus the body if it is a message.
+impl EventQueue {
     fn cost(event: &Event) -> usize {
-        MESSAGE_COST
-            + if let Event::Message { body, .. } = event {
-                body.len()
-            } else {
-                0
-            }
+        match event {
+            Event::Message { body, .. } => MESSAGE_COST + body.len(),
+            _ => MESSAGE_COST,
+        }
     }
 
     fn push(&mut self, event: Event) {
-        let has_room = self.bytes < FEED_BYTES && self.missed == 0 && !self.has_session_ended;
+        let has_capacity = self.bytes < QUEUE_BYTES && self.missed == 0 && !self.has_session_ended;
+
         self.silence = None;
         match event {
             Event::ContactLost { silence } => self.silence = Some(silence),
-            event if has_room => {
+            event if has_capacity => {
                 self.bytes += Self::cost(&event);
                 self.events.push_back(event);
             }
@@ -382,40 +381,48 @@ impl Feed {
     }
 }
 
-/// Handle of the background task that sends and receives for an `AsyncClient`. The task ends when
-/// all clones of the client, and all their futures and subscriptions, are dropped.
+/// Handle to the I/O task, which is aborted once all clones, futures and subscriptions are dropped.
 #[derive(Debug)]
 struct Driver {
     shared: Arc<Shared>,
     task: AbortHandle,
 }
 
-/// State that the driver task shares with the callers.
 #[derive(Debug)]
 struct Shared {
     state: Mutex<State>,
-    /// Wakes the driver task when a caller has given it something to do.
+    /// Wakes the driver task.
     changed: Notify,
-    /// Limits the outstanding operations: each needs a permit, whether it was sent or not.
-    room: Semaphore,
+    /// One permit per outstanding operation, sent or not.
+    permits: Semaphore,
 }
 
 #[derive(Debug)]
 struct State {
     connection: Connection,
-    /// The callers of the outstanding operations, sorted by ticket.
-    waiting: VecDeque<(Ticket, oneshot::Sender<Answer>)>,
-    /// Callers that wait for the end of the session.
+    /// Sorted by ticket.
+    waiting: VecDeque<PendingCall>,
+    /// Callers waiting for the session to end.
     closing: Vec<oneshot::Sender<()>>,
-    /// Callers that wait for a renewal of the session, with the time at which each has asked.
-    renewing: Vec<(Instant, oneshot::Sender<()>)>,
-    /// The buffer of each subscription to the service's messages, by the subscription's serial
-    /// number.
-    feeds: BTreeMap<u64, Feed>,
-    /// Number of subscriptions so far.
+    renewing: Vec<Renewal>,
+    /// Keyed by subscription id.
+    queues: BTreeMap<u64, EventQueue>,
+    /// The last subscription id issued.
     subscriptions: u64,
-    /// Whether the driver task has ended, together with its runtime.
+    /// The driver task has ended, along with its runtime.
     has_ended: bool,
+}
+
+#[derive(Debug)]
+struct PendingCall {
+    ticket: Ticket,
+    caller: oneshot::Sender<Answer>,
+}
+
+#[derive(Debug)]
+struct Renewal {
+    asked: Instant,
+    caller: oneshot::Sender<()>,
 }
 
 impl Driver {
@@ -424,35 +431,37 @@ impl Driver {
             .socket()
             .and_then(|socket| socket.try_clone_to_owned())
             .map_err(ConnectError::runtime)?;
-        // SAFETY: an `OwnedFd` is open, and names the same file, until it is dropped.
+        // SAFETY: an `OwnedFd` stays open and refers to the same file until it is dropped.
         let socket = unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) };
         let socket = socket.map_err(|error| ConnectError::runtime(error.into()))?;
-        let room = Semaphore::new(connection.core().core().config().outstanding_max);
+
+        let permits = Semaphore::new(connection.core().core().config().outstanding_max);
         let state = State {
             connection,
             waiting: VecDeque::new(),
             closing: Vec::new(),
             renewing: Vec::new(),
-            feeds: BTreeMap::new(),
+            queues: BTreeMap::new(),
             subscriptions: 0,
             has_ended: false,
         };
+
         let shared = Arc::new(Shared {
             state: Mutex::new(state),
             changed: Notify::new(),
-            room,
+            permits,
         });
         let task = tokio::spawn(drive(EndOnDrop(Arc::clone(&shared)), socket)).abort_handle();
         Ok(Self { shared, task })
     }
 
     async fn run(&self, class: Class, request: Bytes) -> Answer {
-        let (_permit, waited) = self.shared.wait_for_room().await;
+        let (_permit, waited) = self.shared.acquire_permit().await;
         let mut operation = Operation::submit(&self.shared, class, request, waited)?;
         let answer = (&mut operation.answer).await;
         operation.has_ended = true;
 
-        // Without a driver task nothing answers any more.
+        // The sender is dropped when the driver task ends.
         answer.unwrap_or_else(|_| {
             Err(CallError::new(
                 CallErrorKind::Cancelled,
@@ -470,18 +479,17 @@ impl Drop for Driver {
 }
 
 impl Shared {
-    /// Waits until the limit on outstanding operations, sent or not, permits one more. Returns the
-    /// permit and the time spent waiting.
+    /// Returns a permit for one more operation, and the time spent waiting for it.
     ///
-    /// The wait needs no timeout of its own. All permits are held by earlier calls, which time out
-    /// before this call would.
-    async fn wait_for_room(&self) -> (SemaphorePermit<'_>, Duration) {
-        if let Ok(permit) = self.room.try_acquire() {
+    /// No timeout is needed, because all permits are held by earlier calls, which time out first.
+    async fn acquire_permit(&self) -> (SemaphorePermit<'_>, Duration) {
+        if let Ok(permit) = self.permits.try_acquire() {
             return (permit, Duration::ZERO);
         }
+
         let began = self.state().connection.now();
         let permit = self
-            .room
+            .permits
             .acquire()
             .await
             .expect("the semaphore is never closed");
@@ -493,14 +501,14 @@ impl Shared {
     }
 }
 
-/// Receives, sends and completes operations until the task is aborted.
+/// The driver task.
 async fn drive(shared: EndOnDrop, socket: AsyncFd<OwnedFd>) {
     loop {
         let timeout = shared.0.state().turn();
         tokio::select! {
             () = shared.0.changed.notified() => {}
             ready = socket.readable() => match ready {
-                // The next turn reads everything that has arrived by then.
+                // The next turn drains the socket.
                 Ok(mut ready) => ready.clear_ready(),
                 Err(_) => return,
             },
@@ -509,7 +517,7 @@ async fn drive(shared: EndOnDrop, socket: AsyncFd<OwnedFd>) {
     }
 }
 
-/// Ends all operations when the driver task ends, so that no caller waits for ever.
+/// Fails all operations when the driver task ends, so that no caller waits forever.
 struct EndOnDrop(Arc<Shared>);
 
 impl Drop for EndOnDrop {
@@ -520,15 +528,16 @@ impl Drop for EndOnDrop {
         state.waiting.clear();
         state.closing.clear();
         state.renewing.clear();
-        for mut feed in std::mem::take(&mut state.feeds).into_values() {
-            feed.wake();
+
+        for mut queue in std::mem::take(&mut state.queues).into_values() {
+            queue.wake();
         }
     }
 }
 
 impl State {
-    /// Sends and receives, and passes completions and events to their callers. Returns the longest
-    /// time that may pass until the next call.
+    /// Does I/O and dispatches completions and events. Returns the maximum delay until the next
+    /// turn.
     fn turn(&mut self) -> Duration {
         match self.connection.poll() {
             Ok(completions) => self.complete(completions),
@@ -537,20 +546,25 @@ impl State {
                 self.cancel_all(&format!("the client's socket has failed: {error}"));
             }
         }
-        if !self.feeds.is_empty() && self.deliver_events() {
-            // The acknowledgement. A failed socket is noticed by the next turn.
+
+        if !self.queues.is_empty() && self.deliver_events() {
+            // Send the acknowledgement. The next turn will notice a socket error.
             _ = self.connection.flush();
         }
+
         if !self.connection.core().core().is_updating() {
-            self.closing
-                .drain(..)
-                .for_each(|caller| _ = caller.send(()));
+            for caller in self.closing.drain(..) {
+                _ = caller.send(());
+            }
         }
         if !self.renewing.is_empty() {
             let used = self.connection.core().core().session_used();
-            self.renewing
-                .extract_if(.., |(asked, _)| used >= Some(*asked))
-                .for_each(|(_, caller)| _ = caller.send(()));
+            for renewal in self
+                .renewing
+                .extract_if(.., |renewal| used >= Some(renewal.asked))
+            {
+                _ = renewal.caller.send(());
+            }
             if !self.connection.core().core().is_renewing() {
                 self.renewing.clear();
             }
@@ -558,31 +572,28 @@ impl State {
         self.connection.poll_after()
     }
 
-    /// Copies each event that has arrived from the service into the queue of every subscriber.
-    /// Returns whether any event had arrived.
+    /// Copies new events to every subscription, and returns whether there were any.
     fn deliver_events(&mut self) -> bool {
         let mut has_any = false;
         while let Some(event) = self.connection.poll_event() {
-            self.feeds
-                .values_mut()
-                .for_each(|feed| feed.push(event.clone()));
+            for queue in self.queues.values_mut() {
+                queue.push(event.clone());
+            }
             has_any = true;
         }
         has_any
     }
 
-    /// Removes and returns the channel on which the caller of `ticket` waits. It tries the front of
-    /// the queue first, because most operations end in the order of their tickets.
     fn take_caller(&mut self, ticket: Ticket) -> Option<oneshot::Sender<Answer>> {
-        let is_first = self.waiting.front()?.0 == ticket;
-        let at = if is_first {
+        // Fast path: most operations complete in ticket order.
+        let at = if self.waiting.front()?.ticket == ticket {
             0
         } else {
             self.waiting
-                .binary_search_by_key(&ticket, |(of, _)| *of)
+                .binary_search_by_key(&ticket, |call| call.ticket)
                 .ok()?
         };
-        self.waiting.remove(at).map(|(_, caller)| caller)
+        self.waiting.remove(at).map(|call| call.caller)
     }
 
     fn complete(&mut self, completions: Vec<Completion>) {
@@ -594,23 +605,21 @@ impl State {
         }
     }
 
-    /// Ends all operations because of `reason`. The core knows which of them were never sent.
+    /// Fails all operations. Going through the core tells us which were never sent.
     fn cancel_all(&mut self, reason: &str) {
-        for completion in self
-            .connection
-            .give_up(self.waiting.iter().map(|(ticket, _)| *ticket))
-        {
+        let tickets = self.waiting.iter().map(|call| call.ticket);
+        for completion in self.connection.give_up(tickets) {
             if let Some(caller) = self.take_caller(completion.ticket) {
-                _ = caller.send(
-                    self.connection
-                        .result_of_cancelled(completion.outcome, reason),
-                );
+                let answer = self
+                    .connection
+                    .result_of_cancelled(completion.outcome, reason);
+                _ = caller.send(answer);
             }
         }
     }
 }
 
-/// An operation in flight. It is given up if its caller drops it before it is complete.
+/// An operation in flight, cancelled if dropped before it completes.
 struct Operation<'a> {
     shared: &'a Shared,
     ticket: Ticket,
@@ -619,11 +628,7 @@ struct Operation<'a> {
 }
 
 impl<'a> Operation<'a> {
-    /// Queues an operation for sending. `waited` is the time that the caller has already waited for
-    /// a free slot, and counts towards the operation's timeout.
-    ///
-    /// # Errors
-    /// The request is too large, or the client's runtime has shut down.
+    /// Queues an operation. The time already `waited` for a slot counts towards its timeout.
     fn submit(
         shared: &'a Shared,
         class: Class,
@@ -641,7 +646,7 @@ impl<'a> Operation<'a> {
 
         let ticket = state.connection.submit_after(waited, class, request)?;
         let (caller, answer) = oneshot::channel();
-        state.waiting.push_back((ticket, caller));
+        state.waiting.push_back(PendingCall { ticket, caller });
         shared.changed.notify_one();
         Ok(Self {
             shared,
@@ -657,11 +662,12 @@ impl Drop for Operation<'_> {
         if self.has_ended {
             return;
         }
+
         let mut state = self.shared.state();
         if state.take_caller(self.ticket).is_some() {
             let completions = state.connection.give_up([self.ticket]);
             state.complete(completions);
-            // The room may have let another operation go, which has a timer now.
+            // The freed slot may have released another operation, whose timer the driver must see.
             self.shared.changed.notify_one();
         }
     }
@@ -673,33 +679,35 @@ mod tests {
 
     #[test]
     fn a_slow_subscription_learns_what_it_has_missed() {
-        let mut feed = Feed::default();
-        let fitting = (FEED_BYTES / MESSAGE_COST) as u64;
+        let mut queue = EventQueue::default();
+        let fitting = (QUEUE_BYTES / MESSAGE_COST) as u64;
         let message = |number| Event::Message {
             number,
             body: Bytes::new(),
         };
         for number in 1..=fitting + 2 {
-            feed.push(message(number));
+            queue.push(message(number));
         }
-        feed.push(Event::Missed { count: 3 });
-        feed.push(Event::SessionEnded);
+        queue.push(Event::Missed { count: 3 });
+        queue.push(Event::SessionEnded);
+
         for number in 1..=fitting {
-            assert_eq!(feed.take(), Some(message(number)));
+            assert_eq!(queue.take(), Some(message(number)));
         }
-        assert_eq!(feed.take(), Some(Event::Missed { count: 5 }));
+        assert_eq!(queue.take(), Some(Event::Missed { count: 5 }));
         assert_eq!(
-            (feed.take(), feed.take()),
+            (queue.take(), queue.take()),
             (Some(Event::SessionEnded), None)
         );
-        feed.push(message(1));
+
+        queue.push(message(1));
         let lost = |seconds| Event::ContactLost {
             silence: Duration::from_secs(seconds),
         };
-        feed.push(lost(1));
-        feed.push(lost(2));
+        queue.push(lost(1));
+        queue.push(lost(2));
         assert_eq!(
-            [(); 3].map(|()| feed.take()),
+            [(); 3].map(|()| queue.take()),
             [Some(message(1)), Some(lost(2)), None]
         );
     }

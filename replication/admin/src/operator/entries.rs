@@ -1,4 +1,5 @@
-//! Copies executed log entries from a node (docs/internals/protocol/archive.md#archive-and-replay).
+//! Copies applied log entries from a node. See
+//! docs/internals/protocol/archive.md#archive-and-replay.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,21 +17,20 @@ use r2p2::client::{Outcome, SubmitError, Ticket};
 use super::{Operator, OperatorError, SILENCE_MAX, TIMEOUT, Transport};
 use crate::BoxFuture;
 
-/// Maximum distance between the first missing piece and the last requested one.
+/// How far requests may run ahead of the first missing piece.
 const PIECES_AHEAD_MAX: u64 = Entries::DISTANCE_MAX / CHUNK_LEN as u64;
-/// Size in bytes at which a batch ends, so that its caller can store it.
+/// A batch is cut off at this size or at [`BATCH_TIME`], so that the caller can store it.
 const BATCH_BYTES: u64 = 4 << 20;
-/// Duration after which a batch ends, for the same reason.
 const BATCH_TIME: Duration = Duration::from_secs(1);
 
-/// Consecutive entries that a node has executed.
+/// Consecutive entries that a node has applied.
 #[derive(Clone, Debug)]
 pub struct Batch {
-    /// The cluster to which the node belongs.
+    /// The node's cluster.
     pub cluster: ClusterId,
     /// The node's status when the batch started.
     pub status: LogStatus,
-    /// The records from the requested index on. They may end before [`LogStatus::executed`].
+    /// Records starting at the requested index. They may end before [`LogStatus::executed`].
     pub records: Vec<StoredRecord>,
 }
 
@@ -43,7 +43,7 @@ struct Assembly {
     /// Number of the first missing piece.
     next: u64,
     early: BTreeMap<u64, Bytes>,
-    /// Whether a short piece has ended the records.
+    /// Set by a short piece, which marks the end of the stream.
     is_complete: bool,
 }
 
@@ -74,8 +74,8 @@ impl Assembly {
         }
     }
 
-    /// Returns the query for a missing piece. It counts from the first incomplete record, which
-    /// keeps the node's walk through its log short.
+    /// Builds the query for a piece, anchored at the first incomplete record to keep the node's log
+    /// scan short.
     fn query(&self, number: u64, last: LogIndex) -> Entries {
         let offset = self.partial.len() as u64 + (number - self.next) * CHUNK_LEN as u64;
         Entries {
@@ -87,13 +87,13 @@ impl Assembly {
 }
 
 impl Operator<dyn Transport + '_> {
-    /// Copies executed entries from the node at `address`, starting at index `first`.
+    /// Copies applied entries from the node at `address`, starting at `first`.
     ///
-    /// The batch ends after about a second or 4 MiB, or at an entry that the node has to load from
-    /// its disk. So it may be empty although the node has further entries.
+    /// A batch ends after about a second or 4 MiB, or at an entry that the node must load from
+    /// disk. It can therefore be empty even though the node has more entries.
     ///
     /// # Errors
-    /// The node does not answer, or refuses.
+    /// Fails if the node refuses or doesn't reply.
     pub fn entries(
         &mut self,
         address: Address,
@@ -128,7 +128,7 @@ impl Operator<dyn Transport + '_> {
             self.transport
                 .with_endpoint(|endpoint, _| endpoint.set_admin_wait(Duration::ZERO));
 
-            // The records so far are valid, and a lasting error shows again in the next batch.
+            // The records so far are valid, and a persistent error will recur in the next batch.
             match copied {
                 Err(error) if assembly.records.is_empty() => Err(error),
                 _ => Ok(Batch {
@@ -140,7 +140,7 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
-    /// Leaves the unanswered queries in `in_flight`, each with the number of its piece.
+    /// Queries still unanswered on return are left in `in_flight`, mapped to their piece numbers.
     async fn copy_pieces(
         &mut self,
         address: Address,
@@ -154,29 +154,31 @@ impl Operator<dyn Transport + '_> {
         };
         let end = self.now() + BATCH_TIME;
         let mut window = ChunkWindow::new(PIECES_AHEAD_MAX as usize);
-        let mut unasked = assembly.next;
+        let mut next_to_request = assembly.next;
         let mut heard_at = self.now();
 
         while !assembly.is_complete {
-            let is_due = self.now() >= end || assembly.next * CHUNK_LEN as u64 >= BATCH_BYTES;
-            if is_due && !assembly.records.is_empty() {
+            let is_full = self.now() >= end || assembly.next * CHUNK_LEN as u64 >= BATCH_BYTES;
+            if is_full && !assembly.records.is_empty() {
                 break;
             }
             if self.now().since(heard_at) >= SILENCE_MAX {
                 return Err(no_reply());
             }
 
-            // The client retransmits lost queries by itself.
+            // Ignore the result, since the endpoint retransmits lost queries itself.
             window.take_overtaken(self.now());
             self.transport
                 .with_endpoint(|endpoint, _| endpoint.set_admin_wait(window.round_trip() * 2));
-            for number in (unasked..assembly.next + PIECES_AHEAD_MAX).take(window.room()) {
-                match self.submit(address, encode(assembly.query(number, last))) {
+            for number in (next_to_request..assembly.next + PIECES_AHEAD_MAX).take(window.room()) {
+                let ticket = match self.submit(address, encode(assembly.query(number, last))) {
+                    Ok(ticket) => ticket,
                     Err(SubmitError::Full { .. }) if !in_flight.is_empty() => break,
-                    ticket => _ = in_flight.insert(ticket?, number),
-                }
+                    Err(error) => return Err(error.into()),
+                };
+                in_flight.insert(ticket, number);
                 window.ask(self.now(), number);
-                unasked = number + 1;
+                next_to_request = number + 1;
             }
 
             for completion in self.wait(TIMEOUT).await? {

@@ -1,38 +1,31 @@
-//! The decisions of operator commands: `init`, membership changes, leader transfer, readiness,
-//! snapshots and backups (docs/internals/protocol/membership.md#membership,
-//! docs/internals/protocol/membership.md#clients-and-a-group-that-changes).
+//! Operator commands: `init`, membership changes, leader transfer, readiness, snapshots and
+//! backups.
+//!
+//! See docs/internals/protocol/membership.md#membership.
 //!
 //! # Contract
-//! An [`Operator`] runs one command at a time. Each command is `async` code, so that the compiler
-//! derives its state machine. A command needs no executor and no waker, because it waits only in
-//! [`Transport::completions`].
+//! An [`Operator`] runs one command at a time. Commands are `async` only so that the compiler
+//! generates their state machines: they wait nowhere but in [`Transport::completions`], and need no
+//! executor or waker.
 //!
-//! | direction | what | through |
-//! |---|---|---|
-//! | in | the time | [`Transport::now`] |
-//! | in and out | datagrams | the [`Endpoint`](hovercraft_core::client::Endpoint) of the transport, which its driver connects to a network |
-//! | out | progress, and the chunks of a backup | arguments of the command |
-//! | out | the result | the future of the command |
+//! The runtime blocks in `completions`, so its futures are ready on the first poll. The simulator
+//! polls again when a reply arrives or the timeout expires.
 //!
-//! The runtime blocks in `completions`, so its futures are ready at the first poll. The simulator
-//! polls again when a reply has arrived or the time has passed.
+//! Datagrams may be lost, duplicated or delayed, and any node may fail during a command. Even so:
 //!
-//! Datagrams may be lost, copied and late, and any node may fail during a command. The results
-//! mean:
-//!
-//! - A command only reaches the configured group, and one cluster of it: the one that has a leader,
-//!   or that of the node which the command names.
-//! - [`init`](Operator::init) begins a cluster only if all nodes that have answered were without
-//!   data at the same time.
+//! - A command reaches only one cluster of the configured group: the one with a leader, or the one
+//!   that the targeted node belongs to.
+//! - [`init`](Operator::init) creates a cluster only if all responding nodes were empty at the same
+//!   time.
 //! - A successful [`add`](Operator::add) or [`remove`](Operator::remove) is committed.
-//! - After [`wait_ready`](Operator::wait_ready), the awaited processes have had their data and
-//!   their votes at some time during the call.
+//! - After [`wait_ready`](Operator::wait_ready), the awaited processes were caught up and able to
+//!   vote at some point during the call.
 //! - [`can_stop`](Operator::can_stop) agrees only if the other ready voters were a majority.
-//! - A [`backup`](Operator::backup) of the leader has every write that was acknowledged before the
+//! - A [`backup`](Operator::backup) of the leader contains every write acknowledged before the
 //!   call.
 //!
-//! Every command ends soon after its time limit. A command that is dropped earlier leaves requests
-//! in the endpoint, which repeats them until it gives up.
+//! Every command returns soon after its timeout. Dropping one early leaves its requests in the
+//! endpoint, which retransmits them until they time out.
 
 mod entries;
 mod error;
@@ -71,70 +64,74 @@ use crate::BoxFuture;
 use pace::Pace;
 use target::Target;
 
-/// Time for which the operator waits for the nodes' replies to one query or one attempt of a
-/// command.
+/// Timeout for a single query, or a single attempt at a command.
 const TIMEOUT: Duration = Duration::from_millis(250);
-/// Time after which an admin command is sent again if its effect is not visible yet. It is longer
-/// than an election takes.
+/// Delay before resending a command that has had no visible effect. Longer than an election.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Extra time to wait for replies from the remaining nodes, once a majority of the nodes has
-/// reported the same membership.
+/// How long to wait for the remaining nodes once a majority agrees on the membership.
 const GRACE: Duration = Duration::from_millis(20);
-/// Replaces [`GRACE`] until a cluster is chosen, because a node that answers later may belong to a
-/// second one.
+/// Replaces [`GRACE`] until a cluster is chosen, since a late reply may reveal a second cluster.
 const GRACE_FOR_CHOICE: Duration = Duration::from_millis(100);
-/// Time for which the leader must keep refusing a command before the refusal is final, if its
-/// reason depends on the leader's view of the followers or the log. A new leader needs a moment to
-/// hear from all followers.
+/// How long a refusal that depends on the leader's view of its followers or log must persist to be
+/// final. A new leader needs a moment to hear from all followers.
 const REFUSAL_LASTS: Duration = Duration::from_millis(500);
 
-/// The admin client: sends administrative commands to a group and reads the status of its nodes.
+/// A client that sends admin commands to a group and queries the status of its nodes.
 ///
-/// It learns the members from any running node among the
-/// [seeds](hovercraft_core::client::Endpoint::seeds), and the leader from any node that answers.
+/// It discovers the members and the leader through any running node among the
+/// [seeds](hovercraft_core::client::Endpoint::seeds).
 ///
 /// The commands are methods of `Operator<dyn Transport>`, so they are compiled once for all
-/// transports. An `Operator<T>` dereferences to that type, as a `Vec` does to a slice.
+/// transports. `Operator<T>` dereferences to that type, like `Vec` to a slice.
 #[derive(Debug)]
 pub struct Operator<T: ?Sized> {
-    /// The `requests` addresses of the members in the last membership report. They are asked in
-    /// addition to the seeds, because a command may remove all seed nodes.
+    /// The members' `requests` addresses from the last report. Queried along with the seeds,
+    /// because a command may remove every seed node.
     learnt: Vec<Address>,
     target: Target,
     pace: Pace,
     transport: T,
 }
 
-/// The test by which an operator recognises that a command has taken effect.
+/// How to tell that a command has taken effect.
 enum Goal<'a> {
-    /// The command has taken effect when this predicate accepts the newest report of the membership
-    /// and its leader.
+    /// A predicate on the newest membership report.
     Members(&'a mut dyn FnMut(&MembersReport) -> bool),
-    /// The command has taken effect when this predicate accepts the leader's status report. Reports
-    /// are ignored while the leader has an uncommitted change of membership or settings.
+    /// A predicate on the leader's status. Not evaluated while a membership or settings change is
+    /// uncommitted.
     Leader(&'a mut dyn FnMut(&StatusReport) -> bool),
 }
 
-/// State of the repeated attempts to get one command accepted.
+/// When, and in which term, a command was last accepted.
+#[derive(Clone, Copy)]
+struct Acceptance {
+    at: Instant,
+    term: Term,
+}
+
+/// Retry state of one command.
 #[derive(Default)]
 struct Attempts {
-    /// Why the last attempt has failed.
+    /// Why the last attempt failed.
     failure: Option<OperatorError>,
-    /// The node that has refused the command in all recent attempts, and the time of the first of
-    /// these refusals.
-    refused_since: Option<(Address, Instant)>,
-    /// Whether a leader has accepted the command, or may have done so without a reply.
+    refused_since: Option<RefusedSince>,
+    /// A leader accepted the command, or may have and the reply was lost.
     may_have_begun: bool,
-    /// For `add` and `remove`: the incarnation that the first attempt was about.
+    /// The incarnation that the first attempt at an `add` or `remove` targeted.
     incarnation: Option<Incarnation>,
 }
 
+/// An unbroken run of refusals by one node.
+#[derive(Clone, Copy)]
+struct RefusedSince {
+    by: Address,
+    since: Instant,
+}
+
 impl Attempts {
-    /// Returns the precondition for sending `command` to the leader that has just sent `report`.
+    /// Returns the precondition for sending `command` to the leader that just sent `report`.
     ///
-    /// # Errors
-    /// [`OperatorError::OtherIncarnation`] if the command would now add or remove another
-    /// incarnation than at its first attempt.
+    /// Fails if the command would now target a later incarnation than on its first attempt.
     fn precondition(
         &mut self,
         command: &AdminCommand,
@@ -150,12 +147,12 @@ impl Attempts {
             return Ok(report.precondition());
         };
         if report.has_later_membership {
-            // The report does not show what the command would act on, so it must not act.
+            // The report doesn't show what the command would act on, so it must not act.
             return Ok(Precondition::default());
         }
 
         let current = match command {
-            // A present member does not count, because it may be the result of this command.
+            // Ignore a current member, which may be the result of this very command.
             AdminCommand::Add(_) => membership.removed.get(&node).copied(),
             _ => membership.last_incarnations().get(&node).copied(),
         };
@@ -163,6 +160,7 @@ impl Attempts {
         if current > *self.incarnation.get_or_insert(current) {
             return Err(OperatorError::OtherIncarnation(node));
         }
+
         Ok(report.precondition())
     }
 }
@@ -170,18 +168,17 @@ impl Attempts {
 /// Result of an accepted command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Accepted {
-    /// Address of the node that accepted the command.
+    /// The node that accepted the command.
     pub by: Address,
-    /// Epoch (version number) of the membership that contains the requested change. If the change
-    /// is still under way, this is the epoch in which it began.
+    /// The membership epoch that contains the change or, if it is still in progress, the epoch in
+    /// which it began.
     pub epoch: u64,
-    /// Identity of the added node, if the command added one.
+    /// The new member, if the command added one.
     pub member: Option<MemberId>,
 }
 
 impl<T: Transport> Operator<T> {
-    /// Creates a client that sends administrative commands to a cluster through `transport`. This
-    /// call sends nothing.
+    /// Creates a client that sends commands through `transport`, without sending anything yet.
     pub fn new(mut transport: T) -> Self {
         let group =
             <dyn Transport>::with_endpoint(&mut transport, |endpoint, _| endpoint.group_id());
@@ -193,13 +190,12 @@ impl<T: Transport> Operator<T> {
         }
     }
 
-    /// Returns another cluster of the group that has answered when this operator chose its cluster,
-    /// and the address of one of its nodes.
+    /// Returns another cluster of the group that responded while this operator was choosing one,
+    /// with the address of one of its nodes.
     pub const fn ignored_cluster(&self) -> Option<(ClusterId, Address)> {
         self.target.ignored()
     }
 
-    /// Returns the transport.
     pub(crate) fn transport_mut(&mut self) -> &mut T {
         &mut self.transport
     }
@@ -220,14 +216,14 @@ impl<T: Transport + 'static> DerefMut for Operator<T> {
 }
 
 impl Operator<dyn Transport + '_> {
-    /// Lets the next command choose its cluster again. Otherwise all commands of this operator go
-    /// to the cluster that the first one has chosen.
+    /// Makes the next command choose its cluster again.
+    ///
+    /// By default, all commands go to the cluster that the first one chose.
     pub fn forget_cluster(&mut self) {
         self.target.choose(ClusterId::UNKNOWN);
     }
 
-    /// Sets the members' `requests` addresses that the next membership query asks in addition to
-    /// the seeds. An empty list changes nothing.
+    /// Sets the addresses to query along with the seeds. No-op if `members` is empty.
     pub(crate) fn learn(&mut self, members: Vec<Address>) {
         if !members.is_empty() {
             self.learnt = members;
@@ -237,7 +233,7 @@ impl Operator<dyn Transport + '_> {
     /// Returns the status of the node whose `requests` address is `address`.
     ///
     /// # Errors
-    /// Why the node sent no status, and what to do about it.
+    /// Fails if the node doesn't reply with a status within `timeout`.
     pub async fn status(
         &mut self,
         address: Address,
@@ -249,10 +245,10 @@ impl Operator<dyn Transport + '_> {
         StatusReport::decode(reply).map_err(|_| OperatorError::Unreadable { address })
     }
 
-    /// Asks the nodes at `addresses` at once, and returns the reports that arrive within `timeout`.
+    /// Queries all `addresses` concurrently and returns the reports that arrive within `timeout`.
     ///
     /// # Errors
-    /// [`OperatorError::Forbidden`] if the nodes refuse the operator's key.
+    /// [`OperatorError::Forbidden`] if the nodes reject the operator's key.
     pub async fn statuses(
         &mut self,
         addresses: &[Address],
@@ -265,16 +261,16 @@ impl Operator<dyn Transport + '_> {
             .collect())
     }
 
-    /// Returns the newest membership that any node reports within `timeout`. Unless a cluster is
-    /// chosen already, chooses the one that has a leader.
+    /// Returns the newest membership that any node reports within `timeout`.
     ///
-    /// It returns early once a reporting node knows the leader, and either a majority of the voters
-    /// agrees or all members have had time to answer.
+    /// If no cluster has been chosen yet, this chooses the one with a leader. It returns early once
+    /// a leader is known and either a majority of voters agrees or every member has had time to
+    /// reply.
     ///
     /// # Errors
-    /// [`OperatorError::NoReply`] if no node has answered, and [`OperatorError::TwoClusters`] if
-    /// the choice is ambiguous. If the only answers came from nodes that are waiting for a cluster,
-    /// or that belong to another group or cluster, the error says so.
+    /// [`OperatorError::NoReply`] if no node replies, or [`OperatorError::TwoClusters`] if the
+    /// choice is ambiguous. If the only replies come from nodes that are waiting for a cluster or
+    /// belong to another group or cluster, the error says so.
     pub fn members(
         &mut self,
         timeout: Duration,
@@ -282,7 +278,7 @@ impl Operator<dyn Transport + '_> {
         Box::pin(async move {
             let end = self.now() + timeout;
             let mut newest: Option<MembersReport> = None;
-            // The last round may be too short for any reply, so earlier refusals are kept.
+            // Kept across rounds, because the last one may be too short for any reply.
             let mut refusals = BTreeMap::new();
             loop {
                 let known = self.known_addresses();
@@ -292,8 +288,13 @@ impl Operator<dyn Transport + '_> {
                 } else {
                     GRACE_FOR_CHOICE
                 };
-                let grace_after =
-                    |replies: &Replies| is_agreed(&reports_for(target, replies)).then_some(grace);
+                let grace_after = |replies: &Replies| {
+                    if is_agreed(&reports_for(target, replies)) {
+                        Some(grace)
+                    } else {
+                        None
+                    }
+                };
                 let timeout = end.since(self.now()).min(TIMEOUT);
                 let replies = self
                     .ask_until(&known, Query::Members.encode(), timeout, grace_after)
@@ -308,30 +309,17 @@ impl Operator<dyn Transport + '_> {
                     .chain(earlier)
                     .max_by_key(order);
                 if let Some(report) = &newest {
-                    self.learnt = report
-                        .membership
-                        .members
-                        .values()
-                        .map(|member| member.addresses.requests)
-                        .collect();
+                    self.learnt = request_addresses(report);
                     let has_asked_all = self.learnt.iter().all(|at| known.contains(at));
                     if report.leader.is_some() && (has_asked_all || is_agreed(&reports)) {
                         return Ok(report.clone());
                     }
                 }
 
-                for (at, reply) in &replies {
-                    match reply.as_ref().map(|reply| self.decode_members(*at, reply)) {
-                        None => {}
-                        Some(Ok(_) | Err(OperatorError::Unreadable { .. })) => {
-                            _ = refusals.remove(at)
-                        }
-                        Some(Err(refusal)) => _ = refusals.insert(*at, refusal),
-                    }
-                }
+                self.record_refusals(&replies, &mut refusals);
                 let have_all_refused =
                     !known.is_empty() && known.iter().all(|at| refusals.contains_key(at));
-                if self.now() >= end || newest.is_none() && have_all_refused {
+                if self.now() >= end || (newest.is_none() && have_all_refused) {
                     return newest
                         .ok_or_else(|| explain_absence(refusals.into_values().collect(), known));
                 }
@@ -340,26 +328,37 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
-    /// Returns the seeds, which change when their names get other addresses, and the last known
-    /// members.
+    fn record_refusals(&self, replies: &Replies, refusals: &mut BTreeMap<Address, OperatorError>) {
+        for (address, reply) in replies {
+            let Some(reply) = reply else {
+                continue;
+            };
+            match self.decode_members(*address, reply) {
+                Ok(_) | Err(OperatorError::Unreadable { .. }) => refusals.remove(address),
+                Err(refusal) => refusals.insert(*address, refusal),
+            };
+        }
+    }
+
+    /// Returns the seeds, which can change with DNS, followed by the last known members.
     fn known_addresses(&mut self) -> Vec<Address> {
         let mut known = self
             .transport
             .with_endpoint(|endpoint, _| endpoint.seeds().to_vec());
-        let further: Vec<Address> = self
+        let others: Vec<Address> = self
             .learnt
             .iter()
             .copied()
             .filter(|at| !known.contains(at))
             .collect();
-        known.extend(further);
+        known.extend(others);
         known
     }
 
     /// Returns the membership that the node at `address` reports.
     ///
     /// # Errors
-    /// Why the node sent no report, or that it belongs to another group or cluster.
+    /// Fails if the node sends no report, or belongs to another group or cluster.
     pub async fn members_of(
         &mut self,
         address: Address,
@@ -379,25 +378,29 @@ impl Operator<dyn Transport + '_> {
         if let Some(refusal) = AdminReply::waiting(reply) {
             return Err(OperatorError::Waiting(refusal.text));
         }
+
         let report = MembersReport::decode(reply).ok_or(OperatorError::Unreadable { address })?;
         self.target.check(address, &report)?;
         Ok(report)
     }
 
-    /// Chooses the cluster to which `node` belongs, for a command that is about this node alone.
-    /// Does nothing if a cluster is chosen already, or if the node does not answer at a known
-    /// address.
+    /// Chooses the cluster of `node`, for a command that concerns only that node.
+    ///
+    /// No-op if a cluster is already chosen or the node doesn't reply at a known address.
     async fn choose_cluster_of(&mut self, node: NodeId) -> Result<(), OperatorError> {
         let target = self.target;
         if target.is_chosen() {
             return Ok(());
         }
+
         let cluster_in = |replies: &Replies| {
             replies.iter().find_map(|(at, reply)| {
                 let status = StatusReport::decode(reply.clone()?).ok()?;
-                let is_meant = status.node == u32::from(node)
-                    && target.check_group(*at, GroupId(status.group)).is_ok();
-                is_meant.then_some(ClusterId(status.cluster))
+                if status.node != u32::from(node) {
+                    return None;
+                }
+                target.check_group(*at, GroupId(status.group)).ok()?;
+                Some(ClusterId(status.cluster))
             })
         };
 
@@ -411,11 +414,11 @@ impl Operator<dyn Transport + '_> {
         Ok(())
     }
 
-    /// Returns the membership that the leader reports. Only the leader knows the latest decision.
+    /// Returns the membership according to the leader, the only node sure to know the latest one.
     ///
     /// # Errors
-    /// [`OperatorError::NoLeader`] if the group has no leader, [`OperatorError::NoReply`] if no
-    /// node has answered.
+    /// [`OperatorError::NoLeader`] if the group has no leader, or [`OperatorError::NoReply`] if no
+    /// node replies.
     pub async fn members_by_leader(
         &mut self,
         timeout: Duration,
@@ -424,20 +427,17 @@ impl Operator<dyn Transport + '_> {
         loop {
             let report = self.members(end.since(self.now())).await?;
             if let Some((id, leader)) = report.leader() {
+                let address = leader.addresses.requests;
                 let replies = self
-                    .ask(
-                        &[leader.addresses.requests],
-                        Query::Members.encode(),
-                        TIMEOUT,
-                    )
+                    .ask(&[address], Query::Members.encode(), TIMEOUT)
                     .await?;
-                let theirs = reports_for(self.target, &replies)
-                    .pop()
-                    .map(|(_, report)| report);
-                if let Some(theirs) = theirs.filter(|theirs| theirs.leader == Some(id.node())) {
-                    return Ok(theirs);
+                if let Some((_, confirmed)) = reports_for(self.target, &replies).pop()
+                    && confirmed.leader == Some(id.node())
+                {
+                    return Ok(confirmed);
                 }
             }
+
             if self.now() >= end {
                 return Err(OperatorError::NoLeader {
                     epoch: report.membership.epoch,
@@ -447,12 +447,11 @@ impl Operator<dyn Transport + '_> {
         }
     }
 
-    /// Asks the leader which service the cluster currently runs, and returns that service's name,
-    /// version and schemas.
+    /// Asks the leader for the name, active version and schemas of the cluster's service.
     ///
     /// # Errors
-    /// [`OperatorError::NoLeader`] if no leader has provided this information within `timeout`,
-    /// [`OperatorError::NoReply`] if no node has answered.
+    /// [`OperatorError::NoLeader`] if no leader reports them within `timeout`, or
+    /// [`OperatorError::NoReply`] if no node replies.
     pub async fn service(&mut self, timeout: Duration) -> Result<Arc<Descriptor>, OperatorError> {
         let end = self.now() + timeout;
         loop {
@@ -464,6 +463,7 @@ impl Operator<dyn Transport + '_> {
             if let Some(service) = self.service_of(&leader, TIMEOUT).await? {
                 return Ok(service);
             }
+
             if self.now() >= end {
                 return Err(OperatorError::NoLeader {
                     epoch: report.membership.epoch,
@@ -473,40 +473,40 @@ impl Operator<dyn Transport + '_> {
         }
     }
 
-    /// Asks `nodes` once which version of the service the cluster runs. Waits until shortly after
-    /// the first reply, for at most `timeout`. Returns the description of the newest reported
-    /// version; `None` if no node reports one.
+    /// Asks `nodes` once for the active version of the service, and returns the newest one
+    /// reported.
+    ///
+    /// Waits until shortly after the first reply, but no longer than `timeout`.
     ///
     /// # Errors
-    /// [`OperatorError::Forbidden`] if the nodes refuse the operator's key.
+    /// [`OperatorError::Forbidden`] if the nodes reject the operator's key.
     pub async fn service_of(
         &mut self,
         nodes: &[Address],
         timeout: Duration,
     ) -> Result<Option<Arc<Descriptor>>, OperatorError> {
         let grace_after = |replies: &Replies| {
-            replies
-                .iter()
-                .any(|(_, reply)| reply.is_some())
-                .then_some(GRACE)
+            let has_reply = replies.iter().any(|(_, reply)| reply.is_some());
+            if has_reply { Some(GRACE) } else { None }
         };
         let replies = self
             .ask_until(nodes, Query::Service.encode(), timeout, grace_after)
             .await?;
+
         let services = replies
             .into_iter()
             .filter_map(|(_, reply)| ServiceReport::decode(&reply?)?.in_force);
         Ok(services.max_by_key(|service| service.version()))
     }
 
-    /// Sends a command to the current leader. Repeats it until the leader accepts it, refuses it
-    /// permanently, or `timeout` has passed.
+    /// Sends a command to the leader, retrying until it is accepted, permanently refused, or
+    /// `timeout` expires.
     ///
-    /// Repeating is harmless even if the command took effect and only its reply was lost, because a
-    /// command describes the desired state and not a change.
+    /// Retrying after a lost reply is safe, because a command describes the desired state rather
+    /// than a change.
     ///
     /// # Errors
-    /// Why the command was refused, and what to do about it.
+    /// The leader's refusal, or the reason why the last attempt failed.
     pub fn command<'a>(
         &'a mut self,
         command: &'a AdminCommand,
@@ -522,7 +522,10 @@ impl Operator<dyn Transport + '_> {
                 {
                     return Ok(accepted);
                 }
-                if let Some(failure) = attempts.failure.take_if(|_| self.now() >= end) {
+
+                if self.now() >= end
+                    && let Some(failure) = attempts.failure.take()
+                {
                     return Err(failure);
                 }
                 self.pause().await?;
@@ -530,8 +533,8 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
-    /// Returns the membership for the next attempt of a command. Returns `None` if no node answers,
-    /// and records that failure in `attempts`.
+    /// Fetches the membership for the next attempt. If no node replies, records that in `attempts`
+    /// and returns `None`.
     async fn members_for(
         &mut self,
         attempts: &mut Attempts,
@@ -541,7 +544,7 @@ impl Operator<dyn Transport + '_> {
         match self.members(left).await {
             Ok(report) => Ok(Some(report)),
             Err(error) if error.is_silence() => {
-                // Silence during the last moments of the time limit says nothing about the nodes.
+                // Silence in a truncated last round says nothing about the nodes.
                 if left >= TIMEOUT || attempts.failure.is_none() {
                     attempts.failure = Some(error);
                 }
@@ -551,8 +554,8 @@ impl Operator<dyn Transport + '_> {
         }
     }
 
-    /// Sends a command once to the leader of `report`. Returns `None` if another attempt may
-    /// succeed, and records the failure in `attempts`.
+    /// Sends a command once to the leader in `report`. On a retryable failure, records it in
+    /// `attempts` and returns `None`.
     async fn attempt(
         &mut self,
         command: &AdminCommand,
@@ -566,8 +569,10 @@ impl Operator<dyn Transport + '_> {
             });
             return Ok(None);
         };
-        let refused_since = attempts.refused_since.take().filter(|(by, _)| *by == to);
+
+        let refused_since = attempts.refused_since.take().filter(|run| run.by == to);
         let timeout = end.since(self.now()).min(TIMEOUT);
+
         let mut precondition = Precondition::default();
         if command.has_precondition() {
             match self.members_of(to, timeout).await {
@@ -589,7 +594,7 @@ impl Operator<dyn Transport + '_> {
                 if accepted.member.is_some() || !matches!(command, AdminCommand::Add(_)) {
                     return Ok(Some(accepted));
                 }
-                // The leader has started the change and commits it soon.
+                // The change has started but isn't committed yet.
                 OperatorError::NotCommitted
             }
             Err(error) if error.is_silence() => {
@@ -601,20 +606,17 @@ impl Operator<dyn Transport + '_> {
                 let reason = refusal.reason;
                 let error = OperatorError::Refused(refusal);
                 match reason {
-                    RefusalReason::NotLeader | RefusalReason::Busy | RefusalReason::Outdated => {
-                        error
-                    }
+                    RefusalReason::NotLeader | RefusalReason::Busy | RefusalReason::Outdated => {}
                     RefusalReason::NoQuorum | RefusalReason::Conflict => {
-                        let (_, since) = *attempts
-                            .refused_since
-                            .insert(refused_since.unwrap_or((to, now)));
-                        if now.since(since) >= REFUSAL_LASTS {
+                        let run = refused_since.unwrap_or(RefusedSince { by: to, since: now });
+                        attempts.refused_since = Some(run);
+                        if now.since(run.since) >= REFUSAL_LASTS {
                             return Err(error);
                         }
-                        error
                     }
                     _ => return Err(error),
                 }
+                error
             }
             Err(error) => return Err(error),
         };
@@ -622,11 +624,12 @@ impl Operator<dyn Transport + '_> {
         Ok(None)
     }
 
-    /// Reads the state of the node at `address`, and sends it a command for that state. If the
-    /// state changes in between, repeats both steps for at most `timeout`.
+    /// Sends a command to the node at `address`, conditional on the state that it just reported.
+    ///
+    /// If that state changes in between, this retries for up to `timeout`.
     ///
     /// # Errors
-    /// Why the command was refused, and what to do about it.
+    /// Fails if the node refuses the command, doesn't reply, or belongs to another cluster.
     pub async fn command_to(
         &mut self,
         address: Address,
@@ -636,6 +639,7 @@ impl Operator<dyn Transport + '_> {
         let end = self.now() + timeout;
         let seen = self.members_of(address, timeout).await?;
         let mut precondition = seen.precondition();
+
         loop {
             match self.send(address, command, precondition, timeout).await {
                 Err(OperatorError::Refused(refusal))
@@ -664,6 +668,7 @@ impl Operator<dyn Transport + '_> {
         let reply = self
             .ask_one(address, command.encode_with(precondition), timeout)
             .await?;
+
         match AdminReply::decode(&reply) {
             None => Err(OperatorError::Unreadable { address }),
             Some(AdminReply::Accepted { epoch, member }) => Ok(Accepted {
@@ -675,47 +680,48 @@ impl Operator<dyn Transport + '_> {
         }
     }
 
-    /// Sends a command to the leader and waits until `done` returns true for the reported
-    /// membership.
+    /// Sends a command to the leader and waits until `done` accepts the reported membership.
     ///
-    /// A change is lost if its leader fails before it is committed, so the command is repeated
-    /// until then.
+    /// The command is resent until then, because a change is lost if the leader fails before
+    /// committing it.
     ///
     /// # Errors
-    /// The errors of [`Operator::command`], and [`OperatorError::NotYet`] if the change is not
-    /// complete after `timeout`. [`OperatorError::Undecided`] if it may have begun.
+    /// As for [`Operator::command`], plus [`OperatorError::NotYet`] if the change is incomplete
+    /// after `timeout`, and [`OperatorError::Undecided`] if it may have begun.
     pub async fn carry_out(
         &mut self,
         command: &AdminCommand,
         timeout: Duration,
         mut done: impl FnMut(&MembersReport) -> bool,
     ) -> Result<MembersReport, OperatorError> {
-        self.insist(command, timeout, Goal::Members(&mut done))
+        self.retry_until(command, timeout, Goal::Members(&mut done))
             .await
     }
 
-    /// Sends `command` to the leader, and waits until `done` returns true for the leader's status
-    /// report. A report counts only if the leader has committed all changes of membership and
-    /// settings.
+    /// Sends a command to the leader and waits until `done` accepts the leader's status.
+    ///
+    /// Reports are ignored while the leader has an uncommitted membership or settings change.
     ///
     /// # Errors
-    /// The errors of [`Operator::carry_out`].
+    /// See [`Operator::carry_out`].
     pub async fn settle(
         &mut self,
         command: &AdminCommand,
         timeout: Duration,
         mut done: impl FnMut(&StatusReport) -> bool,
     ) -> Result<(), OperatorError> {
-        self.insist(command, timeout, Goal::Leader(&mut done))
-            .await
-            .map(|_| ())
+        self.retry_until(command, timeout, Goal::Leader(&mut done))
+            .await?;
+        Ok(())
     }
 
-    /// Adds a node to the membership before its process is started, unless it is a member already.
-    /// Returns a committed membership that contains the node.
+    /// Adds a node ahead of starting its process, and returns a committed membership that contains
+    /// it.
+    ///
+    /// Succeeds if the node is already a member.
     ///
     /// # Errors
-    /// The errors of [`Operator::carry_out`].
+    /// See [`Operator::carry_out`].
     pub async fn add(
         &mut self,
         node: NodeId,
@@ -733,11 +739,11 @@ impl Operator<dyn Transport + '_> {
         self.carry_out(&command, timeout, is_added).await
     }
 
-    /// Removes a node from the membership, whether it runs or not. Returns a committed membership
-    /// that neither contains the node nor waits for it to rejoin.
+    /// Removes a node, running or not, and returns a committed membership that neither contains it
+    /// nor expects it to rejoin.
     ///
     /// # Errors
-    /// The errors of [`Operator::carry_out`].
+    /// See [`Operator::carry_out`].
     pub async fn remove(
         &mut self,
         node: NodeId,
@@ -748,11 +754,12 @@ impl Operator<dyn Transport + '_> {
             .await
     }
 
-    /// Transfers the leadership to the node `to`; with `None`, to any other node. Returns the
-    /// leader before the transfer, and a report that names the new one.
+    /// Transfers leadership to `to`, or to any other node if `None`.
+    ///
+    /// Returns the previous leader and a report that shows the new one.
     ///
     /// # Errors
-    /// Why the leader is still the same, or why that is unknown.
+    /// Fails if the leader didn't change, or if the outcome is unknown.
     pub async fn transfer(
         &mut self,
         to: Option<NodeId>,
@@ -768,7 +775,8 @@ impl Operator<dyn Transport + '_> {
         {
             return Err(TransferError::OnlyVoter);
         }
-        // A diverged leader hands over at once, so each repetition would cause two elections.
+
+        // A diverged leader hands over immediately, so every retry would cause two elections.
         if let Some((id, member)) = to.and_then(|to| report.membership.of_node(to))
             && self
                 .status(member.addresses.requests, TIMEOUT)
@@ -777,51 +785,46 @@ impl Operator<dyn Transport + '_> {
         {
             return Err(TransferError::Diverged(id.node()));
         }
+
         let is_done = |report: &MembersReport| {
-            report
-                .leader
-                .is_some_and(|now| to.map_or(now != before, |to| now == to))
+            report.leader.is_some_and(|leader| match to {
+                Some(to) => leader == to,
+                None => leader != before,
+            })
         };
-        Ok((
-            before,
-            self.carry_out(
-                &AdminCommand::Transfer(to.map_or(0, u32::from)),
-                timeout,
-                is_done,
-            )
-            .await?,
-        ))
+        let command = AdminCommand::Transfer(to.map_or(0, u32::from));
+        let report = self.carry_out(&command, timeout, is_done).await?;
+        Ok((before, report))
     }
 
-    /// Puts upgrades on hold: the current version of the service stays in force, even when all
-    /// members run a newer program.
+    /// Holds upgrades, so the active version stays the same even when all members run a newer
+    /// build.
     ///
     /// # Errors
-    /// The errors of [`Operator::carry_out`].
+    /// See [`Operator::carry_out`].
     pub async fn hold_upgrade(&mut self, timeout: Duration) -> Result<(), OperatorError> {
-        self.settle(&AdminCommand::Hold(()), timeout, |leader| {
-            leader.is_upgrade_held
-        })
-        .await
+        let is_held = |leader: &StatusReport| leader.is_upgrade_held;
+        self.settle(&AdminCommand::Hold(()), timeout, is_held).await
     }
 
-    /// Skips the operation of the entry at `index` on which the leader's service has panicked, and
-    /// waits until the leader has got past that panic
-    /// (docs/internals/protocol/divergence.md#panics).
+    /// Skips the operation at `index` that panicked the leader's service, and waits until the
+    /// leader is past it.
     ///
-    /// An entry may bundle several operations. The command names the exact operation, so a late
-    /// duplicate of the command cannot skip another one.
+    /// An entry may bundle several operations. The command identifies the exact one, so a late
+    /// duplicate can't skip another. See docs/internals/protocol/divergence.md#panics.
     ///
     /// # Errors
-    /// The errors of [`Operator::members_by_leader`] and [`Operator::carry_out`].
-    /// [`OperatorError::Unready`] if the leader still replays its log after an earlier skip.
+    /// As for [`Operator::members_by_leader`] and [`Operator::carry_out`], plus
+    /// [`OperatorError::Unready`] if the leader is still replaying its log after an earlier skip.
     pub async fn skip(&mut self, index: LogIndex, timeout: Duration) -> Result<(), OperatorError> {
         let end = self.now() + timeout;
         let halted_in = |status: &StatusReport| {
-            u8::try_from(status.halted_position)
-                .ok()
-                .filter(|_| status.halted == Some(index))
+            if status.halted != Some(index) {
+                return None;
+            }
+            u8::try_from(status.halted_position).ok()
         };
+
         let position = loop {
             let report = self
                 .members_by_leader(end.since(self.now()).max(STEADY))
@@ -832,42 +835,38 @@ impl Operator<dyn Transport + '_> {
             let status = self
                 .status(leader.addresses.requests, end.since(self.now()).max(STEADY))
                 .await?;
+
             match halted_in(&status) {
                 Some(position) => break position,
                 None if !status.skipped.contains(&index) => break 0,
                 None if status.applied >= index => return Ok(()),
-                // After an earlier skip, the leader replays its log, and may panic on another
+                // The leader is replaying its log after an earlier skip, and may panic on another
                 // operation.
                 None if self.now() < end => self.pause().await?,
                 None => {
-                    let reasons = vec![format!(
-                        "the leader has not executed entry {index} again yet"
-                    )];
+                    let reasons = vec![format!("the leader has not replayed entry {index} yet")];
                     return Err(OperatorError::Unready { timeout, reasons });
                 }
             }
         };
+
         let is_done = |leader: &StatusReport| {
             leader.skipped.contains(&index) && halted_in(leader) != Some(position)
         };
-        self.settle(
-            &AdminCommand::Skip(Operation {
-                index,
-                position: position.into(),
-            }),
-            end.since(self.now()),
-            is_done,
-        )
-        .await
+        let command = AdminCommand::Skip(Operation {
+            index,
+            position: position.into(),
+        });
+        self.settle(&command, end.since(self.now()), is_done).await
     }
 
-    /// Lets the cluster switch to a new service version again, after upgrades were put on hold. The
-    /// version changes even if the nodes in `without` are down. Returns when the version has
-    /// changed. If `without` is empty, it also returns when the leader reports that the change
-    /// waits for a member.
+    /// Releases held upgrades, and waits until the active version has changed.
+    ///
+    /// The upgrade proceeds even if the nodes in `without` are down. If `without` is empty, this
+    /// also returns when the leader reports that the upgrade is waiting for a member.
     ///
     /// # Errors
-    /// The errors of [`Operator::carry_out`].
+    /// See [`Operator::carry_out`].
     pub async fn release_upgrade(
         &mut self,
         without: &[NodeId],
@@ -876,27 +875,24 @@ impl Operator<dyn Transport + '_> {
         let is_done = |leader: &StatusReport| {
             let has_changed = leader.version_in_force >= leader.program_version
                 && leader.format_in_force >= leader.program_format;
-            !leader.is_upgrade_held
-                && (has_changed || without.is_empty() && leader.upgrade_waits.is_some())
+            let is_waiting = without.is_empty() && leader.upgrade_waits.is_some();
+            !leader.is_upgrade_held && (has_changed || is_waiting)
         };
+
         let without = without.iter().copied().map(u32::from).collect();
-        self.settle(
-            &AdminCommand::Release(Release { without }),
-            timeout,
-            is_done,
-        )
-        .await
+        let command = AdminCommand::Release(Release { without });
+        self.settle(&command, timeout, is_done).await
     }
 
-    /// Returns the status of the node at `address`, once its view of the leader has stayed
-    /// unchanged for a second, or half of `timeout` if that is shorter. Returns `None` if that does
-    /// not happen within `timeout`.
+    /// Returns the status of the node at `address` once its view of the leader is stable, or `None`
+    /// on timeout.
     ///
-    /// Call this before [`Operator::recover`]. A single status can mislead: a node also knows no
-    /// leader during an election, and it follows a dead leader for a moment.
+    /// The view must hold for one second, or half of `timeout` if that is shorter. Call this before
+    /// [`Operator::recover`], because a single status can mislead: a node has no leader during an
+    /// election, and briefly keeps following a dead one.
     ///
     /// # Errors
-    /// The errors of [`Operator::status`].
+    /// See [`Operator::status`].
     pub async fn steady_status(
         &mut self,
         address: Address,
@@ -905,12 +901,14 @@ impl Operator<dyn Transport + '_> {
         let end = self.now() + timeout;
         let mut status = self.status(address, timeout).await?;
         self.target.check_group(address, GroupId(status.group))?;
+
         let mut since = self.now();
         while self.now().since(since) < STEADY.min(timeout / 2) {
             if self.now() >= end {
                 return Ok(None);
             }
             self.pause().await?;
+
             let leader = status.leader;
             status = self
                 .status(address, end.since(self.now()).max(STEADY))
@@ -922,15 +920,16 @@ impl Operator<dyn Transport + '_> {
         Ok(Some(status))
     }
 
-    /// Tells `node`, which runs at `address`, to continue as the only member after a majority of
-    /// the cluster was lost. Returns the node's membership report once it is the leader. Returns
-    /// `None` if it has accepted the command but is not the leader within `timeout`.
+    /// Makes `node`, at `address`, continue as the only member after a majority was lost.
+    ///
+    /// Returns the node's membership report once it leads, or `None` if it accepted the command but
+    /// didn't become leader within `timeout`.
     ///
     /// # Errors
-    /// [`OperatorError::HasLeader`] if any node of the group reports a leader, and the errors of
-    /// [`Operator::command_to`]. If the node's state changes before the command arrives, the
-    /// command is refused and not repeated, because the majority may have returned. After
-    /// [`OperatorError::Undecided`], the node may have recovered, or still do so.
+    /// As for [`Operator::command_to`], plus [`OperatorError::HasLeader`] if any node reports a
+    /// leader. If the node's state changes before the command arrives, the refusal is final,
+    /// because the majority may be back. After [`OperatorError::Undecided`], the node may have
+    /// recovered or may yet do so.
     pub fn recover(
         &mut self,
         node: NodeId,
@@ -942,19 +941,14 @@ impl Operator<dyn Transport + '_> {
             let has_recovered = |report: &MembersReport| {
                 report.leader == Some(node) && report.membership.members.len() == 1
             };
+
             self.forget_cluster();
             let seen = self.members_of(address, timeout).await?;
             if has_recovered(&seen) {
                 return Ok(Some(seen));
             }
 
-            self.learn(
-                seen.membership
-                    .members
-                    .values()
-                    .map(|member| member.addresses.requests)
-                    .collect(),
-            );
+            self.learn(request_addresses(&seen));
             let known = self.known_addresses();
             let replies = self.ask(&known, Query::Members.encode(), TIMEOUT).await?;
             for (address, report) in reports_for(self.target, &replies) {
@@ -963,7 +957,7 @@ impl Operator<dyn Transport + '_> {
                 }
             }
 
-            // From here on, the node may have acted although its replies are lost.
+            // From here on, silence may mean that the node acted and its replies were lost.
             let undecided = |error: OperatorError| {
                 if error.is_silence() {
                     OperatorError::Undecided(Box::new(error))
@@ -971,14 +965,11 @@ impl Operator<dyn Transport + '_> {
                     error
                 }
             };
-            self.send(
-                address,
-                &AdminCommand::Recover(node.into()),
-                seen.precondition(),
-                timeout,
-            )
-            .await
-            .map_err(undecided)?;
+            let command = AdminCommand::Recover(node.into());
+            self.send(address, &command, seen.precondition(), timeout)
+                .await
+                .map_err(undecided)?;
+
             loop {
                 let report = self
                     .members_of(address, end.since(self.now()).max(STEADY))
@@ -995,9 +986,8 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
-    /// Sends a command to the current leader again and again, until `goal` is reached or `timeout`
-    /// has passed.
-    fn insist<'a>(
+    /// Resends a command to the current leader until `goal` is reached or `timeout` expires.
+    fn retry_until<'a>(
         &'a mut self,
         command: &'a AdminCommand,
         timeout: Duration,
@@ -1006,26 +996,28 @@ impl Operator<dyn Transport + '_> {
         Box::pin(async move {
             let end = self.now() + timeout;
             let mut attempts = Attempts::default();
-            // When the command was last accepted, and in which term.
-            let mut accepted: Option<(Instant, Term)> = None;
-            // An older membership proves nothing. A node that lags behind may report one from
-            // before a node joined, which looks like the result of its removal.
+            let mut accepted: Option<Acceptance> = None;
+            // Older memberships prove nothing: a lagging node may report one from before a node
+            // joined, which looks like a successful removal.
             let mut epoch_min = 0;
             loop {
                 if let Some(report) = self.members_for(&mut attempts, end).await? {
-                    // Only the leader can tell whether the present state contradicts a command. But
-                    // a transfer whose reply was lost must not be repeated: the new leader would
-                    // obey.
+                    // Only the leader can tell whether a command conflicts with the current state,
+                    // so we wait until it accepts. The exception is a transfer whose reply was
+                    // lost, since the new leader would obey a retry.
                     let is_transfer = matches!(command, AdminCommand::Transfer(_));
-                    if (accepted.is_some() || is_transfer && attempts.failure.is_some())
+                    let may_be_done =
+                        accepted.is_some() || (is_transfer && attempts.failure.is_some());
+                    if may_be_done
                         && report.membership.epoch >= epoch_min
                         && self.is_reached(&mut goal, &report).await?
                     {
                         return Ok(report);
                     }
+
                     let now = self.now();
-                    let is_due = accepted.is_none_or(|(at, term)| {
-                        term != report.term || now.since(at) >= RETRY_AFTER
+                    let is_due = accepted.is_none_or(|last| {
+                        last.term != report.term || now.since(last.at) >= RETRY_AFTER
                     });
                     if is_due
                         && let Some(Accepted { epoch, .. }) =
@@ -1034,47 +1026,50 @@ impl Operator<dyn Transport + '_> {
                         if matches!(command, AdminCommand::Add(_) | AdminCommand::Remove(_)) {
                             epoch_min = epoch;
                         }
-                        accepted = Some((self.now(), report.term));
+                        accepted = Some(Acceptance {
+                            at: self.now(),
+                            term: report.term,
+                        });
                         attempts.failure = Some(OperatorError::NotYet {
                             epoch: report.membership.epoch,
                         });
                         continue;
                     }
                 }
-                if let Some(failure) = attempts.failure.take_if(|_| self.now() >= end) {
-                    let is_open =
-                        attempts.may_have_begun && !matches!(failure, OperatorError::NotYet { .. });
-                    return Err(if is_open {
-                        OperatorError::Undecided(Box::new(failure))
-                    } else {
-                        failure
-                    });
+
+                if self.now() >= end
+                    && let Some(failure) = attempts.failure.take()
+                {
+                    if attempts.may_have_begun && !matches!(failure, OperatorError::NotYet { .. }) {
+                        return Err(OperatorError::Undecided(Box::new(failure)));
+                    }
+                    return Err(failure);
                 }
                 self.pause().await?;
             }
         })
     }
 
-    /// Whether an operator's command has taken effect. `goal` tests either the membership in
-    /// `report`, or the status of the leader that `report` names.
     async fn is_reached(
         &mut self,
         goal: &mut Goal<'_>,
         report: &MembersReport,
     ) -> Result<bool, OperatorError> {
-        match (goal, report.leader()) {
-            (Goal::Members(done), _) => Ok(done(report)),
-            (Goal::Leader(_), None) => Ok(false),
-            (Goal::Leader(done), Some((_, leader))) => {
-                match self.status(leader.addresses.requests, TIMEOUT).await {
-                    Ok(status) => {
-                        let leads = matches!(status.role.as_str(), "leader" | "unreplicated");
-                        Ok(leads && !status.is_changing && done(&status))
-                    }
-                    Err(OperatorError::NoReply { .. }) => Ok(false),
-                    Err(error) => Err(error),
-                }
+        let done = match goal {
+            Goal::Members(done) => return Ok(done(report)),
+            Goal::Leader(done) => done,
+        };
+        let Some((_, leader)) = report.leader() else {
+            return Ok(false);
+        };
+
+        match self.status(leader.addresses.requests, TIMEOUT).await {
+            Ok(status) => {
+                let is_leader = matches!(status.role.as_str(), "leader" | "unreplicated");
+                Ok(is_leader && !status.is_changing && done(&status))
             }
+            Err(OperatorError::NoReply { .. }) => Ok(false),
+            Err(error) => Err(error),
         }
     }
 
@@ -1088,8 +1083,7 @@ impl Operator<dyn Transport + '_> {
             .with_endpoint(|endpoint, now| endpoint.cancel(now, ticket));
     }
 
-    /// Waits until at least one request has completed or `timeout` has passed, and returns all
-    /// completed requests.
+    /// Waits up to `timeout` for a request to complete, and returns all that have.
     async fn wait(&mut self, timeout: Duration) -> Result<Vec<Completion>, OperatorError> {
         self.transport
             .completions(timeout)
@@ -1102,7 +1096,6 @@ impl Operator<dyn Transport + '_> {
         self.transport.now()
     }
 
-    /// Sends a request to one node and returns its reply.
     fn ask_one(
         &mut self,
         address: Address,
@@ -1118,14 +1111,15 @@ impl Operator<dyn Transport + '_> {
             let reply = reply.ok_or(OperatorError::NoReply {
                 asked: vec![address],
             })?;
-            AdminReply::waiting(&reply).map_or(Ok(reply), |refusal| {
-                Err(OperatorError::Waiting(refusal.text))
-            })
+
+            match AdminReply::waiting(&reply) {
+                Some(refusal) => Err(OperatorError::Waiting(refusal.text)),
+                None => Ok(reply),
+            }
         })
     }
 
-    /// Sends a request to several nodes at once. Each has `timeout` to answer; the result of a node
-    /// that does not reply is `None`.
+    /// Sends a request to all `nodes` concurrently. Those that don't reply in time yield `None`.
     async fn ask(
         &mut self,
         nodes: &[Address],
@@ -1135,8 +1129,8 @@ impl Operator<dyn Transport + '_> {
         self.ask_until(nodes, request, timeout, |_| None).await
     }
 
-    /// Like [`Self::ask`], but if the replies so far suffice, `grace_after` returns how long to
-    /// wait for the other nodes.
+    /// Like [`Self::ask`], but once the replies suffice, `grace_after` limits the wait for the
+    /// rest.
     async fn ask_until(
         &mut self,
         nodes: &[Address],
@@ -1147,18 +1141,19 @@ impl Operator<dyn Transport + '_> {
         let mut end = self.now() + timeout;
         let mut replies: Vec<(Address, Option<Bytes>)> =
             nodes.iter().map(|node| (*node, None)).collect();
-        // The client limits the number of requests in flight.
         let mut waiting = Vec::new();
         let mut next = 0;
         while next < nodes.len() || !waiting.is_empty() {
             while next < nodes.len() {
                 match self.submit(nodes[next], request.clone()) {
                     Ok(ticket) => waiting.push((ticket, next)),
+                    // The endpoint limits the requests in flight.
                     Err(SubmitError::Full { .. }) if !waiting.is_empty() => break,
                     Err(error) => return Err(error.into()),
                 }
                 next += 1;
             }
+
             let left = end.since(self.now());
             if left.is_zero() {
                 for (ticket, _) in waiting.drain(..) {
@@ -1167,6 +1162,7 @@ impl Operator<dyn Transport + '_> {
                 self.wait(Duration::ZERO).await?;
                 break;
             }
+
             for completion in self.wait(left).await? {
                 let Some(at) = waiting
                     .iter()
@@ -1183,43 +1179,56 @@ impl Operator<dyn Transport + '_> {
                 end = end.min(self.now() + grace);
             }
         }
+
         let longest = replies
             .iter()
             .filter_map(|(_, reply)| reply.as_ref().map(Bytes::len))
             .max();
-        self.pace.note(self.now(), longest.unwrap_or(0));
-        // A node sends this refusal in place of any reply. It counts only if no node accepts the
-        // key, because a node that lags behind may not know that a revocation was undone.
-        let mut forbidden = None;
-        for (_, reply) in &mut replies {
-            if let Some(refusal) = reply.as_deref().and_then(AdminReply::forbidden) {
-                (forbidden, *reply) = (Some(refusal), None);
-            }
-        }
-        match (
-            forbidden,
-            self.transport
-                .with_endpoint(|endpoint, now| endpoint.last_error(now)),
-        ) {
-            _ if replies.iter().any(|(_, reply)| reply.is_some()) => Ok(replies),
-            (Some(refusal), _) => Err(OperatorError::Forbidden(refusal.text)),
-            (None, LastError::Key(refusal)) => Err(OperatorError::Forbidden(refusal.to_string())),
-            (None, _) => Ok(replies),
-        }
+        self.pace.record_reply(self.now(), longest.unwrap_or(0));
+        self.check_key_accepted(&mut replies)?;
+        Ok(replies)
     }
 
-    /// Waits for a moment before the next poll of the nodes. Long replies make the pause longer.
+    /// Strips key refusals from `replies`, and fails if no node accepted the key.
+    ///
+    /// A single refusal isn't enough, because a lagging node may not know that a revocation was
+    /// undone.
+    fn check_key_accepted(&mut self, replies: &mut Replies) -> Result<(), OperatorError> {
+        let mut forbidden = None;
+        for (_, reply) in replies.iter_mut() {
+            if let Some(refusal) = reply.as_deref().and_then(AdminReply::forbidden) {
+                forbidden = Some(refusal);
+                *reply = None;
+            }
+        }
+        let last_error = self
+            .transport
+            .with_endpoint(|endpoint, now| endpoint.last_error(now));
+
+        if replies.iter().any(|(_, reply)| reply.is_some()) {
+            return Ok(());
+        }
+        if let Some(refusal) = forbidden {
+            return Err(OperatorError::Forbidden(refusal.text));
+        }
+        if let LastError::Key(refusal) = last_error {
+            return Err(OperatorError::Forbidden(refusal.to_string()));
+        }
+        Ok(())
+    }
+
+    /// Waits briefly before the next poll, and longer after large replies.
     ///
     /// # Errors
-    /// If the socket can no longer be used.
+    /// Fails if the socket is no longer usable.
     pub async fn pause(&mut self) -> Result<(), OperatorError> {
         self.sleep(self.pace.pause(self.now())).await
     }
 
-    /// Waits for `duration` without sending a new request.
+    /// Waits for `duration` without sending new requests.
     ///
     /// # Errors
-    /// If the socket can no longer be used.
+    /// Fails if the socket is no longer usable.
     pub async fn sleep(&mut self, duration: Duration) -> Result<(), OperatorError> {
         let end = self.now() + duration;
         while self.now() < end {
@@ -1229,32 +1238,36 @@ impl Operator<dyn Transport + '_> {
     }
 }
 
-/// Time for which a node's report of its leader, or of having none, must stay unchanged before it
-/// is trusted. The command that recovers the cluster from that node waits this long, because a
-/// single report can mislead during an election.
+/// How long a node's view of the leader must hold before it is trusted, since a single report can
+/// mislead during an election.
 const STEADY: Duration = Duration::from_secs(1);
 
-/// The asked addresses, with the replies that have arrived.
+/// The queried addresses, each with its reply if one arrived.
 type Replies = [(Address, Option<Bytes>)];
 
-/// Decodes the membership reports among `replies`, except those of other groups and clusters.
+/// Decodes the membership reports in `replies`, skipping other groups and clusters.
 fn reports_for(target: Target, replies: &Replies) -> Vec<(Address, MembersReport)> {
-    let reports = replies
+    replies
         .iter()
-        .filter_map(|(at, reply)| Some((*at, MembersReport::decode(reply.as_ref()?)?)));
-    reports
+        .filter_map(|(at, reply)| Some((*at, MembersReport::decode(reply.as_ref()?)?)))
         .filter(|(_, report)| target.includes(report))
         .collect()
 }
 
-/// Returns why none of the `asked` addresses has reported a membership, given their `refusals`.
+fn request_addresses(report: &MembersReport) -> Vec<Address> {
+    let members = report.membership.members.values();
+    members.map(|member| member.addresses.requests).collect()
+}
+
+/// Picks the error that best explains why none of `asked` reported a membership.
 fn explain_absence(mut refusals: Vec<OperatorError>, asked: Vec<Address>) -> OperatorError {
-    // A few nodes of another group or cluster do not explain why the others are silent.
+    // A few nodes from another group or cluster don't explain why the rest are silent.
     let foreign = refusals
         .iter()
         .filter(|refusal| !refusal.is_silence())
         .count();
     let are_most_foreign = 2 * foreign > asked.len();
+
     refusals.retain(|refusal| refusal.is_silence() != are_most_foreign);
     refusals
         .into_iter()
@@ -1262,7 +1275,7 @@ fn explain_absence(mut refusals: Vec<OperatorError>, asked: Vec<Address>) -> Ope
         .unwrap_or(OperatorError::NoReply { asked })
 }
 
-/// Returns a value by which reports sort from the oldest to the newest.
+/// Sort key that orders reports from oldest to newest.
 fn order(report: &MembersReport) -> (u64, Term, bool) {
     (
         report.membership.epoch,
@@ -1280,6 +1293,7 @@ fn is_agreed(all: &[(Address, MembersReport)]) -> bool {
     else {
         return false;
     };
+
     let agrees = |id| {
         let address = newest
             .membership
@@ -1291,29 +1305,29 @@ fn is_agreed(all: &[(Address, MembersReport)]) -> bool {
     newest.leader.is_some() && newest.membership.is_quorum(agrees)
 }
 
-/// A node as listed in the configuration that `cluster init` uses to begin a cluster.
+/// A node in the configuration from which `cluster init` creates a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ConfiguredNode {
-    /// Id of the node.
+    /// The node's id.
     pub node: NodeId,
-    /// The node's `requests` address, at which it receives admin commands.
+    /// The node's `requests` address, where it receives admin commands.
     pub address: Address,
-    /// Whether the node joins the cluster later, instead of being an initial member
-    /// (`join = true`).
+    /// Whether the node joins later (`join = true`) instead of being an initial member.
     pub joins: bool,
 }
 
-/// Initialization of a new cluster (docs/internals/protocol/restart.md).
+/// Cluster initialization. See docs/internals/protocol/restart.md.
 impl Operator<dyn Transport + '_> {
-    /// Forms a new cluster from the processes that are waiting at the addresses in `nodes`. Returns
-    /// the first leader's membership report, once all these processes have stored their identities.
+    /// Forms a new cluster from the processes waiting at `nodes`.
     ///
-    /// Every node must confirm that it has no data, except nodes configured to join later and those
-    /// listed in `without`. `without` may list only a minority of the initial members. They still
-    /// become members, and take part once they start.
+    /// Returns the first leader's membership report once they have all stored their identities.
+    ///
+    /// Every node must confirm that it has no data, except those that join later and those in
+    /// `without`. `without` may list only a minority of the initial members, which still become
+    /// members and take part once they start.
     ///
     /// # Errors
-    /// If no cluster was formed within `timeout`, or if the outcome is unknown.
+    /// Fails if no cluster forms within `timeout`, or if the outcome is unknown.
     pub fn init<'a>(
         &'a mut self,
         nodes: &'a [ConfiguredNode],
@@ -1330,49 +1344,49 @@ impl Operator<dyn Transport + '_> {
                     "the configuration has no node {node}"
                 )));
             }
-            let first = || nodes.iter().filter(|node| !node.joins);
-            let given_up = first().filter(|node| without.contains(&node.node)).count();
-            let all = first().count();
-            if 2 * given_up >= all {
-                let why = format!(
-                    "without {given_up} of the {all} first members, no majority of them is left"
-                );
-                return Err(InitError::Mismatch(why));
+
+            let founders = || nodes.iter().filter(|node| !node.joins);
+            let excluded = founders()
+                .filter(|node| without.contains(&node.node))
+                .count();
+            let total = founders().count();
+            if 2 * excluded >= total {
+                return Err(InitError::Mismatch(format!(
+                    "leaving out {excluded} of the {total} initial members leaves no majority"
+                )));
             }
-            // One round does not show that all nodes were without data at the same time. A node may
-            // have got the data after it was asked, from one that has lost it before it was asked.
-            let mut before = None;
+
+            // One round can't prove that all nodes were empty at the same time: between our
+            // queries, a node could receive the data from a peer that then loses it.
+            let mut previous = None;
             let boot_ids = loop {
                 match self.waiting_processes(nodes, without).await {
-                    Ok(found) if before.as_ref() == Some(&found) => break found,
+                    Ok(found) if previous.as_ref() == Some(&found) => break found,
                     Ok(_) if self.now() >= end + STEADY => {
-                        return Err(InitError::Mismatch(
-                            "the nodes restart again and again".to_owned(),
-                        ));
+                        return Err(InitError::Mismatch("the nodes keep restarting".to_owned()));
                     }
-                    Ok(found) => before = Some(found),
+                    Ok(found) => previous = Some(found),
                     Err(InitError::Silent(_) | InitError::HearsData(_)) if self.now() < end => {
                         self.pause().await?
                     }
                     Err(error) => return Err(error),
                 }
             };
-            let named = first().filter(|node| boot_ids[&node.node] != UNCLAIMED);
-            let named: Vec<Address> = named.map(|node| node.address).collect();
+            let responders: Vec<Address> = founders()
+                .filter(|node| boot_ids[&node.node] != UNCLAIMED)
+                .map(|node| node.address)
+                .collect();
+
+            // Send to a single node first, so that it arbitrates between competing commands.
             let end = end.max(self.now() + STEADY);
-            // One node decides between two commands that name different processes.
             let command = AdminCommand::Init(Founders::new(&boot_ids));
+            let left = end.since(self.now());
             match self
-                .send(
-                    named[0],
-                    &command,
-                    Precondition::default(),
-                    end.since(self.now()),
-                )
+                .send(responders[0], &command, Precondition::default(), left)
                 .await
             {
                 Ok(_) => self
-                    .complete_init(&named, &boot_ids, end)
+                    .complete_init(&responders, &boot_ids, end)
                     .await
                     .map_err(InitError::Incomplete),
                 Err(error @ OperatorError::NoReply { .. }) => Err(InitError::Incomplete(error)),
@@ -1381,9 +1395,8 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
-    /// Asks each node once for its status, and returns the random id (boot id) of each initial
-    /// member's process. A node that does not answer and is listed in `without` gets the
-    /// placeholder `UNCLAIMED`.
+    /// Queries each node once and returns the boot ids of the initial members, with `UNCLAIMED` for
+    /// silent nodes in `without`.
     async fn waiting_processes(
         &mut self,
         nodes: &[ConfiguredNode],
@@ -1393,24 +1406,23 @@ impl Operator<dyn Transport + '_> {
         let replies = self
             .ask(&addresses, Query::Status.encode(), TIMEOUT)
             .await?;
+
         let mut boot_ids = BTreeMap::new();
         let mut silent = Vec::new();
         let mut hearing = None;
         let mut service = None;
         let mut has_run = false;
-        for (
-            &ConfiguredNode {
+        for (configured, (_, reply)) in nodes.iter().zip(replies) {
+            let ConfiguredNode {
                 node,
                 address,
                 joins,
-            },
-            (_, reply),
-        ) in nodes.iter().zip(replies)
-        {
+            } = *configured;
             let mut boot_id = UNCLAIMED;
             if let Some(reply) = reply {
                 let status = StatusReport::decode(reply)
                     .map_err(|_| OperatorError::Unreadable { address })?;
+
                 self.target.check_group(address, GroupId(status.group))?;
                 if status.node != u32::from(node.0) {
                     return Err(InitError::Mismatch(format!(
@@ -1418,9 +1430,13 @@ impl Operator<dyn Transport + '_> {
                         status.node
                     )));
                 }
+
                 boot_id = status.boot_id.ok_or(InitError::HasData(node))?;
-                hearing = hearing.or(status.hears_data.then_some(node));
+                if status.hears_data {
+                    hearing.get_or_insert(node);
+                }
                 has_run |= status.has_heard_data;
+
                 let (other, name) = service.get_or_insert((node, status.service.clone()));
                 if *name != status.service {
                     let why = format!(
@@ -1432,32 +1448,41 @@ impl Operator<dyn Transport + '_> {
             } else if !without.contains(&node) {
                 silent.push(node);
             }
-            boot_ids.extend((!joins).then_some((node, boot_id)));
+            if !joins {
+                boot_ids.insert(node, boot_id);
+            }
         }
-        // If the cluster has run, a node that has joined it may have its data.
+
+        // If the cluster has run before, even a node that joined later may hold its data.
         silent.retain(|node| has_run || boot_ids.contains_key(node));
+        if !silent.is_empty() {
+            return Err(InitError::Silent(silent));
+        }
         match hearing {
-            _ if !silent.is_empty() => Err(InitError::Silent(silent)),
             Some(node) => Err(InitError::HearsData(node)),
             None => Ok(boot_ids),
         }
     }
 
-    /// Sends the `init` command to the `named` nodes, and waits until all of them belong to the new
-    /// cluster and it has a leader.
+    /// Sends `init` to all `responders`, then waits until they are in the new cluster and it has a
+    /// leader.
     async fn complete_init(
         &mut self,
-        named: &[Address],
+        responders: &[Address],
         boot_ids: &BTreeMap<NodeId, u64>,
         end: Instant,
     ) -> Result<MembersReport, OperatorError> {
-        // A node that misses this learns the membership from the first one.
+        // A node that misses this learns the membership from the first responder.
         let command = AdminCommand::Init(Founders::new(boot_ids));
-        self.ask(named, command.encode_with(Precondition::default()), TIMEOUT)
-            .await?;
+        self.ask(
+            responders,
+            command.encode_with(Precondition::default()),
+            TIMEOUT,
+        )
+        .await?;
 
         self.target.choose(cluster_of(boot_ids));
-        for &address in named {
+        for &address in responders {
             loop {
                 match self.members_of(address, TIMEOUT).await {
                     Ok(_) => break,
@@ -1466,18 +1491,18 @@ impl Operator<dyn Transport + '_> {
                 }
             }
         }
+
         self.members_by_leader(end.since(self.now()).max(TIMEOUT))
             .await
     }
 }
 
-/// Questions about a whole group, for example between two steps of an upgrade: whether its members
-/// are ready, and whether one of them can stop. [`Overview`] decides both.
+/// Group-wide health checks, for example between the steps of an upgrade. See [`Overview`].
 impl Operator<dyn Transport + '_> {
-    /// Asks for the members, and then each of them for its status. Does not wait for a leader.
+    /// Fetches the membership and each member's status, without waiting for a leader.
     ///
     /// # Errors
-    /// [`OperatorError::NoReply`] if no node answers within `timeout`.
+    /// [`OperatorError::NoReply`] if no node replies within `timeout`.
     pub fn overview(
         &mut self,
         timeout: Duration,
@@ -1490,23 +1515,21 @@ impl Operator<dyn Transport + '_> {
                     members => break members?,
                 }
             };
-            let addresses: Vec<_> = members
-                .membership
-                .members
-                .values()
-                .map(|member| member.addresses.requests)
-                .collect();
+
+            let addresses = request_addresses(&members);
             let statuses = self.statuses(&addresses, TIMEOUT.min(timeout)).await?;
             Ok(Overview::new(members, statuses))
         })
     }
 
-    /// Waits until `node` is ready; with `None`, until all members are ready and no node is being
-    /// replaced. A ready member may vote, has executed the committed entries, and is in contact
-    /// with the leader.
+    /// Waits until `node` is ready or, for `None`, until all members are ready and none is being
+    /// replaced.
+    ///
+    /// A ready member can vote, has applied the committed entries, and is in contact with the
+    /// leader.
     ///
     /// # Errors
-    /// [`OperatorError::Unready`] with the reasons if this takes longer than `timeout`.
+    /// [`OperatorError::Unready`], with the reasons, if `timeout` expires first.
     pub async fn wait_ready(
         &mut self,
         node: Option<NodeId>,
@@ -1515,13 +1538,17 @@ impl Operator<dyn Transport + '_> {
         let end = self.now() + timeout;
         loop {
             let reasons = match self.overview(TIMEOUT.min(timeout)).await {
-                Ok(overview) => match overview.unready(node) {
-                    reasons if reasons.is_empty() => return Ok(overview.members().clone()),
-                    reasons => reasons,
-                },
+                Ok(overview) => {
+                    let reasons = overview.unready(node);
+                    if reasons.is_empty() {
+                        return Ok(overview.members().clone());
+                    }
+                    reasons
+                }
                 Err(error) if error.is_silence() => vec![error.to_string()],
                 Err(error) => return Err(error),
             };
+
             if self.now() >= end {
                 return Err(OperatorError::Unready { timeout, reasons });
             }
@@ -1529,11 +1556,13 @@ impl Operator<dyn Transport + '_> {
         }
     }
 
-    /// Returns whether the other voters keep a majority if `node` stops now. A negative verdict is
-    /// returned only at the end of `timeout`, because elections and lag under load are temporary.
+    /// Checks whether the other voters would keep a majority if `node` stopped now.
+    ///
+    /// A negative verdict is returned only after `timeout`, because elections and lag are
+    /// transient.
     ///
     /// # Errors
-    /// [`OperatorError::NoReply`] if no node answers within `timeout`.
+    /// [`OperatorError::NoReply`] if no node replies within `timeout`.
     pub async fn can_stop(
         &mut self,
         node: NodeId,
@@ -1552,42 +1581,44 @@ impl Operator<dyn Transport + '_> {
     }
 }
 
-/// Maximum number of requests for snapshot chunks that a backup has in flight. A node can serve
-/// more chunk requests at once, which leaves capacity for other nodes that fetch its snapshot. The
-/// client that runs the backup must allow this many outstanding admin requests.
+/// Maximum number of chunk requests that a backup keeps in flight.
+///
+/// This is below what a node can serve, leaving capacity for peers that fetch its snapshot. The
+/// client running the backup must allow this many outstanding admin requests.
 pub const CHUNKS_IN_FLIGHT_MAX: usize = 512;
-/// Time without a reply from the source node after which a backup chooses its source again.
+/// How long the source may stay silent before a backup picks a source again.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
-/// Time after which a backup gives up if it finds no node to copy from. The caller's time limit
-/// cannot serve for this, because it has to be long enough to copy a large state.
+/// How long a backup searches for a source. The caller's timeout won't do, because it must be long
+/// enough to copy a large state.
 const SEARCH_MAX: Duration = Duration::from_secs(10);
 
-/// The result of a backup: which snapshot was copied, and from which node.
+/// A completed backup.
 #[derive(Clone, Debug)]
 pub struct Copied {
     /// Index and id of the copied snapshot.
     pub info: SnapshotInfo,
-    /// The node that has taken the snapshot.
+    /// The node that took the snapshot.
     pub from: NodeId,
-    /// The status that the source node reported when it was chosen.
+    /// That node's status when it was chosen.
     pub status: StatusReport,
 }
 
-/// Snapshots on demand, and backups: copies of a snapshot from a running node.
+/// On-demand snapshots and backups.
 impl Operator<dyn Transport + '_> {
-    /// Tells `node` to begin a snapshot; with `None`, all members. Returns one result for each node
-    /// that was asked, except for a node that is removed meanwhile.
+    /// Starts a snapshot on `node`, or on all members if `None`.
+    ///
+    /// Returns a result for each node asked, except any removed in the meantime.
     ///
     /// # Errors
-    /// [`OperatorError::NoReply`] if no node answers within `timeout`.
+    /// [`OperatorError::NoReply`] if no node replies within `timeout`.
     pub async fn begin_snapshots(
         &mut self,
         node: Option<NodeId>,
         timeout: Duration,
     ) -> Result<BTreeMap<NodeId, Result<(), OperatorError>>, OperatorError> {
         let end = self.now() + timeout;
-        let is_open = |result: &Result<(), OperatorError>| match result {
+        let is_retryable = |result: &Result<(), OperatorError>| match result {
             Err(error) if error.is_silence() => true,
             Err(OperatorError::Refused(refusal)) => {
                 matches!(
@@ -1597,6 +1628,7 @@ impl Operator<dyn Transport + '_> {
             }
             _ => false,
         };
+
         let mut results = BTreeMap::new();
         loop {
             if let Some(node) = node {
@@ -1604,43 +1636,40 @@ impl Operator<dyn Transport + '_> {
             }
             let overview = self.overview(end.since(self.now()).max(TIMEOUT)).await?;
             let membership = &overview.members().membership;
-            results.retain(|node, result| !is_open(result) || membership.awaited.contains(node));
-            for (id, member) in membership
-                .members
-                .iter()
-                .filter(|(id, _)| node.is_none_or(|node| id.node() == node))
-            {
-                if results.get(&id.node()).is_none_or(is_open) {
+            results
+                .retain(|node, result| !is_retryable(result) || membership.awaited.contains(node));
+
+            for (id, member) in &membership.members {
+                let is_selected = node.is_none_or(|node| id.node() == node);
+                if is_selected && results.get(&id.node()).is_none_or(is_retryable) {
+                    let address = member.addresses.requests;
                     let result = self
-                        .command_to(
-                            member.addresses.requests,
-                            &AdminCommand::Snapshot(0),
-                            TIMEOUT,
-                        )
+                        .command_to(address, &AdminCommand::Snapshot(0), TIMEOUT)
                         .await;
                     results.insert(id.node(), result.map(|_| ()));
                 }
             }
-            if !results.values().any(is_open) || self.now() >= end {
+
+            if !results.values().any(is_retryable) || self.now() >= end {
                 return Ok(results);
             }
             self.pause().await?;
         }
     }
 
-    /// Makes a node take a snapshot, and copies the snapshot into `snapshot_store`.
+    /// Takes a snapshot on a running node and copies it into `snapshot_store`.
     ///
-    /// If `from` names a node, the snapshot has everything that this node has executed so far. With
-    /// `None` it comes from the leader, and has every write that was acknowledged before this call.
-    /// If the leader fails, the next leader takes over. If `snapshot_store` has part of a snapshot
-    /// that the node still keeps, that older snapshot is completed instead.
+    /// With a `from` node, the snapshot contains everything that node has applied. With `None` it
+    /// comes from the leader (or its successor, if it fails) and contains every write acknowledged
+    /// before this call. If `snapshot_store` holds part of a snapshot that the node still has, that
+    /// older snapshot is completed instead.
     ///
-    /// Every chunk is checked when it arrives, and the whole snapshot at the end. `progress` is
-    /// called with the number of copied chunks and the total. The node continues to work.
+    /// Each chunk is verified on arrival, and the whole snapshot at the end. `progress` receives
+    /// the number of chunks copied and the total. The node keeps serving throughout.
     ///
     /// # Errors
-    /// Why the backup failed, or was not complete after `timeout`. It also fails if it has no node
-    /// to copy from for 10 seconds.
+    /// Fails if the copy fails or is incomplete after `timeout`, or if there is no node to copy
+    /// from for 10 seconds.
     pub fn backup<'a>(
         &'a mut self,
         from: Option<NodeId>,
@@ -1660,20 +1689,22 @@ impl Operator<dyn Transport + '_> {
                     .await;
                 let chosen = overview
                     .map_err(BackupError::from)
-                    .and_then(|overview| source(&overview, from));
+                    .and_then(|overview| Source::choose(&overview, from));
+
                 let copied = match chosen {
                     Ok(source) => {
                         let copied = self
-                            .attempt_backup(source, from.is_none(), snapshot_store, end, progress)
+                            .attempt_backup(source, snapshot_store, end, progress)
                             .await;
                         search_end = end.min(self.now() + SEARCH_MAX);
                         copied
                     }
                     Err(error) => Err(error),
                 };
+
                 match copied {
                     Ok(copied) => return Ok(copied),
-                    Err(error) if error.may_pass() && self.now() < search_end => {
+                    Err(error) if error.is_transient() && self.now() < search_end => {
                         self.pause().await?
                     }
                     Err(error) => {
@@ -1687,30 +1718,22 @@ impl Operator<dyn Transport + '_> {
 
     async fn attempt_backup(
         &mut self,
-        (node, address, status): (NodeId, Address, StatusReport),
-        wants_all: bool,
+        source: Source,
         snapshot_store: &mut dyn SnapshotStore,
         end: Instant,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Copied, BackupError> {
-        // A follower may answer a client before the leader has executed the entry, or even knows
-        // that it is committed. But the leader has every such entry in its log. That holds for a
-        // halted leader too: operations before and behind the one that has panicked may be
-        // acknowledged.
-        let wanted = if wants_all {
-            status.last
-        } else {
-            status.applied
-        };
+        let address = source.address;
         let kept = self.snapshots(address).await?;
-        let info = match snapshot_store
-            .receiving()
-            .filter(|begun| kept.contains(begun))
-        {
-            Some(begun) => begun,
-            None => self.take_snapshot(address, &status, wanted, end).await?,
+        let info = match snapshot_store.receiving() {
+            Some(partial) if kept.contains(&partial) => partial,
+            _ => {
+                self.take_snapshot(address, &source.status, source.wanted, end)
+                    .await?
+            }
         };
         snapshot_store.begin(info)?;
+
         let mut waiting = BTreeMap::new();
         let copied = self
             .copy(address, info, snapshot_store, end, &mut waiting, progress)
@@ -1721,11 +1744,12 @@ impl Operator<dyn Transport + '_> {
         self.transport
             .with_endpoint(|endpoint, _| endpoint.set_admin_wait(Duration::ZERO));
         copied?;
+
         match snapshot_store.seal()? {
             Sealed::Whole(info) => Ok(Copied {
                 info,
-                from: node,
-                status,
+                from: source.node,
+                status: source.status,
             }),
             Sealed::Missing(_) | Sealed::Another | Sealed::NothingBegun => {
                 Err(BackupError::Damaged(address))
@@ -1737,14 +1761,14 @@ impl Operator<dyn Transport + '_> {
         let reply = self
             .ask_one(address, Query::Snapshots.encode(), SILENCE_MAX)
             .await?;
-        Ok(SnapshotsReport::decode(&reply)
-            .ok_or(OperatorError::Unreadable { address })?
-            .snapshots)
+        let report =
+            SnapshotsReport::decode(&reply).ok_or(OperatorError::Unreadable { address })?;
+        Ok(report.snapshots)
     }
 
-    /// Makes the node at `address` take a snapshot that contains the entry `wanted`, unless it has
-    /// one. `chosen` is the node's status when it was chosen. Fails if its term or role changes
-    /// first, because that entry may then no longer exist.
+    /// Returns a snapshot that includes entry `wanted`, asking the node to take one if needed.
+    ///
+    /// Fails if the node's term or role changes from `chosen` first, as the entry may then be gone.
     async fn take_snapshot(
         &mut self,
         address: Address,
@@ -1755,23 +1779,24 @@ impl Operator<dyn Transport + '_> {
         let mut asked_at: Option<Instant> = None;
         loop {
             let kept = self.snapshots(address).await?;
-            if let Some(newest) = kept
-                .last()
-                .filter(|newest| newest.index >= wanted || mutated!(BackupOfAnySnapshot))
+            if let Some(newest) = kept.last()
+                && (newest.index >= wanted || mutated!(BackupOfAnySnapshot))
             {
                 return Ok(*newest);
             }
-            // A node that restarts forgets the command.
+
+            // Keep asking, because a node that restarts forgets the command.
             if asked_at.is_none_or(|at| self.now().since(at) >= SILENCE_MAX) {
                 let status = self.status(address, SILENCE_MAX).await?;
                 if status.applied >= wanted || status.halted.is_some() {
                     self.command_to(address, &AdminCommand::Snapshot(wanted), SILENCE_MAX)
                         .await?;
                     asked_at = Some(self.now());
-                } else if (status.term, &status.role) != (chosen.term, &chosen.role) {
+                } else if status.term != chosen.term || status.role != chosen.role {
                     return Err(BackupError::NotTaken(address));
                 }
             }
+
             if self.now() >= end {
                 return Err(BackupError::NotTaken(address));
             }
@@ -1779,8 +1804,8 @@ impl Operator<dyn Transport + '_> {
         }
     }
 
-    /// Copies the chunks that the snapshot store lacks. Leaves the unanswered requests in
-    /// `waiting`, each with the number of its chunk.
+    /// Copies the chunks missing from `snapshot_store`. Requests still in flight are left in
+    /// `waiting`, mapped to their chunk numbers.
     async fn copy(
         &mut self,
         address: Address,
@@ -1790,15 +1815,20 @@ impl Operator<dyn Transport + '_> {
         waiting: &mut BTreeMap<Ticket, u64>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<(), BackupError> {
+        let no_reply = || OperatorError::NoReply {
+            asked: vec![address],
+        };
         let mut next = 0;
         let mut heard_at = self.now();
         let mut window = ChunkWindow::new(CHUNKS_IN_FLIGHT_MAX);
+
         while let Some(first) = snapshot_store.missing(0) {
             progress(first, info.chunks());
             if self.now() >= end {
                 return Err(BackupError::Incomplete(first * 100 / info.chunks().max(1)));
             }
-            // The client repeats the requests for lost chunks by itself.
+
+            // Ignore the result, since the endpoint retransmits lost requests itself.
             window.take_overtaken(self.now());
             self.transport
                 .with_endpoint(|endpoint, _| endpoint.set_admin_wait(window.round_trip() * 2));
@@ -1811,28 +1841,29 @@ impl Operator<dyn Transport + '_> {
                     number,
                 })
                 .encode_with(Precondition::default());
-                match self.submit(address, request) {
+                let ticket = match self.submit(address, request) {
+                    Ok(ticket) => ticket,
                     Err(SubmitError::Full { .. }) if !waiting.is_empty() => break,
-                    ticket => _ = waiting.insert(ticket.map_err(OperatorError::from)?, number),
-                }
+                    Err(error) => return Err(OperatorError::from(error).into()),
+                };
+                waiting.insert(ticket, number);
                 window.ask(self.now(), number);
                 next = number + 1;
             }
             if waiting.is_empty() {
-                // The snapshot store has refused a chunk.
+                // Everything was fetched, so the store must have rejected a chunk.
                 return Err(BackupError::Damaged(address));
             }
+
             for completion in self.wait(TIMEOUT).await? {
                 let Some(number) = waiting.remove(&completion.ticket) else {
                     continue;
                 };
                 window.arrived(self.now(), number);
                 let Outcome::Ok(reply) = completion.outcome else {
-                    return Err(OperatorError::NoReply {
-                        asked: vec![address],
-                    }
-                    .into());
+                    return Err(no_reply().into());
                 };
+
                 if let Some(AdminReply::Refused(refusal)) = AdminReply::decode(&reply) {
                     return Err(OperatorError::Refused(refusal).into());
                 }
@@ -1842,47 +1873,57 @@ impl Operator<dyn Transport + '_> {
                 heard_at = self.now();
             }
             if self.now().since(heard_at) >= SILENCE_MAX {
-                return Err(OperatorError::NoReply {
-                    asked: vec![address],
-                }
-                .into());
+                return Err(no_reply().into());
             }
         }
+
         progress(info.chunks(), info.chunks());
         Ok(())
     }
 }
 
-/// The node from which a backup is copied, with its address and its report.
-fn source(
-    overview: &Overview,
-    from: Option<NodeId>,
-) -> Result<(NodeId, Address, StatusReport), BackupError> {
-    let node = match from {
-        Some(node) => node,
-        None => NodeId(
-            overview
-                .confirmed_leader()
-                .map_err(BackupError::NoLeader)?
-                .node as u16,
-        ),
-    };
-    let (_, member) = overview
-        .members()
-        .membership
-        .of_node(node)
-        .ok_or(BackupError::NoSuchNode)?;
-    let address = member.addresses.requests;
-    Ok((
-        node,
-        address,
-        overview
+/// The node that a backup copies from.
+struct Source {
+    node: NodeId,
+    address: Address,
+    status: StatusReport,
+    /// The entry that the snapshot must include.
+    wanted: LogIndex,
+}
+
+impl Source {
+    fn choose(overview: &Overview, from: Option<NodeId>) -> Result<Self, BackupError> {
+        let node = match from {
+            Some(node) => node,
+            None => {
+                let leader = overview.confirmed_leader().map_err(BackupError::NoLeader)?;
+                NodeId(leader.node as u16)
+            }
+        };
+        let membership = &overview.members().membership;
+        let (_, member) = membership.of_node(node).ok_or(BackupError::NoSuchNode)?;
+        let address = member.addresses.requests;
+        let status = overview
             .status(node)
             .cloned()
             .ok_or(OperatorError::NoReply {
                 asked: vec![address],
-            })?,
-    ))
+            })?;
+
+        // A follower may answer a client before the leader has applied the entry, or even knows
+        // that it's committed, but the entry is always in the leader's log. That includes a halted
+        // leader: operations on either side of the panic may have been acknowledged.
+        let wanted = match from {
+            Some(_) => status.applied,
+            None => status.last,
+        };
+        Ok(Self {
+            node,
+            address,
+            status,
+            wanted,
+        })
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Checks on a whole group: whether its members are ready, and whether one of them can stop.
+//! Group-wide checks: whether the members are ready, and whether one of them can stop.
 
 use std::time::Duration;
 
@@ -7,32 +7,30 @@ use hovercraft_core::id::{ClusterId, MemberId, NodeId};
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::node::{LAG_MAX, StatusReport};
 
-/// The membership of a group, and the status reports that its nodes sent just afterwards.
+/// A group's membership, and the status that its nodes reported right afterwards.
 ///
-/// Each process decides by itself whether it is ready ([`StatusReport::unready`]). An overview adds
-/// two facts that only the leader knows: that the process really is the member, and that its
-/// messages reach the leader.
+/// Each process judges its own readiness ([`StatusReport::unready`]). An overview adds two facts
+/// that only the leader knows: that the process really is the member, and that its messages reach
+/// the leader.
 #[derive(Clone, Debug)]
 pub struct Overview {
     members: MembersReport,
     statuses: Vec<StatusReport>,
-    /// Reports from members' addresses at which a node of another group or cluster is running.
+    /// Reports from nodes of another group or cluster that run at a member's address.
     foreign: Vec<StatusReport>,
 }
 
-/// The result of checking whether a node can be stopped safely, that is, whether the remaining
-/// voters would still form a majority.
+/// Whether a majority of voters would remain if a node stopped.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StopVerdict {
-    /// The other voters that are ready, and so still count towards a majority if the node in
-    /// question stops.
+    /// The other voters that are ready.
     pub remaining: Vec<NodeId>,
-    /// Why the node must not stop now. Empty if it can.
+    /// Why the node must not stop now, or empty if it can.
     pub reasons: Vec<String>,
 }
 
 impl Overview {
-    /// Combines a membership with the reports of those processes that have answered.
+    /// Combines a membership with the status reports that arrived.
     pub fn new(members: MembersReport, statuses: Vec<StatusReport>) -> Self {
         let belongs = |status: &StatusReport| {
             status.group == members.group.0
@@ -48,28 +46,28 @@ impl Overview {
         }
     }
 
-    /// The membership and its leader.
+    /// Returns the membership and its leader.
     pub fn members(&self) -> &MembersReport {
         &self.members
     }
 
-    /// Returns the status report of `node`, or `None` if that node has not answered.
+    /// Returns the status of `node`, if it replied.
     pub fn status(&self, node: NodeId) -> Option<&StatusReport> {
         self.statuses
             .iter()
             .find(|status| status.node == u32::from(node.0))
     }
 
-    /// Returns the leader's status report. The report must confirm that the node still leads, and
-    /// that this overview shows its latest committed membership.
+    /// Returns the leader's status, if it confirms both its leadership and this membership.
     ///
     /// # Errors
-    /// A text that says why this overview of the cluster may be out of date.
+    /// Explains why this overview may be out of date.
     pub fn leader(&self) -> Result<&StatusReport, String> {
         let leader = self.members.leader.ok_or("there is no leader")?;
         let status = self
             .status(leader)
             .ok_or_else(|| format!("{leader}, the last known leader, does not answer"))?;
+
         match status.role.as_str() {
             "unreplicated" => Ok(status),
             "leader" if status.epoch == self.members.membership.epoch => Ok(status),
@@ -78,21 +76,22 @@ impl Overview {
         }
     }
 
-    /// Returns the status report of the [leader](Self::leader), provided that a quorum of voters
-    /// has reported the same term as the leader. This proves that no newer leader had acknowledged
-    /// a write before the reports were requested.
+    /// Returns the [leader](Self::leader)'s status, if a quorum of voters reported the same term.
+    ///
+    /// This proves that no newer leader had acknowledged a write before the reports were requested.
     ///
     /// # Errors
-    /// A message that says why the leader cannot be confirmed. A leader that is cut off from the
-    /// other nodes may not know yet that it has been replaced.
+    /// Explains why the leader is unconfirmed. A partitioned leader may not know that it was
+    /// replaced.
     pub fn confirmed_leader(&self) -> Result<&StatusReport, String> {
         let leader = self.leader()?;
         let confirms = |id: MemberId| {
             let status = self.status(id.node());
             status.is_some_and(|status| {
-                (status.incarnation, status.term) == (id.incarnation().0, leader.term)
+                status.incarnation == id.incarnation().0 && status.term == leader.term
             })
         };
+
         if leader.role == "unreplicated" || self.members.membership.is_quorum(confirms) {
             Ok(leader)
         } else {
@@ -100,12 +99,12 @@ impl Overview {
         }
     }
 
-    /// Returns the reasons why `node` is not ready. If `node` is `None`, returns the reasons for
-    /// all members. An empty list means that the node, or every member, is ready.
+    /// Returns why `node` (or any member, for `None`) isn't ready. Empty means ready.
     pub fn unready(&self, node: Option<NodeId>) -> Vec<String> {
         let membership = &self.members.membership;
-        let is_meant = |other: NodeId| node.is_none_or(|node| node == other);
+        let is_selected = |other: NodeId| node.is_none_or(|node| node == other);
         let mut reasons = Vec::new();
+
         match self.leader() {
             Ok(leader) if leader.is_changing || membership.is_joint() => {
                 reasons.push(CHANGING.to_owned())
@@ -113,34 +112,37 @@ impl Overview {
             Ok(_) => {}
             Err(reason) => reasons.push(reason),
         }
-        for absent in membership
-            .awaited
-            .iter()
-            .filter(|other| is_meant(**other) && !mutated!(WaitForgetsAwaited))
-        {
-            reasons.push(format!(
-                "{absent} has lost its state and has not joined again; start it, or run \
-                 `hovercraft cluster remove {}`",
-                absent.0
-            ));
+
+        for absent in &membership.awaited {
+            if is_selected(*absent) && !mutated!(WaitForgetsAwaited) {
+                reasons.push(format!(
+                    "{absent} has lost its state and has not joined again; start it, or run \
+                             `hovercraft cluster remove {}`",
+                    absent.0
+                ));
+            }
         }
-        let is_unknown = |node: &NodeId| !membership.expects(*node);
-        reasons.extend(
-            node.filter(is_unknown)
-                .map(|node| format!("{node} is not a member")),
-        );
-        let members = membership.members.keys().filter(|id| is_meant(id.node()));
+        if let Some(node) = node
+            && !membership.expects(node)
+        {
+            reasons.push(format!("{node} is not a member"));
+        }
+
+        let members = membership
+            .members
+            .keys()
+            .filter(|id| is_selected(id.node()));
         reasons.extend(members.filter_map(|id| self.unready_member(*id)));
         reasons
     }
 
-    /// Returns whether the other voters keep a majority if `node` stops now. A voter counts only if
-    /// it is ready: it may vote and has the committed data. During a membership change, a majority
-    /// of both the old and the new voters must remain.
+    /// Checks whether the other voters would keep a majority if `node` stopped now.
     ///
-    /// No node may stop while a member might hold the only correct copy of the state, or while the
-    /// nodes' programs give different results. Otherwise a rolling upgrade would give the faulty
-    /// program a majority.
+    /// Only ready voters count. During a membership change, both the old and the new voters need a
+    /// majority.
+    ///
+    /// No node may stop while a member might hold the only correct state, or while different builds
+    /// disagree, because a rolling upgrade could then give the faulty build a majority.
     pub fn without(&self, node: NodeId) -> StopVerdict {
         let membership = &self.members.membership;
         let alarms: Vec<String> = membership
@@ -148,8 +150,9 @@ impl Overview {
             .keys()
             .filter_map(|id| self.alarm(*id))
             .collect();
+
         let others = || membership.voters().filter(|id| id.node() != node);
-        // A leaving voter is not ready, so it counts in neither majority. It may stop at any time.
+        // A leaving voter may stop at any time, so it isn't ready and counts in neither majority.
         let counts = |id: MemberId| {
             (id.node() != node || mutated!(StoppingNodeCounted))
                 && self.unready_member(id).is_none()
@@ -158,21 +161,19 @@ impl Overview {
             .filter(|id| counts(*id))
             .map(MemberId::node)
             .collect();
-        // The leader may give a learner its vote just before the learner stops.
+
+        // The leader may promote a learner just before it stops.
         let promoted = membership
             .of_node(node)
             .filter(|(_, member)| member.role == MemberRole::Learner { promote: true })
             .and_then(|(id, _)| membership.promoting(id).ok());
         let future = promoted.as_ref().unwrap_or(membership);
+        let is_known = membership.of_node(node).is_some() || membership.removed.contains_key(&node);
+
         let reasons = match self.leader() {
             _ if !alarms.is_empty() => alarms,
             Err(reason) => vec![reason],
-            Ok(_)
-                if membership.of_node(node).is_none()
-                    && !membership.removed.contains_key(&node) =>
-            {
-                vec![format!("the cluster has no node {node}")]
-            }
+            Ok(_) if !is_known => vec![format!("the cluster has no node {node}")],
             Ok(leader) if leader.role == "unreplicated" => {
                 vec!["the nodes do not replicate, so no other node has its state".to_owned()]
             }
@@ -182,57 +183,59 @@ impl Overview {
                 let ready = remaining.len();
                 let all = future.voters().count();
                 let change = if future.is_joint() {
-                    " both before and after the change of the members"
+                    " both before and after the membership change"
                 } else {
                     ""
                 };
-                let count =
-                    format!("{ready} of {all} voters would be ready, which is no majority{change}");
-                [count]
-                    .into_iter()
-                    .chain(others().filter_map(|id| self.unready_member(id)))
-                    .collect()
+                let mut reasons = vec![format!(
+                    "{ready} of {all} voters would be ready, which is not a majority{change}"
+                )];
+                reasons.extend(others().filter_map(|id| self.unready_member(id)));
+                reasons
             }
         };
         StopVerdict { remaining, reasons }
     }
 
-    /// If the state of the member `id` needs an operator's decision, returns a text with the reason
-    /// and the choices.
+    /// Describes the problem and the options, if the member's state needs an operator's decision.
     fn alarm(&self, id: MemberId) -> Option<String> {
         let node = id.node();
-        let status = self.status(id.node())?;
+        let status = self.status(node)?;
+
         if status.is_repair_held {
             let cause = status
                 .difference
                 .as_ref()
                 .map(|difference| difference.summary())
                 .unwrap_or_default();
-            Some(format!(
-                "{node} differs from a majority with another program, and keeps its state: \
-                 {cause}. If {node} has the new program, go back: restart it with the previous \
-                 one. If the majority is right, run `hovercraft cluster accept-state` with one of \
-                 its nodes. If only {node} is right, stop all other nodes and run `hovercraft \
-                 cluster recover {}`. Decide soon: once its log is full, {node} stores no further \
-                 writes",
+            return Some(format!(
+                "{node} differs from a majority that runs another build, and keeps its state: \
+                 {cause}. If {node} runs the new build, roll it back to the previous one. If the \
+                 majority is right, run `hovercraft cluster accept-state` with one of its nodes. \
+                 If only {node} is right, stop all other nodes and run `hovercraft cluster recover \
+                 {}`. Decide soon: {node} stops storing writes once its log is full",
                 node.0
-            ))
-        } else if let Some(index) = status.disputed_at {
-            Some(format!(
-                "{node} finds no majority for any state at entry {index}. Start missing nodes, or \
-                 choose a state with `hovercraft cluster accept-state`"
-            ))
-        } else {
-            let index = status.halted.filter(|_| self.has_other_build(status))?;
-            Some(format!(
-                "the service on {node} has panicked on entry {index}, and other nodes run another \
-                 program. Restart {node} with a program that can execute the entry"
-            ))
+            ));
         }
+
+        if let Some(index) = status.disputed_at {
+            return Some(format!(
+                "{node} finds no majority for any state at entry {index}. Start missing nodes, or \
+                         choose a state with `hovercraft cluster accept-state`"
+            ));
+        }
+
+        if let Some(index) = status.halted
+            && self.has_other_build(status)
+        {
+            return Some(format!(
+                "the service on {node} has panicked on entry {index}, and other nodes run another \
+                         build. Restart {node} with a build that can execute the entry"
+            ));
+        }
+        None
     }
 
-    /// Whether any member runs another build of the program than the node that has reported
-    /// `status`.
     fn has_other_build(&self, status: &StatusReport) -> bool {
         let members = self
             .members
@@ -245,47 +248,56 @@ impl Overview {
             .any(|other| other.build != status.build)
     }
 
-    /// Returns why the member `id` is not ready, as a text that names it; `None` if it is ready.
     fn unready_member(&self, id: MemberId) -> Option<String> {
         if let Some(alarm) = self.alarm(id) {
             return Some(alarm);
         }
-        let reason = match self.status(id.node()) {
-            None if self
+
+        let node = id.node();
+        let Some(status) = self.status(node) else {
+            let is_foreign = self
                 .foreign
                 .iter()
-                .any(|status| status.node == u32::from(id.node())) =>
-            {
-                Some("a node of another cluster runs at its address".to_owned())
-            }
-            None => Some("it does not answer".to_owned()),
-            Some(status) if status.role == "unreplicated" => None,
-            Some(status) if status.is_waiting() => status.unready(),
-            Some(status) if status.incarnation != id.incarnation().0 => Some(format!(
-                "incarnation {} runs, but {} is the member",
+                .any(|status| status.node == u32::from(node));
+            let reason = if is_foreign {
+                "a node of another cluster runs at its address"
+            } else {
+                "it does not answer"
+            };
+            return Some(format!("{node}: {reason}"));
+        };
+        if status.role == "unreplicated" {
+            return None;
+        }
+
+        let reason = if status.is_waiting() {
+            status.unready()
+        } else if status.incarnation != id.incarnation().0 {
+            Some(format!(
+                "incarnation {} is running, but the member is incarnation {}",
                 status.incarnation,
                 id.incarnation().0
-            )),
-            Some(status) => status
+            ))
+        } else {
+            status
                 .unready()
-                .or_else(|| self.doubt_of_leader(id, status).map(str::to_owned)),
+                .or_else(|| self.leader_objection(id, status).map(str::to_owned))
         };
-        // The verdict on a new program comes up to half a second after it has caught up.
-        let is_untried =
-            |status: &StatusReport| !status.is_compared && self.has_other_build(status);
-        let is_untried = self
-            .status(id.node())
-            .is_some_and(|status| status.role != "unreplicated" && is_untried(status));
-        let untried = is_untried
-            .then(|| "its state has not been compared with that of the other program yet".into());
-        reason
-            .or(untried)
-            .map(|reason| format!("{}: {reason}", id.node()))
+        if let Some(reason) = reason {
+            return Some(format!("{node}: {reason}"));
+        }
+
+        // A new build's state is compared up to half a second after it catches up.
+        if !status.is_compared && self.has_other_build(status) {
+            return Some(format!(
+                "{node}: its state has not been compared with the other build's yet"
+            ));
+        }
+        None
     }
 
-    /// Returns the reason why a process that reports itself as ready is not ready according to the
-    /// leader's status, if any.
-    fn doubt_of_leader(&self, id: MemberId, status: &StatusReport) -> Option<&'static str> {
+    /// Returns why the leader's status contradicts a process that reports itself ready.
+    fn leader_objection(&self, id: MemberId, status: &StatusReport) -> Option<&'static str> {
         let leader = self
             .leader()
             .ok()
@@ -294,23 +306,25 @@ impl Overview {
         let heard = peer
             .and_then(|peer| peer.heard_us_ago)
             .map(Duration::from_micros);
-        if (status.cluster, status.term) != (leader.cluster, leader.term) {
+
+        if status.cluster != leader.cluster || status.term != leader.term {
             Some("it follows another leader")
         } else if status.epoch != leader.epoch {
-            Some("it does not know the latest members yet")
+            Some("it does not know the latest membership yet")
         } else if self.members.membership.get(id)?.role == (MemberRole::Learner { promote: true }) {
-            // An earlier program reports itself as ready without its vote.
+            // Older builds report themselves ready before they can vote.
             Some("it has no vote yet")
         } else if heard.is_none_or(|ago| ago > LAG_MAX) {
-            Some("the leader does not hear it")
+            Some("the leader does not hear from it")
+        } else if peer.is_some_and(|peer| !peer.in_step) {
+            Some("the leader is still sending it earlier entries")
         } else {
-            peer.is_some_and(|peer| !peer.in_step)
-                .then_some("the leader sends it earlier entries")
+            None
         }
     }
 }
 
-const CHANGING: &str = "a change of the members or settings is in progress";
+const CHANGING: &str = "a membership or settings change is in progress";
 
 #[cfg(test)]
 mod tests {
@@ -327,7 +341,7 @@ mod tests {
     const PERMANENT: MemberRole = MemberRole::Learner { promote: false };
     const NEW: MemberRole = MemberRole::Learner { promote: true };
 
-    /// Nodes 1, 2 and so on with these roles. All have caught up, and n1 leads.
+    /// Builds nodes 1, 2, ... with these roles, all caught up and led by n1.
     fn group(roles: &[MemberRole]) -> Overview {
         let mut membership = Membership {
             epoch: 5,
@@ -349,6 +363,7 @@ mod tests {
                     addresses,
                 },
             );
+
             let node = id.into();
             let not_ready = (![Voter, PERMANENT].contains(role)).then(|| "no vote".to_owned());
             let common = StatusReport {
@@ -370,7 +385,9 @@ mod tests {
                 ..PeerStatus::default()
             });
         }
-        (statuses[0].role, statuses[0].peers) = ("leader".into(), peers);
+
+        statuses[0].role = "leader".into();
+        statuses[0].peers = peers;
         let leader = Some(NodeId(1));
         Overview::new(
             MembersReport {
@@ -440,11 +457,12 @@ mod tests {
             let mut overview = group(&[Voter; 5]);
             overview.statuses[4].build = 1;
             assert_eq!(overview.unready(None).len(), 5, "no state is compared yet");
-            overview
-                .statuses
-                .iter_mut()
-                .for_each(|status| status.is_compared = true);
+
+            for status in &mut overview.statuses {
+                status.is_compared = true;
+            }
             assert_eq!(may_stop(&overview), [1, 2, 3, 4, 5]);
+
             alarm(&mut overview.statuses[4]);
             assert_eq!(
                 (may_stop(&overview), overview.unready(None).len()),
@@ -499,6 +517,7 @@ mod tests {
             (overview.unready(None).len(), may_stop(&overview)),
             (0, vec![3])
         );
+
         overview.members.membership.awaited.insert(NodeId(3));
         assert!(overview.unready(None)[0].starts_with("n3 has lost its state"));
     }

@@ -1,5 +1,6 @@
-//! Decides which cluster an operator's command is for
-//! (docs/internals/protocol/membership.md#clients-and-a-group-that-changes).
+//! Chooses the cluster that a command targets.
+//!
+//! See docs/internals/protocol/membership.md#clients-and-a-group-that-changes.
 
 use hovercraft_core::admin::MembersReport;
 use hovercraft_core::id::{ClusterId, GroupId};
@@ -7,15 +8,15 @@ use r2p2::Address;
 
 use super::error::OperatorError;
 
-/// The group that an operator's configuration names, and the cluster that its command has chosen.
+/// The configured group, and the cluster chosen within it.
 ///
-/// The configured addresses may lead to several clusters of the group, for example if a machine of
-/// a replaced cluster boots again. A command chooses one of them, and then ignores the others.
+/// The configured addresses may lead to several clusters, for example if a machine from a replaced
+/// cluster boots again. A command picks one and ignores the rest.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Target {
     group: GroupId,
     cluster: ClusterId,
-    /// Another cluster of the group that has answered, and the address of one of its nodes.
+    /// Another cluster that replied, with the address of one of its nodes.
     ignored: Option<(ClusterId, Address)>,
 }
 
@@ -36,20 +37,17 @@ impl Target {
         self.ignored
     }
 
-    /// Chooses `cluster`. With [`ClusterId::UNKNOWN`], the next reports decide again.
+    /// [`ClusterId::UNKNOWN`] lets the next reports decide again.
     pub(super) const fn choose(&mut self, cluster: ClusterId) {
         self.cluster = cluster;
     }
 
-    /// Chooses the cluster that has a leader according to `reports`, unless one is chosen already.
-    ///
-    /// # Errors
-    /// [`OperatorError::TwoClusters`] if several clusters have one.
+    /// Chooses the cluster with a leader, unless one is already chosen. Fails if there are several.
     pub(super) fn choose_among(
         &mut self,
         reports: &[(Address, MembersReport)],
     ) -> Result<(), OperatorError> {
-        // Each unreplicated node is a cluster of its own, and any of them will do.
+        // Each unreplicated node is its own cluster, and any of them will do.
         let has_leader =
             |report: &MembersReport| report.leader.is_some() && !report.is_unreplicated();
         let mut candidates = reports
@@ -80,12 +78,10 @@ impl Target {
         Ok(())
     }
 
-    /// Returns whether `report` is of this group and of the chosen cluster.
     pub(super) fn includes(self, report: &MembersReport) -> bool {
         report.group == self.group && report.cluster.agrees_with(self.cluster)
     }
 
-    /// Checks that `report`, which came from `address`, is of this group and of the chosen cluster.
     pub(super) fn check(
         self,
         address: Address,
@@ -102,7 +98,6 @@ impl Target {
         Ok(())
     }
 
-    /// Checks the group that the node at `address` has reported.
     pub(super) fn check_group(self, address: Address, found: GroupId) -> Result<(), OperatorError> {
         if found != self.group {
             return Err(OperatorError::OtherGroup {
@@ -115,14 +110,11 @@ impl Target {
     }
 }
 
-/// Returns the cluster and the leader's address in a `report` that came from `address`.
 fn leader_of(address: Address, report: &MembersReport) -> (ClusterId, Address) {
-    (
-        report.cluster,
-        report
-            .leader()
-            .map_or(address, |(_, leader)| leader.addresses.requests),
-    )
+    let leader = report
+        .leader()
+        .map_or(address, |(_, leader)| leader.addresses.requests);
+    (report.cluster, leader)
 }
 
 #[cfg(test)]
@@ -167,6 +159,7 @@ mod tests {
             target.ignored(),
             Some((ClusterId(7), Address::new([10, 0, 0, 1], 1)))
         );
+
         let elected_later = report(1, 1, 7, Some(1));
         target
             .choose_among(std::slice::from_ref(&elected_later))

@@ -16,7 +16,7 @@ fn address(node: u16) -> Address {
     Address::new([10, 0, 0, 1], 7000 + node)
 }
 
-/// A network in which only the `foreign` nodes answer, which belong to group 1.
+/// A network where only the `foreign` nodes, which belong to group 1, reply.
 struct Network {
     now: Instant,
     endpoint: Endpoint,
@@ -24,7 +24,7 @@ struct Network {
 }
 
 impl Network {
-    /// Answers a query for the members, and panics if a foreign node gets any other request.
+    /// Answers membership queries, and panics on any other request to a foreign node.
     fn deliver(&mut self, to: Address, packet: &[u8]) {
         if !self.foreign.contains(&to) {
             return;
@@ -100,8 +100,7 @@ fn foreign_report() -> MembersReport {
     }
 }
 
-/// Returns an operator of group 2 with four configured nodes. Group 1 answers at the first
-/// `foreign` addresses, and the others are silent.
+/// An operator for group 2, with four nodes. Group 1 answers at the first `foreign` addresses.
 fn operator_among(foreign: u16) -> Operator<Network> {
     let contacts = Contacts {
         group_id: GroupId(2),

@@ -1,4 +1,4 @@
-//! What an operator needs from its driver: [`Transport`].
+//! The interface between an operator and its driver.
 
 use std::io;
 use std::time::Duration;
@@ -9,18 +9,18 @@ use r2p2::client::Completion;
 
 use crate::BoxFuture;
 
-/// The network access and the clock with which administrative commands run. An implementation
-/// connects a client endpoint to the network.
+/// Connects an operator's client endpoint to a network and a clock.
 pub trait Transport {
-    /// Returns the time by which the operator measures its pauses and time limits.
+    /// Returns the time used for pauses and timeouts.
     fn now(&self) -> Instant;
 
-    /// Runs `call` once with the client endpoint and the current time. Packets that the endpoint
-    /// queues are sent during the next call of [`completions`](Self::completions).
+    /// Runs `call` once with the endpoint and the current time.
+    ///
+    /// Any packets that it queues are sent by the next call to [`completions`](Self::completions).
     fn lend_endpoint(&mut self, call: &mut dyn FnMut(&mut Endpoint, Instant));
 
-    /// Sends and receives until a request has ended, for at most `timeout`. Returns all requests
-    /// that have ended since the last call.
+    /// Drives I/O until a request completes or `timeout` expires, and returns all completions since
+    /// the last call.
     fn completions(&mut self, timeout: Duration) -> BoxFuture<'_, io::Result<Vec<Completion>>>;
 }
 

@@ -1,4 +1,4 @@
-//! The configuration of a starting node, and the identities that follow from it.
+//! Startup configuration, and the identities derived from it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,45 +10,38 @@ use hovercraft_core::node::StatusReport;
 use hovercraft_core::service::Versions;
 use hovercraft_core::storage::Identity;
 
-/// The configuration of a starting node, and the options of its operator.
+/// The configuration and operator options of a starting node.
 #[derive(Clone, Debug)]
 pub struct StartConfig {
     /// The group.
     pub group: GroupId,
     /// The starting node.
     pub node: NodeId,
-    /// Host name of the node, if the configuration has one.
+    /// The node's host name, if configured.
     pub name: Option<HostName>,
-    /// Whether the node is a replica in a Raft group. False in mode `unreplicated`.
+    /// `false` in `unreplicated` mode.
     pub is_replicated: bool,
-    /// The initial membership of a new cluster: the nodes of the configuration that do not have
-    /// `join` set.
+    /// The initial membership of a new cluster: all configured nodes without `join`.
     pub first: Membership,
-    /// Addresses of all nodes in the configuration.
+    /// The addresses of all configured nodes.
     pub configured: BTreeMap<NodeId, Addresses>,
-    /// Whether the node asks to join the cluster even if the membership does not list this node
-    /// with its current address (`join`).
+    /// Whether to ask to join even if the membership doesn't list this node at its current address.
     pub join: bool,
-    /// Whether the node stays a learner if the group adds it.
+    /// Whether to remain a learner after being added.
     pub learner: bool,
-    /// The versions of the service that the program can execute.
+    /// The service versions that this build can execute.
     pub versions: Arc<Versions>,
-    /// Random number that this process has drawn. If the node joins as a new member, this number
-    /// permanently identifies its copy of the replicated state. It never equals the reserved value
-    /// [`UNCLAIMED`](hovercraft_core::membership::UNCLAIMED).
+    /// This process's random boot id, never [`UNCLAIMED`](hovercraft_core::membership::UNCLAIMED).
+    /// If the node joins as a new member, it permanently identifies that member's copy of the
+    /// state.
     pub boot_id: u64,
-    /// The parts of the node's status report that the caller must supply, such as the replication
-    /// mode and the durability policy.
+    /// Status fields that the caller must supply, such as the replication mode and durability.
     pub status: StatusReport,
 }
 
 impl StartConfig {
-    /// Builds the startup state for a node that runs as `identity`. `is_stored` says whether that
-    /// identity was loaded from disk.
-    ///
-    /// While the cluster still has its initial membership, the members' addresses come from the
-    /// configuration, so editing it can move the cluster to new addresses. After the first
-    /// membership change, the addresses come from the log.
+    /// Until the first membership change, addresses come from the configuration, so that editing it
+    /// can move the cluster. After that, they come from the log.
     pub(super) fn startup(&self, mut identity: Identity, is_stored: bool) -> Startup {
         if identity.membership.epoch == self.first.epoch {
             for (id, member) in &mut identity.membership.members {
@@ -62,9 +55,7 @@ impl StartConfig {
         }
     }
 
-    /// Returns the member identity under which this process may run, given a committed `membership`
-    /// of `cluster`. `None` unless the membership lists this node with the boot id (random id) of
-    /// this process.
+    /// Returns this process's identity, if the committed `membership` lists its boot id.
     pub(super) fn identity_in(
         &self,
         cluster: ClusterId,
@@ -75,7 +66,10 @@ impl StartConfig {
             "identity-of-other-process",
             membership.boot_ids.get(&member) != Some(&self.boot_id)
         ) || mutated!(AnyIdentityTaken);
-        is_mine.then(|| self.identity(member, cluster, membership.clone()))
+        if !is_mine {
+            return None;
+        }
+        Some(self.identity(member, cluster, membership.clone()))
     }
 
     fn identity(&self, member: MemberId, cluster: ClusterId, membership: Membership) -> Identity {
@@ -88,8 +82,7 @@ impl StartConfig {
         }
     }
 
-    /// Returns the identity with which this node starts for the first time, as a member of a new
-    /// cluster of the configured nodes.
+    /// Returns the first incarnation in a new cluster of the configured nodes.
     pub(super) fn first_identity(&self) -> Identity {
         self.identity(
             MemberId::new(self.node, Incarnation(1)),
@@ -99,17 +92,14 @@ impl StartConfig {
     }
 }
 
-/// The result of a node's successful startup procedure, including the identity under which the node
-/// may now run.
+/// The outcome of a successful startup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Startup {
-    /// The node's identity as a member of the group.
+    /// The identity to run under.
     pub identity: Identity,
-    /// Whether the identity was loaded from the node's store. Otherwise it is new, and no earlier
-    /// process has used it.
+    /// Whether the identity was loaded from the store. Otherwise no process has used it before.
     pub is_stored: bool,
-    /// Evidence that the node's data directory has been rolled back to an earlier state. If this is
-    /// `Some`, the node runs but does not vote. It is `None` if there is no such evidence, or if a
-    /// leader has since added the node as a new member.
+    /// Evidence that the data directory was rolled back, in which case the node runs without
+    /// voting. `None` once a leader has added the node as a new member.
     pub stale_store: Option<StaleStore>,
 }

@@ -1,10 +1,10 @@
-//! The sockets of a node that has no identity yet, and so is no member of a cluster.
+//! Serves the sockets of a node that has no identity yet.
 //!
-//! Such a node reports its status, accepts the command `cluster init`, and refuses all other
-//! commands with the reason why it waits. It ignores the requests of clients.
+//! Such a node reports its status, accepts `cluster init`, and refuses other commands with its
+//! reason for waiting. It ignores client requests.
 //!
-//! Its configuration may list none of the current members. So it also asks any node whose messages
-//! reach it for the membership, and trusts a reply that lists this node at its own address.
+//! Its configuration may list none of the current members, so it also asks any peer that it hears
+//! from for the membership, and trusts a reply that lists this node at its own address.
 
 use std::io;
 use std::time::Duration;
@@ -33,33 +33,28 @@ use super::refusal::Wait;
 use crate::BoxFuture;
 use crate::operator::Transport;
 
-/// The transport of the admin client (`Operator`) with which a starting node joins its cluster.
-/// While that client waits, the transport answers requests on the node's own sockets. It interrupts
-/// the client once the node has got its identity as a member, or must stop.
+/// The transport for a starting node's `Operator`. It serves the node's sockets while the operator
+/// waits, and interrupts it once the node has an identity or must stop.
 pub(super) struct Listener<'a> {
     config: &'a StartConfig,
     host: &'a mut dyn Host,
     server: Server,
-    /// Why the node cannot use the data that it has, as a clause such as "its store is stale".
-    /// `None` if it has no data.
+    /// A clause such as "its store is stale", or `None` if the node has no data.
     unusable_data: Option<String>,
-    /// Why the node waits, and what to do; `None` until the first attempt has failed.
+    /// Why the node is waiting, with advice. `None` until an attempt fails.
     reason: Option<String>,
-    /// Whether this starting process has ever had a reply from a node that already stores the
-    /// cluster's data.
+    /// A node with data has replied at some point.
     has_heard_data: bool,
-    /// Whether a node that has the cluster's data has answered this node's current or previous
-    /// attempt to join.
+    /// A node with data replied to the current or previous join attempt.
     hears_data: bool,
-    /// The identity that `cluster init` has given to this process.
+    /// Assigned by `cluster init`.
     initial_identity: Option<Identity>,
-    /// The `requests` addresses of the members, as another node has reported them.
+    /// The members' `requests` addresses, as reported by a peer.
     members: Vec<Address>,
-    /// Whether this starting node asks for the membership when it next receives a message from
-    /// another node. The query goes to the sender of that message.
+    /// Whether to ask the next peer that we hear from for the membership.
     may_ask: bool,
-    /// Addresses of nodes whose membership does not include this node. They are not asked again.
-    strangers: Vec<Address>,
+    /// Peers whose membership excludes this node. They aren't asked again.
+    unrelated_peers: Vec<Address>,
 }
 
 impl<'a> Listener<'a> {
@@ -77,7 +72,7 @@ impl<'a> Listener<'a> {
             initial_identity: None,
             members: Vec::new(),
             may_ask: false,
-            strangers: Vec::new(),
+            unrelated_peers: Vec::new(),
         }
     }
 
@@ -85,49 +80,47 @@ impl<'a> Listener<'a> {
         self.host
     }
 
-    /// Notes that the node has data that it cannot use, so that `cluster init` must not begin a
-    /// cluster with it. `clause` says what is wrong with the data.
+    /// Records what is wrong with the node's data, which also blocks `cluster init`.
     pub(super) fn set_unusable_data(&mut self, clause: String) {
         self.unusable_data = Some(clause);
     }
 
-    /// Notes that a node which already has cluster data has answered this starting node, so a
-    /// cluster exists.
-    pub(super) fn note_data(&mut self) {
-        (self.has_heard_data, self.hears_data) = (true, true);
+    /// Records a reply from a node with data, which proves that a cluster exists.
+    pub(super) fn record_data_heard(&mut self) {
+        self.has_heard_data = true;
+        self.hears_data = true;
     }
 
-    /// Takes the identity that `cluster init` has given to this process.
     pub(super) fn take_initial_identity(&mut self) -> Option<Identity> {
         self.initial_identity.take()
     }
 
-    /// Returns and clears the addresses of cluster members that another node has reported since the
-    /// last call. They are the addresses at which the members receive client and admin requests.
     pub(super) fn take_members(&mut self) -> Vec<Address> {
         std::mem::take(&mut self.members)
     }
 
-    /// Records why this node's last attempt to join its cluster has failed, and logs the reason if
-    /// it has changed.
+    /// Records why the last join attempt failed, and logs the reason if it changed.
     pub(super) fn set_wait(&mut self, wait: &Wait) {
         let is_silent = matches!(wait, Wait::NoNode);
         let may_be_new = !self.has_heard_data && self.unusable_data.is_none() && !self.config.join;
-        let todo = match (is_silent, may_be_new) {
-            (false, _) => "",
-            (true, true) => {
-                ". If this cluster has never run, begin it with `hovercraft cluster init`. If it \
-                 has run, start the nodes that have its data; if none has, read `hovercraft \
-                 cluster recover --help`"
-            }
-            (true, false) => {
-                ". Read the logs of the other nodes, and start those that do not run. If they \
-                 report no fault, check addresses and key file. If no node has data, read \
-                 `hovercraft cluster recover --help`"
-            }
+        let advice = if !is_silent {
+            ""
+        } else if may_be_new {
+            ". If this cluster has never run, create it with `hovercraft cluster init`. Otherwise \
+             start the nodes that have its data, or see `hovercraft cluster recover --help` if \
+             there are none"
+        } else {
+            ". Check the logs of the other nodes and start any that are down. If they report no \
+             fault, check the addresses and the key file. If no node has data, see `hovercraft \
+             cluster recover --help`"
         };
-        (self.may_ask, self.hears_data) = (is_silent, !is_silent && self.hears_data);
-        let reason = format!("{}, and {wait}{todo}", self.state());
+
+        self.may_ask = is_silent;
+        if is_silent {
+            self.hears_data = false;
+        }
+
+        let reason = format!("{}, and {wait}{advice}", self.state());
         if self.reason.as_ref() != Some(&reason) {
             tracing::warn!(node = %self.config.node, "the node waits, because {reason}");
             self.reason = Some(reason);
@@ -144,8 +137,7 @@ impl<'a> Listener<'a> {
             .unwrap_or_else(|| format!("{}, and looks for its cluster", self.state()))
     }
 
-    /// Handles a datagram from the socket for client requests. If it completes an operator's admin
-    /// request, sends the reply. Ordinary client requests get no reply.
+    /// Answers admin requests and ignores all others.
     fn handle_request(&mut self, from: Address, packet: &[u8]) {
         let now = self.host.now();
         self.server.handle_timeout(now);
@@ -157,13 +149,15 @@ impl<'a> Listener<'a> {
             && request.extensions.admin
         {
             let request = AdminRequest::new(request);
-            let reply = request
-                .decode()
-                .map_or_else(|refusal| refusal.encode(), |message| self.reply(message));
+            let reply = match request.decode() {
+                Ok(message) => self.reply(message),
+                Err(refusal) => refusal.encode(),
+            };
             request.respond(0, &reply, BASE_PACKET_MAX, &mut |packet| {
                 self.host.send(Socket::Requests, from, packet)
             });
         }
+
         while self.server.poll_transmit().is_some() {}
     }
 
@@ -193,12 +187,17 @@ impl<'a> Listener<'a> {
             ..
         } = *self.config;
         let own = self.config.versions.own();
+        let boot_id = match self.unusable_data {
+            Some(_) => None,
+            None => Some(boot_id),
+        };
+
         StatusReport {
             node: node.0.into(),
             group: group.0,
             role: StatusReport::WAITING.to_owned(),
             not_ready: Some(self.reason()),
-            boot_id: self.unusable_data.is_none().then_some(boot_id),
+            boot_id,
             hears_data: self.hears_data,
             has_heard_data: self.has_heard_data,
             service: own.name().to_owned(),
@@ -209,60 +208,62 @@ impl<'a> Listener<'a> {
         }
     }
 
-    /// Handles the command `cluster init`, which makes this process a founding member of a new
-    /// cluster.
-    ///
-    /// # Errors
-    /// The reason why this process refuses the command.
+    /// Handles `cluster init`, which makes this process an initial member. The error is the text of
+    /// the refusal.
     fn init(&mut self, founders: &Founders) -> Result<(), String> {
         let boot_ids = &founders.boot_ids().map_err(|error| error.to_string())?;
         let StartConfig {
             node, ref first, ..
         } = *self.config;
+
         if let Some(state) = &self.unusable_data {
             guard!("init-over-unusable-data");
-            return Err(format!("no cluster begins with {node}, because {state}"));
+            return Err(format!(
+                "cannot create a cluster with {node}, because {state}"
+            ));
         }
         if self.hears_data {
             guard!("init-beside-node-with-data");
             return Err(format!(
-                "no cluster begins with {node}, because it hears a node with data"
+                "cannot create a cluster with {node}, because it hears from a node with data"
             ));
         }
+
         let Some(membership) = first.of_processes(boot_ids) else {
             let nodes: Vec<String> = first.voters().map(|id| id.node().to_string()).collect();
             return Err(format!(
-                "by the configuration and the options of {node}, a cluster begins with {}; use \
-                 the same configuration for the command, and start these nodes without `join`",
+                "according to the configuration and options of {node}, the initial members are \
+                 {}; run the command with the same configuration, and start these nodes without \
+                 `join`",
                 nodes.join(", ")
             ));
         };
+
         let identity = self.config.identity_in(cluster_of(boot_ids), &membership);
         let identity = identity.ok_or_else(|| {
             format!("{node} has restarted during the command; repeat the command")
         })?;
-        if *self
+        let assigned = self
             .initial_identity
-            .get_or_insert_with(|| identity.clone())
-            != identity
-        {
+            .get_or_insert_with(|| identity.clone());
+        if *assigned != identity {
             return Err(format!(
-                "another command has just begun a cluster with {node}"
+                "another command has just created a cluster with {node}"
             ));
         }
-        tracing::info!(%node, "an operator begins a cluster with this node");
+
+        tracing::info!(%node, "an operator is creating a cluster with this node");
         Ok(())
     }
 
-    /// Handles a message from another node of this group. If the message is a membership that lists
-    /// this node at its own address, records the members' addresses. For other kinds of messages,
-    /// this node may ask the sender for the membership.
+    /// Learns the members from a peer's message, or asks that peer for them.
     fn handle_message(&mut self, from: Address, packet: &Bytes) {
-        let Some((sender, message)) =
-            parse(packet).filter(|(sender, _)| sender.group == self.config.group)
-        else {
+        let Some((sender, message)) = parse(packet) else {
             return;
         };
+        if sender.group != self.config.group {
+            return;
+        }
         if let Message::Members(members) = message {
             let own = self.host.addresses().peers;
             if members
@@ -274,13 +275,13 @@ impl<'a> Listener<'a> {
                     .values()
                     .map(|member| member.addresses.requests)
                     .collect();
-                self.note_data();
-            } else if self.strangers.len() < MEMBERS_MAX {
-                self.strangers.push(from);
+                self.record_data_heard();
+            } else if self.unrelated_peers.len() < MEMBERS_MAX {
+                self.unrelated_peers.push(from);
             }
         } else if self.may_ask
             && sender.from.node() != NodeId::NONE
-            && !self.strangers.contains(&from)
+            && !self.unrelated_peers.contains(&from)
         {
             self.may_ask = false;
             self.ask_for_members(from);
@@ -288,14 +289,12 @@ impl<'a> Listener<'a> {
     }
 
     fn ask_for_members(&mut self, to: Address) {
-        // No group has this incarnation, so the receiver answers as it does to any stranger.
+        // No member has this incarnation, so the receiver treats us as an unknown peer.
         let from = MemberId::new(self.config.node, Incarnation(u32::MAX));
-        let group = self.config.group;
-        let cluster = ClusterId::UNKNOWN;
         let envelope = Envelope {
-            group,
+            group: self.config.group,
             from,
-            cluster,
+            cluster: ClusterId::UNKNOWN,
             boot_id: UNCLAIMED,
             term: 0,
             stored: 0,
@@ -305,29 +304,29 @@ impl<'a> Listener<'a> {
             starts: Default::default(),
         })
         .emit(&envelope);
-        let extensions = Extensions::default();
+
         let head = MessageHead {
             kind: MessageType::RaftMessage,
             policy: Policy::Fixed,
             rid: 0,
-            extensions,
+            extensions: Extensions::default(),
         };
         let written = write_packets(&head, &body, BASE_PACKET_MAX, &mut |packet| {
             self.host.send(Socket::Peers, to, packet)
         });
-        verify!(written.is_ok(), "a question for the members is short");
+        verify!(written.is_ok(), "a membership query is small");
     }
 }
 
-/// Parses a message from another node. Returns `None` unless it is well-formed and consists of a
-/// single packet.
+/// Parses a peer's message, if it is well-formed and fits in one packet.
 fn parse(bytes: &Bytes) -> Option<(Envelope, Message)> {
-    let packet = Packet::new_checked(bytes)
-        .ok()
-        .filter(|packet| packet.is_first() && packet.is_last())?;
-    Header::parse(&packet)
-        .ok()
-        .filter(|header| header.kind == MessageType::RaftMessage)?;
+    let packet = Packet::new_checked(bytes).ok()?;
+    if !packet.is_first() || !packet.is_last() {
+        return None;
+    }
+    if Header::parse(&packet).ok()?.kind != MessageType::RaftMessage {
+        return None;
+    }
     Message::parse(&bytes.slice_ref(packet.payload())).ok()
 }
 
@@ -342,18 +341,20 @@ impl Transport for Listener<'_> {
 
     fn completions(&mut self, timeout: Duration) -> BoxFuture<'_, io::Result<Vec<Completion>>> {
         Box::pin(async move {
-            let is_over = |of: &Self| of.initial_identity.is_some() || of.host.is_stopping();
+            let is_over = |this: &Self| this.initial_identity.is_some() || this.host.is_stopping();
             let completions = if is_over(self) {
                 Vec::new()
             } else {
                 self.host.completions(timeout).await?
             };
+
             while let Some((socket, from, packet)) = self.host.receive() {
                 match socket {
                     Socket::Requests => self.handle_request(from, &packet),
                     Socket::Peers => self.handle_message(from, &packet),
                 }
             }
+
             if is_over(self) {
                 Err(io::ErrorKind::Interrupted.into())
             } else {

@@ -1,37 +1,29 @@
-//! The start of a node: under which identity it runs (docs/internals/protocol/restart.md,
-//! docs/internals/protocol/membership.md#membership).
+//! Node startup: deciding which identity to run under.
 //!
-//! **A process without data only asks to be added, and waits for ever.** It draws a boot id, and
-//! takes an identity only if a membership names that boot id. Such a membership comes from the
-//! leader of a running cluster, or from an operator's `cluster init`. No timeout leads to one.
+//! **A process without data only asks to be added, and waits indefinitely.** It generates a boot
+//! id, and assumes an identity only if a membership lists that boot id. Such a membership comes
+//! from the leader of a running cluster or from `cluster init`, never from a timeout. See
+//! docs/internals/protocol/restart.md.
 //!
 //! # Contract
-//! The driver reads what earlier processes have left in the data directory ([`Found`]), and calls
-//! [`resume`]. If that has no result, the node needs its group, and the driver calls
-//! [`Start::run`].
+//! The driver reads the data directory ([`Found`]) and calls [`resume`]. If that returns `None`,
+//! the node needs its group, and the driver calls [`Start::run`] with a [`Host`] for all I/O.
 //!
-//! | direction | what | through |
-//! |---|---|---|
-//! | in | the configuration, and the options of the operator | [`StartConfig`] |
-//! | in and out | the time, and requests to the members | the [`Transport`] of the [`Host`] |
-//! | in and out | datagrams at the node's own sockets | [`Host::receive`], [`Host::send`] |
-//! | out | changes of files, in their order | [`Host::write`] |
+//! Like an [operator](crate::operator) command, startup is `async` but needs no executor or waker.
+//! The process may crash around any write, and the next start continues from what it finds. Nothing
+//! is written while waiting.
 //!
-//! Like a command of an [operator](crate::operator), the start is `async` code that needs no
-//! executor and no waker. The process may die before and after each write: the next start continues
-//! from what it finds. A process writes nothing while it waits.
-//!
-//! | found at start | identity |
+//! | Found at startup | Identity |
 //! |---|---|
-//! | stored data | the stored identity |
-//! | no data, as always in memory mode | the one that a leader or `cluster init` gives to this process |
-//! | data that cannot be loaded | the one that a leader gives to this process |
-//! | a stale store | the same; without a leader, the stored identity without a vote |
-//! | the store of a superseded incarnation | the same; if no member answers, the stored identity without a vote |
-//! | anything, in mode `unreplicated` | the first incarnation, because there is no group to vote in |
+//! | Stored data | The stored one |
+//! | No data (always in memory mode) | Assigned by a leader or `cluster init` |
+//! | Data that can't be loaded | Assigned by a leader |
+//! | A stale store | Assigned by a leader; without one, the stored identity, not voting |
+//! | A superseded store | Assigned by a leader; if no member answers, the stored one, not voting |
+//! | Anything, in `unreplicated` mode | The first incarnation, as there is no group to vote in |
 //!
-//! A leader adds the node as a learner, after it has removed the node's last incarnation. The
-//! learner becomes a voter when it has caught up.
+//! The leader removes the node's previous incarnation, adds the new one as a learner, and promotes
+//! it once it has caught up.
 
 mod config;
 mod host;
@@ -57,36 +49,37 @@ use crate::operator::{Operator, OperatorError, Transport};
 use listener::Listener;
 use refusal::Wait;
 
-/// Time limit for each of the two searches in an attempt to join: for the members, and then for the
-/// service version that their leader reports.
+/// Timeout for each lookup in a join attempt: first the members, then the active version.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(300);
-/// Time for which one attempt asks a leader to add the node.
 const ADD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two attempts to join the cluster.
+/// Delay between join attempts.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The contents of a node's data directory at startup, as left by earlier runs. Empty for a node
-/// that keeps its data only in memory.
+/// What earlier runs left in the data directory. Empty in memory mode.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Found {
-    /// What the node has found in its data directory at startup.
+    /// The stored data.
     pub data: Data,
-    /// Contents of the marker that flags this directory's data for replacement, or `None` if there
-    /// is no marker. The first value is the node's incarnation that last owned the data; a node
-    /// gets a new incarnation whenever it loses its storage. The second is evidence that the
-    /// directory was rolled back to an earlier state, or `None` if the data is damaged instead.
+    /// The marker that flags the data for replacement, if any.
+    ///
+    /// It holds the incarnation that last owned the data, and the evidence of a rollback (`None` if
+    /// the data is damaged instead).
     pub mark: Option<(Incarnation, Option<StaleStore>)>,
 }
 
-/// Returns the node's startup state if the node can start without contacting other nodes or
-/// changing its files. Otherwise returns `None`, and the caller must use [`Start::run`].
+/// Returns the startup state, if the node can start without contacting peers or changing files.
+///
+/// On `None`, the caller must use [`Start::run`].
 ///
 /// # Errors
-/// The reason why the node must not start.
+/// Fails if the node must not start.
 pub fn resume(config: &StartConfig, found: &Found) -> Result<Option<Startup>, Refusal> {
+    if !config.is_replicated {
+        return Ok(Some(config.startup(config.first_identity(), false)));
+    }
+
     let is_alone = config.configured.keys().all(|other| *other == config.node);
     match (&found.data, found.mark) {
-        _ if !config.is_replicated => Ok(Some(config.startup(config.first_identity(), false))),
         (Data::Store(identity), None) => Ok(Some(config.startup(identity.clone(), true))),
         (Data::Unreadable, None) => Err(Refusal::Unreadable),
         (Data::Damaged { what, .. }, _) if is_alone => Err(Refusal::Alone { what: what.clone() }),
@@ -94,32 +87,26 @@ pub fn resume(config: &StartConfig, found: &Found) -> Result<Option<Startup>, Re
     }
 }
 
-/// The startup procedure of a node. It determines the node's identity as a member of the cluster.
+/// The procedure that determines a starting node's identity in the cluster.
 pub struct Start<'a> {
     config: &'a StartConfig,
     operator: Operator<Listener<'a>>,
-    /// Whether the node asks to be added as a permanent learner, because it is configured as one or
-    /// was one before.
+    /// Whether to join as a permanent learner, by configuration or because the node was one before.
     is_learner: bool,
 }
 
-/// The outcome of a node's startup: the identity with which it runs, or the reason why it refuses
-/// to run.
 type Decision = Result<Startup, Refusal>;
 
-/// Reason why an attempt to join the cluster as a member has not succeeded.
 enum Setback {
     Wait(Wait),
     Incompatible(Incompatibility),
 }
 
-/// Placeholder for a node that has never been a member. Real incarnation numbers are above 0, and
-/// increase each time a node rejoins after losing its storage.
+/// Stands for a node that was never a member. Real incarnations start at 1.
 const NEVER: Incarnation = Incarnation(0);
 
 impl<'a> Start<'a> {
-    /// Creates the startup procedure of a node, which decides under which identity the node runs.
-    /// It has sent and written nothing yet.
+    /// Prepares the procedure, without sending or writing anything yet.
     pub fn new(config: &'a StartConfig, host: &'a mut dyn Host) -> Self {
         Self {
             config,
@@ -128,19 +115,19 @@ impl<'a> Start<'a> {
         }
     }
 
-    /// Decides the identity of a node, given what it has `found` in its data directory, and stores
-    /// that identity. This takes as long as the node has to wait for its group or its operator.
+    /// Determines and stores the node's identity, waiting as long as necessary for the group or an
+    /// operator.
     ///
     /// # Errors
-    /// Why the node may not run.
+    /// Fails if the node must not run.
     pub fn run(mut self, found: Found) -> BoxFuture<'a, Decision> {
         Box::pin(async move {
             if let Some(startup) = resume(self.config, &found)? {
                 return Ok(startup);
             }
+
             match (found.data, found.mark) {
-                // The process that has replaced the marked data has died before it could remove the
-                // mark.
+                // The previous process replaced the data, but crashed before removing the mark.
                 (Data::Store(identity), Some((old, _))) if identity.member.incarnation() > old => {
                     self.write(Write::RemoveMark).await?;
                     Ok(self.config.startup(identity, true))
@@ -149,16 +136,13 @@ impl<'a> Start<'a> {
                     self.replace_stale_store(copy, old, proof).await
                 }
                 (Data::Damaged { owner, what }, mark) => {
-                    self.replace_damaged(owner.max(mark.map(|(old, _)| old)), what)
-                        .await
+                    let last = owner.max(mark.map(|(old, _)| old));
+                    self.replace_damaged(last, what).await
                 }
                 (_, Some((old, _))) => {
                     guard!("start-from-marked-data");
-                    self.replace_damaged(
-                        Some(old),
-                        "an earlier process has begun to set it aside".to_owned(),
-                    )
-                    .await
+                    let what = "an earlier process started setting it aside".to_owned();
+                    self.replace_damaged(Some(old), what).await
                 }
                 (_, None) => {
                     let identity = self.wait(None).await?;
@@ -169,13 +153,10 @@ impl<'a> Start<'a> {
         })
     }
 
-    /// Handles a data directory that has turned out to be an outdated copy. Asks the group to add
-    /// this node again as a new member. `old` identifies the generation of the node's storage that
-    /// the new member replaces.
+    /// Asks the group to replace incarnation `old`, whose store is stale, with a new member.
     ///
-    /// If the group does not add it, the node runs with the outdated copy, but does not vote. It
-    /// runs because its data may be the newest that still exists, and a cluster can only be
-    /// recovered from a running node.
+    /// Failing that, the node runs on the stale copy without voting. Its data may be the newest
+    /// left, and a cluster can only be recovered from a running node.
     async fn replace_stale_store(
         &mut self,
         copy: Identity,
@@ -184,7 +165,7 @@ impl<'a> Start<'a> {
     ) -> Decision {
         let is_superseded = matches!(proof, StaleStore::Superseded { .. });
         let what = if is_superseded {
-            "its data is that of an earlier incarnation"
+            "its data belongs to an earlier incarnation"
         } else {
             "its store is stale"
         };
@@ -197,7 +178,7 @@ impl<'a> Start<'a> {
                     return Err(Refusal::Incompatible(incompatibility));
                 }
                 Err(_) if self.listener().host().is_stopping() => return Err(Refusal::Stopped),
-                // Any member that answers would stop a superseded node again.
+                // Keep waiting, since any member that answers would stop a superseded node again.
                 Err(Setback::Wait(wait)) if is_superseded && !matches!(wait, Wait::NoNode) => {
                     self.listener().set_wait(&wait);
                 }
@@ -205,20 +186,21 @@ impl<'a> Start<'a> {
             }
             _ = self.operator().sleep(PAUSE).await;
         };
-        tracing::warn!(node = %self.config.node, "the node runs with its stale store and without a vote: {wait}");
+
+        tracing::warn!(
+                    node = %self.config.node,
+                    "the node runs with its stale store and without a vote: {wait}"
+        );
         Ok(Startup {
             stale_store: Some(proof),
             ..self.config.startup(copy, true)
         })
     }
 
-    /// Handles data that cannot be loaded: waits until the group adds this node again as a new
-    /// member, and then replaces the data. The new member's incarnation (the generation number of
-    /// the node's storage) is higher than `last`. `what` describes the damage.
+    /// Waits until the group adds an incarnation above `last`, then replaces the damaged data.
     ///
-    /// Only a leader can add the node, and the other voters must have elected that leader without
-    /// it. So a damaged node is equivalent to a crashed one, however many nodes are damaged. Its
-    /// files stay in place until it is added.
+    /// Only a leader elected without this node can add it, so damage is equivalent to a crash
+    /// however many nodes it affects. The files stay in place until then.
     async fn replace_damaged(&mut self, last: Option<Incarnation>, what: String) -> Decision {
         self.listener()
             .set_unusable_data(format!("its data is damaged ({what}) and stays in place"));
@@ -227,31 +209,29 @@ impl<'a> Start<'a> {
             node = %self.config.node, reason = what,
             "a new incarnation replaces the damaged data of this node. Check the disk"
         );
+
         let old = Incarnation(identity.member.incarnation().0 - 1);
         self.write(Write::Mark(old)).await?;
         self.replace_marked(old, identity).await
     }
 
-    /// Sets aside this node's stored data, which has been marked for replacement, and creates an
-    /// empty store for `identity`. `old` is the generation number (incarnation) of the data that is
-    /// set aside.
+    /// Sets aside the marked data of incarnation `old`, and creates an empty store for `identity`.
     async fn replace_marked(&mut self, old: Incarnation, identity: Identity) -> Decision {
-        // The mark goes last. Without it, the next process would take the remaining files for
-        // complete data.
+        // Remove the mark last, or the next process could mistake leftover files for complete data.
         self.write(Write::SetAside(old)).await?;
         self.write(Write::Store(identity.clone())).await?;
         self.write(Write::RemoveMark).await?;
         Ok(self.config.startup(identity, false))
     }
 
-    /// Waits until this process is a member of the cluster, and returns its identity. `last` is the
-    /// generation number (incarnation) of the node's storage, if the node has data.
+    /// Waits until this process is a member. `last` is the incarnation of its data, if any.
     async fn wait(&mut self, last: Option<Incarnation>) -> Result<Identity, Refusal> {
         loop {
             let attempt = self.attempt(last).await;
             if let Some(identity) = self.listener().take_initial_identity() {
                 return Ok(identity);
             }
+
             match attempt {
                 Ok(identity) => return Ok(identity),
                 Err(Setback::Incompatible(incompatibility)) => {
@@ -260,52 +240,59 @@ impl<'a> Start<'a> {
                 Err(_) if self.listener().host().is_stopping() => return Err(Refusal::Stopped),
                 Err(Setback::Wait(wait)) => self.listener().set_wait(&wait),
             }
-            // The next attempt ends at once for whatever has interrupted the pause.
+            // Whatever interrupts the pause also aborts the next attempt.
             _ = self.operator().sleep(PAUSE).await;
         }
     }
 
-    /// Makes one attempt to join the cluster: finds its members, and asks their leader to add this
-    /// starting node.
+    /// Finds the members and asks their leader, once, to add this node.
     async fn attempt(&mut self, last: Option<Incarnation>) -> Result<Identity, Setback> {
         let config = self.config;
         let identity_in =
             |report: &MembersReport| config.identity_in(report.cluster, &report.membership);
-        let told = self.listener().take_members();
-        self.operator().learn(told);
-        // The cluster of the last attempt may have been replaced while this node was waiting.
+
+        let members = self.listener().take_members();
+        self.operator().learn(members);
+        // The cluster may have been replaced since the last attempt.
         self.operator().forget_cluster();
         let report = self.operator().members(SEARCH_TIMEOUT).await?;
-        // The datagram of `cluster init` or the leader's last reply may have been lost.
+        // We may already be a member, if the `cluster init` datagram or the leader's reply was
+        // lost.
         if let Some(identity) = identity_in(&report) {
             return Ok(identity);
         }
-        self.listener().note_data();
+
+        self.listener().record_data_heard();
         if report.leader.is_none() {
             return Err(Setback::Wait(Wait::NoLeader));
         }
         if let Some(address) = self.successor_elsewhere(last, &report.membership) {
             return Err(Setback::Wait(Wait::Successor(address)));
         }
-        // The membership stays as it is for a program that could not run.
+
+        // Check first, so that a build that can't run never changes the membership.
+        let service = self.operator().service(SEARCH_TIMEOUT).await?;
         config
             .versions
-            .check(&*self.operator().service(SEARCH_TIMEOUT).await?)
+            .check(&service)
             .map_err(Setback::Incompatible)?;
-        let command = AdminCommand::Add(self.apply(last, &report.membership).into());
+
+        let command = AdminCommand::Add(self.applicant(last, &report.membership).into());
+        let is_added = |report: &MembersReport| identity_in(report).is_some();
         let report = self
             .operator()
-            .carry_out(&command, ADD_TIMEOUT, |report| {
-                identity_in(report).is_some()
-            })
+            .carry_out(&command, ADD_TIMEOUT, is_added)
             .await?;
         let identity = identity_in(&report).ok_or(OperatorError::NotCommitted)?;
-        tracing::info!(node = %config.node, member = ?identity.member, "the group has added the node");
+        tracing::info!(
+            node = %config.node, member = ?identity.member,
+            "the group has added the node"
+        );
         Ok(identity)
     }
 
-    /// Returns the address at which an operator has announced a successor of this node's data, if
-    /// that is another machine. The leader would let any process claim such a member.
+    /// Returns the address of this node's announced successor, if that is on another machine. We
+    /// must check, because the leader lets any process claim such a member.
     fn successor_elsewhere(
         &mut self,
         last: Option<Incarnation>,
@@ -318,13 +305,16 @@ impl<'a> Start<'a> {
             self.config.name.is_some() && membership.names.get(&id) == self.config.name.as_ref();
         let is_here =
             has_name || member.addresses.peers == self.listener().host().addresses().peers;
-        (is_successor && !is_here && !self.config.join).then_some(member.addresses.peers)
+
+        if is_successor && !is_here && !self.config.join {
+            Some(member.addresses.peers)
+        } else {
+            None
+        }
     }
 
-    /// Builds this process's request to join the group. The request replaces any earlier member
-    /// with this node id that `membership` lists. `last` is the incarnation (generation number of
-    /// the node's storage) found in the node's data directory.
-    fn apply(&mut self, last: Option<Incarnation>, membership: &Membership) -> Applicant {
+    /// Builds the request to join, superseding both `last` and any incarnation in `membership`.
+    fn applicant(&mut self, last: Option<Incarnation>, membership: &Membership) -> Applicant {
         let StartConfig {
             node,
             boot_id,
@@ -335,18 +325,17 @@ impl<'a> Start<'a> {
         self.is_learner |=
             listed.is_some_and(|(_, member)| member.role == MemberRole::Learner { promote: false });
         let listed = listed.map(|(id, _)| id.incarnation());
+        let removed = membership.removed.get(&node).copied();
+
         Applicant {
             node,
             addresses: self.listener().host().addresses(),
             name: self.config.name.clone(),
             boot_id,
-            after: last
-                .max(listed)
-                .max(membership.removed.get(&node).copied())
-                .unwrap_or(NEVER),
+            after: last.max(listed).max(removed).unwrap_or(NEVER),
             learner: self.is_learner,
-            // The data of the listed incarnation shows that the node has moved to this machine.
-            join: join || listed.is_some() && listed <= last,
+            // Holding the listed incarnation's data proves that the node moved to this machine.
+            join: join || (listed.is_some() && listed <= last),
         }
     }
 

@@ -61,7 +61,7 @@ fn config() -> StartConfig {
     }
 }
 
-/// A host that hears no member. It receives one request each minute, and is stopped after the last.
+/// A host that no member answers. It receives one request per minute, and stops after the last.
 struct Machine {
     now: Instant,
     endpoint: Endpoint,
@@ -94,7 +94,10 @@ impl Host for Machine {
     }
 
     fn receive(&mut self) -> Option<(Socket, Address, Bytes)> {
-        let request = (self.now >= self.next_request).then(|| self.requests.pop_front())??;
+        if self.now < self.next_request {
+            return None;
+        }
+        let request = self.requests.pop_front()?;
         self.next_request = self.now + Duration::from_secs(60);
         Some((Socket::Requests, addresses(9).requests, request))
     }
@@ -137,6 +140,7 @@ fn run(
         replies: Vec::new(),
         writes: Vec::new(),
     };
+
     let polled = pin!(Start::new(config, &mut host).run(found))
         .poll(&mut Context::from_waker(Waker::noop()));
     let Poll::Ready(decision) = polled else {
@@ -216,15 +220,12 @@ fn a_process_without_data_waits_and_advises_init_only_for_a_new_cluster() {
             host.writes.is_empty() && matches!(decision, Err(Refusal::Stopped)),
             "{decision:?}"
         );
+
         let status = StatusReport::decode(&*host.replies[0]).unwrap();
         assert!(status.is_waiting() && status.boot_id == Some(BOOT_ID));
-        assert_eq!(
-            status
-                .unready()
-                .unwrap()
-                .contains("never run, begin it with `hovercraft cluster init`"),
-            !join
-        );
+        let reason = status.unready().unwrap();
+        let advises_init = reason.contains("never run, create it with `hovercraft cluster init`");
+        assert_eq!(advises_init, !join);
         assert_eq!(refusal(&host.replies[1]), Some(RefusalReason::Waiting));
     }
 }
@@ -242,12 +243,14 @@ fn init_counts_only_from_an_operator_for_this_process_and_the_configured_nodes()
         Found::default(),
         vec![forbidden, init(&[4, 6, 7]), init(&[BOOT_ID]), init(&all)],
     );
+
     let refusals: Vec<_> = host.replies.iter().map(|reply| refusal(reply)).collect();
     let conflict = Some(RefusalReason::Conflict);
     assert_eq!(
         refusals,
         [Some(RefusalReason::Forbidden), conflict, conflict, None]
     );
+
     let identity = decision.unwrap().identity;
     assert_eq!(
         (identity.member, identity.boot_id, identity.cluster),
@@ -278,6 +281,7 @@ fn data_that_cannot_be_used_stays_unchanged_and_begins_no_cluster() {
         (store(1), begun),
         (Data::None, begun),
     ];
+
     for found in found
         .map(|(data, mark)| Found { data, mark })
         .into_iter()
@@ -295,20 +299,16 @@ fn data_that_cannot_be_used_stays_unchanged_and_begins_no_cluster() {
         let status = StatusReport::decode(&*host.replies[0]).unwrap();
         assert!(status.boot_id.is_none() && !status.unready().unwrap().contains("cluster init"));
     }
+
     let alone = StartConfig {
         configured: [(NodeId(1), addresses(1))].into(),
         ..config()
     };
-    assert!(matches!(
-        resume(
-            &alone,
-            &Found {
-                data: damaged(None),
-                mark: None
-            }
-        ),
-        Err(Refusal::Alone { .. })
-    ));
+    let found = Found {
+        data: damaged(None),
+        mark: None,
+    };
+    assert!(matches!(resume(&alone, &found), Err(Refusal::Alone { .. })));
 }
 
 #[test]
@@ -332,22 +332,13 @@ fn only_the_first_membership_takes_the_addresses_of_the_configuration() {
             },
             ..config().first_identity()
         };
-        let startup = resume(
-            &moved,
-            &Found {
-                data: Data::Store(identity),
-                mark: None,
-            },
-        )
-        .unwrap()
-        .unwrap();
-        assert_eq!(
-            startup
-                .identity
-                .membership
-                .get(member(2, 1))
-                .map(|member| member.addresses),
-            Some(expected)
-        );
+        let found = Found {
+            data: Data::Store(identity),
+            mark: None,
+        };
+        let startup = resume(&moved, &found).unwrap().unwrap();
+
+        let second = startup.identity.membership.get(member(2, 1));
+        assert_eq!(second.map(|member| member.addresses), Some(expected));
     }
 }

@@ -1,5 +1,4 @@
-//! A client endpoint with its socket and its clock. Every kind of client is built on such a
-//! connection.
+//! The connection that every client is built on.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -25,33 +24,28 @@ use super::key::ClientKey;
 use super::network_changes::NetworkChanges;
 use crate::metrics::telemetry::ClientTracer;
 
-/// Maximum number of datagrams read from the socket before they are processed.
 const RECEIVE_BUDGET: usize = 256;
 
-/// Interval at which a closing client checks whether the group has confirmed the end of its
-/// session.
+/// How often a closing client checks for the group's confirmation.
 const CLOSE_STEP: Duration = Duration::from_millis(5);
 
-/// The one socket of a client.
 const SOCKET: SocketId = SocketId(0);
 
-/// A client endpoint with its socket and its clock. Requests and replies are bytes.
+/// A client endpoint with its socket and clock, exchanging raw bytes.
 ///
-/// It has no thread of its own, so it sends and receives only during calls such as `wait`, `poll`
-/// or `flush`.
+/// It has no background thread, and does I/O only in calls such as `wait`, `poll` and `flush`.
 #[derive(Debug)]
 pub struct Connection {
     core: Endpoint,
     datapath: Protected<Box<dyn Datapath>>,
     clock: Clock,
     network_changes: NetworkChanges,
-    /// The key file with which this client authenticates. `None` if authentication is off, or if
-    /// the connection authenticates with something other than a client's key.
+    /// `None` if authentication is off or doesn't use a client key.
     key: Option<ClientKey>,
-    /// Time at which the client's protocol state machine must next be called to handle its timers.
+    /// When the endpoint's next timer fires.
     timeout: Instant,
-    /// Whether the client has just one outstanding operation, whose request has not been sent yet.
-    /// The socket cannot hold a reply to it, so reading the socket can be skipped.
+    /// The only outstanding request hasn't been sent yet, so no reply can be waiting and we can
+    /// skip reading the socket.
     expects_nothing: bool,
     received: ReceiveBatch,
     transmit: TransmitBatch,
@@ -60,7 +54,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Opens a socket and sends nothing yet.
+    /// Opens a socket, without sending anything yet.
     pub fn open(options: &ClientOptions) -> Result<Self, ConnectError> {
         let (key, protector) = ClientKey::load(options)?.unzip();
         Ok(Self {
@@ -69,17 +63,16 @@ impl Connection {
         })
     }
 
-    /// Opens a socket for a client of `S`, and sends nothing yet.
+    /// Like [`open`](Self::open), for a client of `S`.
     pub fn open_for<S: Interface>(options: &ClientOptions) -> Result<Self, ConnectError> {
-        Self::open(
-            &options
-                .with_interface::<S>()
-                .map_err(ConnectError::unsupported_type)?,
-        )
+        let options = options
+            .with_interface::<S>()
+            .map_err(ConnectError::unsupported_type)?;
+        Self::open(&options)
     }
 
-    /// Opens the client's socket, and sends nothing yet. Packets are encrypted and authenticated by
-    /// `protector`, instead of with the client key in `options`.
+    /// Like [`open`](Self::open), but seals packets with `protector` instead of the key in
+    /// `options`.
     pub fn with_protector(
         options: &ClientOptions,
         protector: Option<PacketProtector>,
@@ -87,6 +80,7 @@ impl Connection {
         let clock = Clock::new();
         let mut setup = Setup::new(clock);
         setup.set_spin(options.spin);
+
         let socket = options.socket()?;
         let network_changes =
             NetworkChanges::new(options, &socket).map_err(|source| SetupError::System {
@@ -94,6 +88,7 @@ impl Connection {
                 source,
             })?;
         assert_eq!(setup.add_socket(socket, SocketOptions::default()), SOCKET);
+
         Ok(Self {
             core: options.endpoint(options.seed.unwrap_or_else(entropy::draw)),
             datapath: Protected::new(options.attach_datapath()?.open(setup)?, protector),
@@ -109,13 +104,13 @@ impl Connection {
         })
     }
 
-    /// Queues an operation. Exactly one completion will have the returned ticket.
+    /// Queues an operation. Exactly one completion will carry the returned ticket.
     pub fn submit(&mut self, class: Class, body: Bytes) -> Result<Ticket, SubmitError> {
         self.submit_after(Duration::ZERO, class, body)
     }
 
-    /// Queues an operation whose caller has already `waited` for a free slot. That time counts
-    /// towards the operation's timeout, see [`Endpoint::submit_since`].
+    /// Queues an operation that has already `waited` for a slot, which counts towards its timeout.
+    /// See [`Endpoint::submit_since`].
     pub fn submit_after(
         &mut self,
         waited: Duration,
@@ -132,46 +127,44 @@ impl Connection {
         Ok(ticket)
     }
 
-    /// Queues an admin request to the process at `node`.
+    /// Queues an admin request for `node`.
     pub fn submit_admin(&mut self, node: Address, body: Bytes) -> Result<Ticket, SubmitError> {
         self.core.submit_admin(self.clock.now(), node, body)
     }
 
-    /// Gives up the operation `ticket`, and returns whether it was still outstanding. The caller
-    /// still receives a result (completion) for the cancelled operation.
+    /// Returns whether the operation was still outstanding. It produces a completion either way.
     pub(super) fn cancel(&mut self, ticket: Ticket) -> bool {
         self.core.cancel(self.clock.now(), ticket)
     }
 
-    /// Cancels the operations in `tickets`, which works even if the socket has failed. Returns the
-    /// results of all operations that have ended and were not collected yet.
+    /// Cancels `tickets` and returns all uncollected completions, even if the socket has failed.
     pub fn give_up(&mut self, tickets: impl IntoIterator<Item = Ticket>) -> Vec<Completion> {
         for ticket in tickets {
             self.cancel(ticket);
         }
-        // Sending may fail, which does not matter any more.
+        // Send errors no longer matter.
         _ = self.flush();
         std::mem::take(&mut self.completed)
     }
 
-    /// Converts the outcome of an operation to the result that applications get.
+    /// Converts an outcome into the result that applications see.
     ///
     /// # Errors
-    /// The operation has ended without a reply.
+    /// Fails if the operation ended without a reply.
     #[inline]
     pub fn result(&self, outcome: Outcome) -> Result<Bytes, CallError> {
         match outcome {
-            // A success does not need the time.
+            // Fast path: don't read the clock.
             Outcome::Ok(reply) => Ok(reply),
             failure => self.core.result(self.clock.now(), failure),
         }
     }
 
-    /// Like [`result`](Self::result), for an operation that was given up because of `reason`. Its
-    /// outcome alone would look like a timeout.
+    /// Like [`result`](Self::result), for an operation cancelled for `reason`, which would
+    /// otherwise look like a timeout.
     ///
     /// # Errors
-    /// The operation has ended without a reply.
+    /// Fails if the operation ended without a reply.
     #[cold]
     pub fn result_of_cancelled(&self, outcome: Outcome, reason: &str) -> Result<Bytes, CallError> {
         let is_cancelled = matches!(
@@ -191,9 +184,9 @@ impl Connection {
         })
     }
 
-    /// Waits for at most `timeout` until an operation is complete, and returns all complete
-    /// operations. The wait also ends after a call of the waker, and after a signal handler has
-    /// run.
+    /// Waits up to `timeout` for an operation to complete, and returns all that have.
+    ///
+    /// The waker or a signal handler ends the wait early.
     pub fn wait(&mut self, timeout: Duration) -> io::Result<Vec<Completion>> {
         let end = self.clock.now() + timeout;
         loop {
@@ -201,27 +194,20 @@ impl Connection {
             if !self.completed.is_empty() || self.clock.now() >= end {
                 return Ok(std::mem::take(&mut self.completed));
             }
-            if !more
-                && self
-                    .datapath
-                    .inner_mut()
-                    .wait(Some(end.min(self.timeout)))?
-                    == Wake::Woken
-            {
+            if !more && self.sleep_until(end)? == Wake::Woken {
                 return self.poll();
             }
         }
     }
 
-    /// Waits for at most `timeout` until the service has sent a message. The wait also ends after a
-    /// call of the waker.
+    /// Waits up to `timeout` for an event, or until the waker is called.
     pub(super) fn next_event(&mut self, timeout: Duration) -> io::Result<Option<Event>> {
         let end = self.clock.now() + timeout;
         let mut is_woken = false;
         loop {
             if let Some(event) = self.core.poll_event() {
-                // The acknowledgement. A slow application may need longer for its backlog than the
-                // session lasts, so the client also reads the replies to its updates.
+                // Send the acknowledgement. A slow application may take longer over its backlog
+                // than the session lasts, so also read the replies to session updates.
                 if self.clock.now() >= self.timeout {
                     while self.turn()? {}
                 } else {
@@ -229,6 +215,7 @@ impl Connection {
                 }
                 return Ok(Some(event));
             }
+
             let more = self.turn()?;
             if self.core.has_event() {
                 continue;
@@ -236,42 +223,39 @@ impl Connection {
             if is_woken || self.clock.now() >= end {
                 return Ok(None);
             }
-            is_woken = !more
-                && self
-                    .datapath
-                    .inner_mut()
-                    .wait(Some(end.min(self.timeout)))?
-                    == Wake::Woken;
+            is_woken = !more && self.sleep_until(end)? == Wake::Woken;
         }
     }
 
-    /// Returns the next message from the service, if one has arrived. The next `flush` or `poll`
-    /// acknowledges it.
+    /// Blocks until there is input, a wakeup or a timer to handle, but not past `deadline`.
+    fn sleep_until(&mut self, deadline: Instant) -> io::Result<Wake> {
+        let deadline = deadline.min(self.timeout);
+        self.datapath.inner_mut().wait(Some(deadline))
+    }
+
+    /// Returns the next event, if any. The next `flush` or `poll` acknowledges it.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.core.poll_event()
     }
 
-    /// Starts to close the client's session, without waiting. The cluster has confirmed the close
-    /// once the client has no session update (a keep-alive or close request) in flight.
+    /// Starts closing the session. The close is confirmed once no session update is in flight.
     pub fn begin_close(&mut self) {
         self.core.close(self.clock.now());
     }
 
-    /// Starts to end the client's session. The replicated service sees the session as expired,
-    /// rather than as closed by the client.
+    /// Starts ending the session so that the service sees it as expired rather than closed.
     pub fn begin_abandon(&mut self) {
         self.core.abandon(self.clock.now());
     }
 
-    /// Begins to renew the session, or to open one. Returns the current time, from which the
-    /// session's new lifetime is measured.
+    /// Starts renewing or opening the session, and returns the time its new lifetime counts from.
     pub fn begin_renewal(&mut self) -> Instant {
         let now = self.clock.now();
         self.core.renew(now);
         now
     }
 
-    /// Ends the session, and waits for at most `timeout` until the group has confirmed it.
+    /// Closes the session and waits up to `timeout` for confirmation.
     pub(super) fn close(&mut self, timeout: Duration) -> io::Result<()> {
         let end = self.clock.now() + timeout;
         self.begin_close();
@@ -281,9 +265,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends and receives without waiting, and returns all complete operations.
+    /// Does I/O without blocking, and returns all completed operations.
     pub fn poll(&mut self) -> io::Result<Vec<Completion>> {
-        // A caller with an edge-triggered event loop relies on an empty socket.
+        // Edge-triggered event loops rely on the socket being drained.
         self.expects_nothing = false;
         while self.turn()? {}
         Ok(std::mem::take(&mut self.completed))
@@ -295,36 +279,34 @@ impl Connection {
         self.drain(now)
     }
 
-    /// Returns the client's protocol state machine, for inspection.
+    /// Returns the protocol state machine.
     pub fn core(&self) -> &Endpoint {
         &self.core
     }
 
-    /// Why the client gets no replies.
+    /// Returns why the client isn't receiving replies.
     pub fn last_error(&self) -> LastError {
         self.core.last_error(self.clock.now())
     }
 
-    /// Counters of the socket.
     pub(super) fn socket_counters(&self) -> SocketCounters {
         self.datapath.inner().counters(SOCKET)
     }
 
-    /// Current time on the clock of [`Completion::submitted`].
+    /// Returns the current time on the clock of [`Completion::submitted`].
     pub fn now(&self) -> Instant {
         self.clock.now()
     }
 
-    /// Returns a handle that ends a `wait` from any thread.
+    /// Returns a handle that interrupts `wait` from any thread.
     pub(super) fn waker(&self) -> Waker {
         self.datapath.inner().waker()
     }
 
-    /// Returns the descriptor that becomes readable when datagrams arrive, for callers with their
-    /// own event loop.
+    /// Returns the descriptor that an external event loop should poll for readability.
     ///
     /// # Errors
-    /// If the datapath has no descriptor. The built-in datapaths always have one.
+    /// Fails if the datapath has no descriptor. The built-in ones always do.
     pub fn socket(&self) -> io::Result<BorrowedFd<'_>> {
         const WHY: &str = "the datapath has no descriptor for an event loop; set datapath = \
                            \"auto\" for this client";
@@ -334,8 +316,7 @@ impl Connection {
             .ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, WHY))
     }
 
-    /// Time after which a caller with its own event loop must call `poll`, even if nothing has
-    /// arrived.
+    /// Returns how soon an external event loop must call `poll`, even if nothing arrives.
     pub fn poll_after(&self) -> Duration {
         if self.completed.is_empty() {
             self.timeout.since(self.clock.now())
@@ -346,15 +327,16 @@ impl Connection {
 
     /// Receives and sends once. Returns whether more datagrams may be waiting.
     fn turn(&mut self) -> io::Result<bool> {
-        // The request leaves one system call earlier. The next turn reads whatever else has
-        // arrived.
+        // Skipping the read gets the request out one system call sooner. The next turn picks up
+        // anything that has arrived.
         let budget = if self.expects_nothing && self.clock.now() < self.timeout {
             0
         } else {
             RECEIVE_BUDGET
         };
-        let taken = self.datapath.receive(SOCKET, budget, &mut self.received)?;
-        let more = taken >= RECEIVE_BUDGET;
+        let count = self.datapath.receive(SOCKET, budget, &mut self.received)?;
+        let more = count >= RECEIVE_BUDGET;
+
         let now = self.received.read_at().unwrap_or_else(|| self.clock.now());
         for received in self.received.iter() {
             self.core.handle_waiting_datagram(
@@ -365,40 +347,40 @@ impl Connection {
             );
         }
         self.received.clear();
-        // Handle timeouts only after all received datagrams, so that a reply that has already
-        // arrived does not count as late.
+
+        // Drain the socket before handling timeouts, so that a queued reply doesn't count as late.
         if budget > 0 && !more && now >= self.timeout {
             self.core.handle_timeout(now);
         }
+
         if let Some(frontend) = self.network_changes.follow(now, &mut self.core)
             && let Some(protector) = self.datapath.protector_mut()
         {
             protector.set_frontend(frontend);
-            self.key
-                .iter_mut()
-                .for_each(|key| key.set_frontend(frontend));
+            if let Some(key) = &mut self.key {
+                key.set_frontend(frontend);
+            }
         }
+
         self.drain(now)?;
         Ok(more)
     }
 
-    /// Checks whether the client's key has expired or its file was replaced, and switches to a new
-    /// key when that takes effect.
+    /// Checks for key expiry or replacement, and switches keys when it's time.
     fn follow_key(&mut self, now: Instant) {
-        if let Some(new) = self
-            .key
-            .as_mut()
-            .and_then(|key| key.follow(now, &mut self.core))
+        if let Some(key) = &mut self.key
+            && let Some(new) = key.follow(now, &mut self.core)
             && let Some(protector) = self.datapath.protector_mut()
         {
             *protector = new;
         }
     }
 
-    /// Carries out all pending outputs of the core.
+    /// Handles all pending endpoint outputs.
     fn drain(&mut self, now: Instant) -> io::Result<()> {
         self.expects_nothing = false;
         self.follow_key(now);
+
         loop {
             match self.core.poll_output(now) {
                 EndpointOutput::Transmit {

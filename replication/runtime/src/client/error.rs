@@ -1,4 +1,4 @@
-//! The error of creating a client: [`ConnectError`].
+//! Errors from creating a client.
 
 use std::io;
 
@@ -6,10 +6,10 @@ use hovercraft_config::keys::KeyError;
 use hovercraft_multicast::fan_out::SenderError;
 use r2p2_udp::SetupError;
 
-/// The reason why a client cannot be created.
+/// A client couldn't be created.
 ///
-/// Creating a client sends nothing, so an unreachable cluster is not one of these reasons. The
-/// `Display` text says what has failed. If a system call has failed, `source` leads to its error.
+/// Creating a client sends nothing, so this never means that the cluster is unreachable. If a
+/// system call failed, its error is available through `source`.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct ConnectError(Cause);
@@ -18,13 +18,13 @@ pub struct ConnectError(Cause);
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum ConnectErrorKind {
-    /// The encoding does not support a request, reply or event type of the service.
+    /// The encoding doesn't support one of the service's request, reply or event types.
     UnsupportedType,
     /// The key file is missing, unreadable or invalid, or its key has expired.
     Key,
-    /// The client's socket cannot be opened or configured.
+    /// The socket couldn't be opened or configured.
     Socket,
-    /// The async runtime cannot wait for the client's socket.
+    /// The socket couldn't be registered with the async runtime.
     Runtime,
 }
 
@@ -38,7 +38,7 @@ enum Cause {
     Sender(SenderError),
     #[error(transparent)]
     Setup(SetupError),
-    #[error("the tokio runtime cannot wait for the client's socket: {0}")]
+    #[error("cannot register the client's socket with the tokio runtime: {0}")]
     Runtime(#[source] io::Error),
 }
 
@@ -53,13 +53,12 @@ impl ConnectError {
         }
     }
 
-    /// Creates the error for a type that the encoding does not support. `reason` names the type.
+    /// `reason` should name the unsupported type.
     #[doc(hidden)]
     pub fn unsupported_type(reason: String) -> Self {
         Self(Cause::UnsupportedType(reason))
     }
 
-    /// Creates the error for a socket that the async runtime does not accept.
     #[doc(hidden)]
     pub fn runtime(source: io::Error) -> Self {
         Self(Cause::Runtime(source))

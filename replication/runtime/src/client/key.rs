@@ -1,4 +1,4 @@
-//! The key of a running client, which can expire, and whose file can be replaced.
+//! Key expiry and rotation in a running client.
 
 use std::time::Duration;
 
@@ -10,50 +10,45 @@ use r2p2_seal::PacketProtector;
 use hovercraft_config::ClientOptions;
 use hovercraft_config::keys::{KeyError, KeyWatch, Keys};
 
-/// Minimum time between two checks of the key file and of the key's expiry.
+/// Minimum time between checks of the key file and the expiry.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// The authentication key of a running client, which can expire or be replaced on disk. No
-/// background thread watches the key file: it is checked only while the client is in use.
+/// A client's authentication key. The file is checked only while the client is in use, since there
+/// is no background thread.
 #[derive(Debug)]
 pub(super) struct ClientKey {
     watch: KeyWatch,
     keys: Keys,
-    /// Keys read from the key file after it was replaced, which the client does not use yet.
+    /// Keys from a replaced file that aren't in use yet.
     next: Option<Keys>,
-    /// Progress of the client's switch from its current authentication keys to the new ones in
-    /// `next`.
+    /// Progress of the switch to `next`.
     change: KeyChange,
     has_expired: bool,
     keeps_session: bool,
     frontend: Option<Address>,
-    next_look: Instant,
+    next_check: Instant,
 }
 
 impl ClientKey {
-    /// Reads the key file. Returns the key with a packet protector for it, or `None` if packets are
-    /// not authenticated.
+    /// Reads the key file, or returns `None` if authentication is off.
     pub(super) fn load(
         options: &ClientOptions,
     ) -> Result<Option<(Self, PacketProtector)>, KeyError> {
         let Some((watch, keys)) = KeyWatch::load(&options.keys)? else {
             return Ok(None);
         };
+
         let frontend = options.frontend_address();
-        let keeps_session = options.keeps_session;
         let protector = PacketProtector::new(keys.client(frontend)?);
-        let next = None;
-        let change = KeyChange::default();
-        let next_look = Instant::ZERO;
         let key = Self {
             watch,
             keys,
-            next,
-            change,
+            next: None,
+            change: KeyChange::default(),
             has_expired: false,
-            keeps_session,
+            keeps_session: options.keeps_session,
             frontend,
-            next_look,
+            next_check: Instant::ZERO,
         };
         key.warn();
         Ok(Some((key, protector)))
@@ -65,27 +60,27 @@ impl ClientKey {
         }
     }
 
-    /// Time at which the client must call [`follow`](Self::follow), even if nothing else happens.
+    /// When [`follow`](Self::follow) must be called next, even if nothing else happens.
     pub(super) fn due(&self) -> Instant {
         self.change.due()
     }
 
-    /// Checks whether the client's authentication key has expired or its key file was replaced, and
-    /// tells the endpoint `core`. If a new key takes effect now, returns the protector that
-    /// encrypts and authenticates packets with it.
+    /// Tells `core` about expiry or replacement of the key. Returns a new protector if a new key
+    /// takes effect now.
     pub(super) fn follow(&mut self, now: Instant, core: &mut Endpoint) -> Option<PacketProtector> {
-        if now >= self.next_look {
-            self.next_look = now + INTERVAL;
-            self.look();
+        if now >= self.next_check {
+            self.next_check = now + INTERVAL;
+            self.check();
         }
-        let protector = self.change(now, core);
+
+        let protector = self.try_switch(now, core);
         if self.has_expired && !self.change.has_begun() {
             core.refuse_key(KeyRefusal::Expired);
         }
         protector
     }
 
-    fn look(&mut self) {
+    fn check(&mut self) {
         if let Some((keys, _)) = self.watch.replaced(|keys| keys.client(None)) {
             self.next = Some(keys);
         }
@@ -99,10 +94,8 @@ impl ClientKey {
         }
     }
 
-    /// Switches to the authentication keys that were read after the client's key file was replaced.
-    /// Returns the packet protector for the new keys. Returns `None` without switching while the
-    /// session or operations in flight still need the old keys.
-    fn change(&mut self, now: Instant, core: &mut Endpoint) -> Option<PacketProtector> {
+    /// Switches to `next`, unless the session or operations in flight still need the old key.
+    fn try_switch(&mut self, now: Instant, core: &mut Endpoint) -> Option<PacketProtector> {
         let owns_session = self.next.as_ref()?.client_number() == self.keys.client_number();
         if !owns_session
             && !self.has_expired
@@ -110,10 +103,13 @@ impl ClientKey {
         {
             return None;
         }
-        (self.keys, self.change, self.has_expired) =
-            (self.next.take()?, KeyChange::default(), false);
+
+        self.keys = self.next.take()?;
+        self.change = KeyChange::default();
+        self.has_expired = false;
         core.end_key_change(owns_session);
-        // If the key has expired since it was read, the next look notices that.
+
+        // If the key has expired since it was read, the next check will notice.
         self.keys
             .client(self.frontend)
             .ok()

@@ -1,11 +1,12 @@
-//! Clients of a group. [`Client`] runs one operation at a time, and [`PipelinedClient`] runs many.
-//! The crate `hovercraft` has a client for asynchronous programs.
+//! Blocking clients for a group.
 //!
-//! The clients wrap two cores that perform no I/O. [`r2p2::client`] handles sessions,
-//! retransmission and the matching of replies. [`Endpoint`](hovercraft_core::client::Endpoint)
-//! keeps track of the members, so that all nodes can be replaced while operations are in flight.
-//! The clients have no threads of their own. Blocking clients receive replies and send
-//! retransmissions only while the caller waits in one of their methods.
+//! [`Client`] runs one operation at a time and [`PipelinedClient`] runs many. For async
+//! applications, see the `hovercraft` crate.
+//!
+//! Both wrap two sans-I/O cores: [`r2p2::client`] handles sessions, retransmission and reply
+//! matching, and [`Endpoint`](hovercraft_core::client::Endpoint) tracks the membership, so every
+//! node can be replaced while operations are in flight. There is no background thread, so replies
+//! are received and requests retransmitted only while you are inside one of the client's methods.
 //!
 //! ```no_run
 //! use hovercraft_config::ClusterConfig;
@@ -39,16 +40,16 @@ pub use r2p2::client::{ActsFor, Class, ClientCounters, Event, KeyRefusal, Ticket
 /// Encodes a request of `S` with an idempotency key.
 ///
 /// # Errors
-/// The key is invalid.
+/// Fails if the key is invalid.
 pub fn encode_idempotent<S: Service>(key: &str, request: &S::Request) -> Result<Bytes, CallError> {
     check_key(key)?;
     Ok(with_key(&encode(request), key))
 }
 
-/// Decodes the reply to a request that was executed.
+/// Decodes the reply to an executed request.
 ///
 /// # Errors
-/// The bytes are not a reply of `S`.
+/// Fails if the bytes aren't a valid reply of `S`.
 pub fn decode_reply<S: Interface>(reply: Bytes) -> Result<S::Reply, CallError> {
     S::decode_reply(reply).map_err(|error| {
         let reason = format!(
@@ -59,8 +60,7 @@ pub fn decode_reply<S: Interface>(reply: Bytes) -> Result<S::Reply, CallError> {
     })
 }
 
-/// Decodes a message of the service. One that this program cannot read becomes
-/// [`Event::Unreadable`].
+/// Decodes a service event, or turns it into [`Event::Unreadable`].
 pub fn decode_event<S: Interface>(event: Event) -> Event<S::Event> {
     event.decoded(|body| S::decode_event(body).map_err(|error| error.to_string()))
 }

@@ -19,28 +19,30 @@ use r2p2_udp::datapath::SocketCounters;
 use super::connection::Connection;
 use super::{ConnectError, decode_event, decode_reply, encode_idempotent};
 
-/// The end of an operation of a [`PipelinedClient`]. Every ticket gets exactly one.
+/// The result of a [`PipelinedClient`] operation. Every ticket gets exactly one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Completion<R = Bytes> {
-    /// The ticket that [`submit`](PipelinedClient::submit) has returned.
+    /// The ticket returned by [`submit`](PipelinedClient::submit).
     pub ticket: Ticket,
-    /// The reply, or the reason why there is none.
+    /// The reply, or why there is none.
     pub result: Result<R, CallError>,
-    /// The node that has answered, or `None` if none has.
+    /// The node that answered, if any.
     pub from: Option<Address>,
-    /// How often the request was sent. Copies sent to several nodes at the same time count once.
+    /// How many times the request was sent. Sending to several nodes at once counts as one attempt.
     pub attempts: u32,
     /// When the operation was submitted, on the clock of [`PipelinedClient::now`].
     pub submitted: Instant,
 }
 
-/// A client of the service `S` with many operations in flight.
+/// A client for the service `S` with many operations in flight.
 ///
-/// [`submit`](Self::submit) only queues a request. The client sends requests and receives replies
-/// in [`wait`](Self::wait), [`poll`](Self::poll) and [`flush`](Self::flush). Short operations that
-/// are submitted in between share a request. The group may execute operations in flight in any
-/// order. To execute one operation after another, submit it after the other has completed.
+/// [`submit`](Self::submit) only queues an operation. I/O happens in [`wait`](Self::wait),
+/// [`poll`](Self::poll) and [`flush`](Self::flush), and small operations submitted between those
+/// calls are bundled into one request.
+///
+/// Operations in flight may execute in any order. If one must follow another, submit it after the
+/// first has completed.
 ///
 /// ```no_run
 /// # mod hovercraft { pub use {hovercraft_config as config, hovercraft_runtime::client}; }
@@ -49,7 +51,8 @@ pub struct Completion<R = Bytes> {
 /// use std::time::Duration;
 ///
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let mut client = PipelinedClient::<bytes::Bytes>::connect(&ClusterConfig::default().client_options())?;
+/// let options = ClusterConfig::default().client_options();
+/// let mut client = PipelinedClient::<bytes::Bytes>::connect(&options)?;
 /// for _ in 0..100 {
 ///     client.submit(b"increment")?;
 /// }
@@ -63,17 +66,17 @@ pub struct Completion<R = Bytes> {
 #[derive(Debug)]
 pub struct PipelinedClient<S = Bytes> {
     connection: Connection,
-    /// The cancelled operations whose completions have not been returned yet.
+    /// Cancelled operations whose completions haven't been returned yet.
     cancelled: BTreeSet<Ticket>,
     interface: PhantomData<fn() -> S>,
 }
 
 impl<S: Interface> PipelinedClient<S> {
-    /// Opens a socket and sends nothing yet. The first operation shows whether the cluster answers.
+    /// Opens a socket without contacting the cluster, which happens on the first operation.
     ///
     /// # Errors
-    /// If the key file cannot be used, no socket can send to the cluster, or the encoding does not
-    /// support a type of `S`.
+    /// Fails if the key file is unusable, no socket can send to the cluster, or the encoding
+    /// doesn't support one of the types of `S`.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
         Ok(Self {
             connection: Connection::open_for::<S>(options)?,
@@ -82,25 +85,25 @@ impl<S: Interface> PipelinedClient<S> {
         })
     }
 
-    /// Queues an operation. Exactly one completion will have the returned ticket.
-    /// [`classify`](Interface::classify) decides whether it is sent as a read or as a write.
+    /// Queues an operation. Exactly one completion will carry the returned ticket.
+    ///
+    /// [`classify`](Interface::classify) decides whether it is sent as a read or a write.
     ///
     /// # Errors
     /// [`QueueFull`](super::CallErrorKind::QueueFull) if too many operations are waiting, or
-    /// [`RequestTooLarge`](super::CallErrorKind::RequestTooLarge). The operation is not executed,
-    /// and gets no completion.
+    /// [`RequestTooLarge`](super::CallErrorKind::RequestTooLarge). The operation isn't executed and
+    /// produces no completion.
     pub fn submit(&mut self, request: &S::Request) -> Result<Ticket, CallError> {
-        Ok(self
-            .connection
-            .submit(S::classify(request), S::encode_request(request))?)
+        let class = S::classify(request);
+        let body = S::encode_request(request);
+        Ok(self.connection.submit(class, body)?)
     }
 
-    /// Cancels an operation, and returns whether it was still in flight. It then completes as
-    /// [`Cancelled`](super::CallErrorKind::Cancelled), with an error that says whether it may have
-    /// been executed.
+    /// Cancels an operation, and returns whether it was still in flight.
     ///
-    /// The cluster may still execute it until it has processed a further request of this client,
-    /// sent after all earlier operations have ended.
+    /// If so, it completes as [`Cancelled`](super::CallErrorKind::Cancelled), and the error says
+    /// whether it may have been executed. The cluster can still execute it until it processes
+    /// another request that this client sent after all earlier operations had ended.
     pub fn cancel(&mut self, ticket: Ticket) -> bool {
         let was_in_flight = self.connection.cancel(ticket);
         if was_in_flight {
@@ -109,17 +112,16 @@ impl<S: Interface> PipelinedClient<S> {
         was_in_flight
     }
 
-    /// Returns the position in the log of this client's latest reply, or the default before the
-    /// first.
+    /// Returns the log position of this client's latest reply, or the default if there is none yet.
     ///
-    /// A replica that has reached it has executed every write for which this client has received a
-    /// reply or an error with [`Executed::Yes`](super::Executed::Yes). Behind a router there is no
-    /// common log, so the position stays the default.
+    /// A replica at this position has applied every write for which this client received a reply,
+    /// or an error with [`Executed::Yes`](super::Executed::Yes). Behind a router there is no shared
+    /// log, so the position stays at the default.
     pub fn position(&self) -> Position {
         self.connection.core().position()
     }
 
-    /// Waits until the only operation in flight has ended.
+    /// Waits for `ticket`, which must be the only operation in flight.
     pub(super) fn finish(&mut self, ticket: Ticket) -> Result<S::Reply, CallError> {
         let outcome_in = |completed: Vec<r2p2::client::Completion>| {
             completed
@@ -127,9 +129,9 @@ impl<S: Interface> PipelinedClient<S> {
                 .find(|completion| completion.ticket == ticket)
                 .map(|completion| completion.outcome)
         };
+
         loop {
-            // The core ends every operation by itself, so the timeout of a single wait does not
-            // matter.
+            // The endpoint times out operations itself, so this timeout is arbitrary.
             match self.connection.wait(Duration::from_secs(60)) {
                 Ok(completed) => {
                     let Some(outcome) = outcome_in(completed) else {
@@ -151,84 +153,82 @@ impl<S: Interface> PipelinedClient<S> {
         }
     }
 
-    /// Converts the transport's completions to those of the application.
     fn decode(&mut self, completed: Vec<r2p2::client::Completion>) -> Vec<Completion<S::Reply>> {
-        let decode = |r2p2::client::Completion {
-                          ticket,
-                          outcome,
-                          from,
-                          attempts,
-                          submitted,
-                          ..
-                      }| {
+        let decode = |completion: r2p2::client::Completion| {
+            let ticket = completion.ticket;
             let result = if !self.cancelled.is_empty() && self.cancelled.remove(&ticket) {
                 self.connection
-                    .result_of_cancelled(outcome, "the caller has cancelled it")
+                    .result_of_cancelled(completion.outcome, "the caller has cancelled it")
             } else {
-                self.connection.result(outcome)
+                self.connection.result(completion.outcome)
             };
+
             Completion {
                 ticket,
                 result: result.and_then(decode_reply::<S>),
-                from,
-                attempts,
-                submitted,
+                from: completion.from,
+                attempts: completion.attempts,
+                submitted: completion.submitted,
             }
         };
         completed.into_iter().map(decode).collect()
     }
 
-    /// Waits for at most `timeout` until an operation is complete, and returns all complete
-    /// operations.
+    /// Waits up to `timeout` for an operation to complete, and returns all that have.
     ///
-    /// The wait also ends, perhaps with an empty result, when the handle from
-    /// [`PipelinedClient::waker`] is used or a signal handler has run.
+    /// Returns early, possibly with nothing, if the [`waker`](Self::waker) is used or a signal
+    /// handler runs.
     ///
     /// # Errors
-    /// If the socket has failed. Operations in flight stay in flight.
+    /// Fails on a socket error. Operations in flight stay in flight.
     pub fn wait(&mut self, timeout: Duration) -> io::Result<Vec<Completion<S::Reply>>> {
         let completed = self.connection.wait(timeout)?;
         Ok(self.decode(completed))
     }
 
-    /// Waits for at most `timeout` until the service has sent a message, and returns it.
-    /// Completions that arrive meanwhile are returned by the next [`wait`](Self::wait).
+    /// Waits up to `timeout` for an event from the service.
     ///
-    /// The wait also ends without an event when the handle from [`PipelinedClient::waker`] is used.
+    /// Completions that arrive in the meantime are kept for the next [`wait`](Self::wait). Returns
+    /// `None` early if the [`waker`](Self::waker) is used.
     ///
     /// # Errors
-    /// If the socket has failed.
+    /// Fails on a socket error.
     pub fn next_event(&mut self, timeout: Duration) -> io::Result<Option<Event<S::Event>>> {
         Ok(self.connection.next_event(timeout)?.map(decode_event::<S>))
     }
 
-    /// Ends the session, so that the service knows at once that this client is gone. Waits for at
-    /// most `timeout` until the group has confirmed it, and drops the events that arrive meanwhile.
-    /// The next operation opens another session.
+    /// Closes the session, so that the service learns immediately that this client is gone.
+    ///
+    /// Waits up to `timeout` for confirmation, dropping any events that arrive in the meantime. The
+    /// next operation opens a new session.
     ///
     /// # Errors
-    /// If the socket has failed.
+    /// Fails on a socket error.
     pub fn close(&mut self, timeout: Duration) -> io::Result<()> {
         self.connection.close(timeout)
     }
 
-    /// The session certainly exists until this time on the clock of [`now`](Self::now), even if the
-    /// client reaches no node any more. `None` without a session or without
+    /// Returns the time until which the session is guaranteed to exist, even if the client loses
+    /// contact with all nodes.
+    ///
+    /// The time is on the clock of [`now`](Self::now). Returns `None` if there is no session or no
     /// [`session_expiry`](ClientOptions::session_expiry).
     pub fn session_until(&self) -> Option<Instant> {
         self.connection.core().session_until()
     }
 
-    /// Why the client gets no replies, as far as it can see. Call this after
-    /// [`Event::ContactLost`], or while operations wait; a [`CallError`] already includes it.
+    /// Returns the client's best explanation for not receiving replies.
+    ///
+    /// Call this after [`Event::ContactLost`] or while operations are pending. A [`CallError`]
+    /// already includes it.
     pub fn last_error(&self) -> LastError {
         self.connection.last_error()
     }
 
-    /// Sends and receives without waiting, and returns all complete operations.
+    /// Sends and receives without blocking, and returns all completed operations.
     ///
     /// # Errors
-    /// If the socket has failed.
+    /// Fails on a socket error.
     pub fn poll(&mut self) -> io::Result<Vec<Completion<S::Reply>>> {
         let completed = self.connection.poll()?;
         Ok(self.decode(completed))
@@ -237,78 +237,80 @@ impl<S: Interface> PipelinedClient<S> {
     /// Sends all submitted requests.
     ///
     /// # Errors
-    /// If the socket has failed.
+    /// Fails on a socket error.
     pub fn flush(&mut self) -> io::Result<()> {
         self.connection.flush()
     }
 
-    /// Returns the next event that has arrived, without waiting. The next [`flush`](Self::flush) or
+    /// Returns the next event, if one has arrived. The next [`flush`](Self::flush) or
     /// [`poll`](Self::poll) acknowledges it.
     pub fn poll_event(&mut self) -> Option<Event<S::Event>> {
         self.connection.poll_event().map(decode_event::<S>)
     }
 
-    /// The socket, for a program with an event loop of its own. Call [`poll`](Self::poll) when it
-    /// is readable, and after [`poll_after`](Self::poll_after).
+    /// Returns the socket, for use in your own event loop.
+    ///
+    /// Call [`poll`](Self::poll) when it becomes readable or [`poll_after`](Self::poll_after)
+    /// elapses.
     ///
     /// # Errors
-    /// If the datapath has no descriptor. The built-in ones always have one.
+    /// Fails if the datapath has no descriptor. The built-in ones always do.
     pub fn socket(&self) -> io::Result<std::os::fd::BorrowedFd<'_>> {
         self.connection.socket()
     }
 
-    /// Time after which the caller must call [`poll`](Self::poll), even if nothing has arrived.
+    /// Returns how soon you must call [`poll`](Self::poll), even if nothing arrives.
     pub fn poll_after(&self) -> Duration {
         self.connection.poll_after()
     }
 
-    /// Number of operations that are accepted and not complete.
+    /// Returns the number of operations submitted but not yet completed.
     pub fn outstanding(&self) -> usize {
         self.connection.core().outstanding()
     }
 
-    /// Whether operations are queued in the client, because the group or the network has no
-    /// capacity for them. A program that can slow down its own source of requests should do so
-    /// meanwhile.
+    /// Returns whether operations are queuing in the client because the group or network is at
+    /// capacity.
+    ///
+    /// Treat this as backpressure, and slow down your source of requests if you can.
     pub fn is_held_back(&self) -> bool {
         self.connection.core().is_held_back()
     }
 
-    /// Counters of operations.
+    /// Returns the client's counters.
     pub fn counters(&self) -> &ClientCounters {
         self.connection.core().counters()
     }
 
-    /// Epoch (sequence number) of the membership that the client uses, or 0 while it uses the
-    /// initial addresses.
+    /// Returns the epoch of the membership in use, or 0 while still using the initial addresses.
     pub fn epoch(&self) -> u64 {
         self.connection.core().epoch()
     }
 
-    /// The nodes that the client knows, each with its unicast address for requests.
+    /// Returns the known nodes and their unicast request addresses.
     pub fn nodes(&self) -> &[(NodeId, Address)] {
         self.connection.core().nodes()
     }
 
-    /// Counters of the socket.
+    /// Returns the socket's counters.
     pub fn socket_counters(&self) -> SocketCounters {
         self.connection.socket_counters()
     }
 
-    /// Current time on the clock of [`Completion::submitted`].
+    /// Returns the current time on the clock of [`Completion::submitted`].
     pub fn now(&self) -> Instant {
         self.connection.now()
     }
 
-    /// Returns a handle that ends a [`wait`](Self::wait) from any thread.
+    /// Returns a handle that interrupts [`wait`](Self::wait) from any thread.
     pub fn waker(&self) -> Waker {
         self.connection.waker()
     }
 }
 
 impl<S: Service> PipelinedClient<S> {
-    /// Like [`submit`](Self::submit), but the cluster executes a write only once for each `key`.
-    /// See [`Client::call_idempotent`](super::Client::call_idempotent).
+    /// Like [`submit`](Self::submit), but executes a write only once per `key`. See
+    /// [`Client::call_idempotent`](super::Client::call_idempotent).
     ///
     /// # Errors
     /// As for [`submit`](Self::submit), or if the key is invalid.
@@ -317,22 +319,22 @@ impl<S: Service> PipelinedClient<S> {
         key: &str,
         request: &S::Request,
     ) -> Result<Ticket, CallError> {
-        Ok(self.connection.submit(
-            <S as Service>::classify(request),
-            encode_idempotent::<S>(key, request)?,
-        )?)
+        let class = <S as Service>::classify(request);
+        let body = encode_idempotent::<S>(key, request)?;
+        Ok(self.connection.submit(class, body)?)
     }
 }
 
 impl PipelinedClient<Bytes> {
-    /// Like [`submit`](Self::submit), which sends raw bytes as a write, but with an explicit class.
-    /// See [`Interface::classify`] for its effect.
+    /// Queues raw bytes with an explicit class, whereas [`submit`](Self::submit) always sends them
+    /// as a write.
+    ///
+    /// See [`Interface::classify`] for what the class means.
     ///
     /// # Errors
     /// As for [`submit`](Self::submit).
     pub fn submit_as(&mut self, class: Class, request: &[u8]) -> Result<Ticket, CallError> {
-        Ok(self
-            .connection
-            .submit(class, Bytes::copy_from_slice(request))?)
+        let body = Bytes::copy_from_slice(request);
+        Ok(self.connection.submit(class, body)?)
     }
 }

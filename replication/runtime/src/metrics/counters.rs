@@ -11,60 +11,60 @@ r2p2::counters! {
 }
 
 r2p2::counters! {
-    /// Counters of the requests that operators send to a node.
+    /// Counters of a node's admin requests.
     pub struct AdminCounters;
 
     /// Admin requests answered.
     admin_requests_answered,
     /// Admin requests dropped because too many were waiting.
     admin_requests_dropped_full,
-    /// Admin requests answered without up-to-date statistics on the execution of log entries,
-    /// because the executing component (the applier) took too long to report them.
+    /// Admin requests answered with stale execution statistics, because the applier was too slow to
+    /// report them.
     admin_requests_without_report,
 }
 
 r2p2::counters! {
-    /// Counters of the work queue of the applier, which executes committed log entries.
+    /// Counters of the applier's work queue.
     pub struct QueueCounters;
 
-    /// Work that was dropped because the queue of work to execute was full. Only work without a log
-    /// entry is dropped, such as retransmissions and reads that bypass the log.
+    /// Work dropped because the applier's queue was full. Only work without a log entry is dropped,
+    /// such as retransmissions and direct reads.
     replies_dropped,
 }
 
 r2p2::counters! {
-    /// Gauges of the work queue of the applier, which executes committed log entries.
+    /// Gauges of the applier's work queue.
     pub struct QueueGauges;
 
-    /// Number of work items queued for the applier, which executes committed log entries.
+    /// Work items queued for the applier, which executes committed log entries.
     queue_length,
-    /// Largest number of pieces of work that waited for the applier at any time.
+    /// Peak number of work items queued for the applier.
     queue_length_peak,
 }
 
 r2p2::counters! {
-    /// Counters of the log on disk.
+    /// Counters of the WAL.
     pub struct DiskCounters;
 
-    /// Batches of entries written to the log on disk.
+    /// Batches of entries written to the WAL.
     batches_written,
-    /// Times that the disk thread synced the batches of log entries that it had written.
+    /// Times that the disk thread synced the WAL.
     syncs,
 }
 
 r2p2::counters! {
-    /// Gauges that describe the on-disk write-ahead log.
+    /// Gauges of the WAL.
     pub struct DiskGauges;
 
-    /// Batches of log writes that are not durable on disk yet.
+    /// WAL batches that are not durable yet.
     batches_waiting,
 }
 
 r2p2::counters! {
-    /// Space on the disk of a durable node.
+    /// Disk space of a durable node.
     pub struct SpaceGauges;
 
-    /// Space that is left on the file system of `data_dir`.
+    /// Free space on the file system of `data_dir`.
     available_bytes,
     /// Size of the file system of `data_dir`.
     size_bytes,
@@ -74,24 +74,24 @@ r2p2::counters! {
     /// Counters of a node's process.
     pub struct ProcessCounters;
 
-    /// Processor time of all threads, in user and kernel mode.
+    /// CPU time of all threads, in user and kernel mode.
     cpu_us,
 }
 
 r2p2::counters! {
-    /// Current values of a node's process.
+    /// Gauges of a node's process.
     pub struct ProcessGauges;
 
-    /// Time of day on the node's machine, since 1970.
+    /// Wall-clock time on the node's machine, since the Unix epoch.
     time_us,
-    /// Time since the node has started.
+    /// Time since the node started.
     uptime_us,
-    /// Physical memory of the process.
+    /// Resident memory of the process.
     resident_memory_bytes,
 }
 
 r2p2::counters! {
-    /// Counters of the thread that stores snapshots.
+    /// Counters of the snapshot thread.
     pub struct SnapshotStoreCounters;
 
     /// Snapshots written.
@@ -102,48 +102,45 @@ r2p2::counters! {
     snapshot_chunks_read,
     /// Snapshot chunks received and stored.
     snapshot_chunks_received,
-    /// Snapshot chunks received and refused.
+    /// Snapshot chunks received and rejected.
     snapshot_chunks_refused,
 }
 
 r2p2::counters! {
-    /// Counters of the file of a durable node's tables.
+    /// Counters of a durable node's table files.
     pub struct TableCounters;
 
-    /// Lookups in the files of the tables, because the changes in memory lacked the key.
+    /// Lookups that went to the table files, because the key was not among the changes in memory.
     reads,
-    /// Slow lookups (40 µs or more) in the files that store the service's key-value tables.
+    /// Lookups in the table files that took 40 µs or more.
     slow_reads,
-    /// Number of keys in the service's on-disk tables that background threads were asked to
-    /// prefetch.
+    /// Table keys submitted for background prefetching.
     prefetches,
-    /// Number of keys in the service's on-disk tables that were not prefetched, because 1024 other
-    /// keys were already queued.
+    /// Table keys not prefetched, because 1024 others were already queued.
     prefetches_dropped,
-    /// Bytes written to the files of the tables, by checkpoints and by compaction.
+    /// Bytes written to the table files by checkpoints and compaction.
     bytes_written,
-    /// Writes to the files of the tables that were put off, because the disk had no room.
+    /// Writes to the table files that were postponed for lack of disk space.
     waits_for_space,
 }
 
 r2p2::counters! {
-    /// Current values of the thread that stores snapshots.
+    /// Gauges of the snapshot thread.
     pub struct SnapshotStoreGauges;
 
-    /// Jobs that wait for the thread that stores snapshots.
+    /// Jobs queued for the snapshot thread.
     jobs_waiting,
 }
 
 r2p2::counters! {
-    /// Counters of the idle TCP connections between members, through which a node notices that
-    /// another member's process has exited.
+    /// Counters of the idle TCP connections through which members detect each other's exit.
     pub struct WatchCounters;
 
     /// Connections whose peers have identified themselves.
     connections_identified,
-    /// Connections that broke although the process at the other end still runs.
+    /// Connections that broke while the peer was still running.
     connections_broken,
-    /// Number of times that this node has detected the exit of another member's process.
+    /// Exits of other members' processes detected by this node.
     processes_ended,
     /// Connections refused because there were too many, or because the peer is not a member.
     connections_refused,

@@ -1,7 +1,6 @@
-//! The measurements of a running node: counters, gauges, and the [`telemetry`] of single
-//! operations.
+//! A node's counters, gauges and per-operation [`telemetry`].
 //!
-//! They leave the node in its status report. `hovercraft-control` converts that for Prometheus.
+//! They are exported in the status report, which `hovercraft-control` converts for Prometheus.
 
 mod counters;
 pub mod telemetry;
@@ -17,7 +16,7 @@ pub use counters::{
     TableCounters, WatchCounters,
 };
 
-/// Prefixes the name of each counter or gauge in `values` with its component, as `part.name`.
+/// Prefixes each name in `values` with its component, as `part.name`.
 pub fn of_part(
     part: &'static str,
     values: impl Iterator<Item = (&'static str, u64)>,
@@ -25,25 +24,25 @@ pub fn of_part(
     values.map(move |(name, value)| (format!("{part}.{name}"), value))
 }
 
-/// Reason why metrics cannot be served. It is defined apart from the server, because a
-/// [`StartError`](crate::node::StartError) can contain it.
+/// Metrics can't be served. Defined here so that [`StartError`](crate::node::StartError) can wrap
+/// it.
 #[derive(Debug, thiserror::Error)]
 pub enum MetricsError {
-    /// The server cannot listen at the address.
+    /// The server can't listen at the address.
     #[error(
         "`metrics`: cannot listen at {address}: {source}; check that this machine has that \
-         address (`ip addr`) and that no other program uses the port (`ss -tlnp`)"
+         address (`ip addr`) and that no other process uses the port (`ss -tlnp`)"
     )]
     Listen {
-        /// The address at which the server should listen.
+        /// The listen address.
         address: Address,
-        /// Error from the operating system.
+        /// The OS error.
         source: io::Error,
     },
-    /// The key file cannot be used.
+    /// The key file is unusable.
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// The system does not permit another thread.
+    /// A thread couldn't be spawned.
     #[error("cannot start a thread: {0}; check the limit on processes (`ulimit -u`)")]
     Thread(#[source] io::Error),
 }

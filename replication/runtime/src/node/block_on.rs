@@ -1,11 +1,11 @@
-//! Runs a future on the calling thread, for the blocking twins of async methods.
+//! A minimal executor for the blocking versions of async methods.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 
-/// Blocks this thread until `future` is complete. The future must not need an async runtime.
+/// Blocks until `future` completes. The future must not need an async runtime.
 pub fn block_on<F: Future>(future: F) -> F::Output {
     let mut future = pin!(future);
     loop {

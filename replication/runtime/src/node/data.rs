@@ -1,4 +1,4 @@
-//! Loads the data with which a node starts: its log, its snapshots and its tables.
+//! Loads a starting node's log, snapshots and tables.
 
 use hovercraft_config::ClusterConfig;
 use hovercraft_core::id::NodeId;
@@ -12,32 +12,35 @@ use super::error::StartError;
 use crate::storage::snapshot_store::FileSnapshotStore;
 use crate::storage::{DiskJournal, DiskStorage, Tables};
 
-/// The data with which a node starts: its stored state, its snapshot store, and for a durable node
-/// the reader of its journal and its tables.
-pub(super) type Data = (
-    Stored,
-    Box<dyn SnapshotStore>,
-    Option<(DiskJournal, Tables)>,
-);
+/// What a node starts with.
+pub(super) struct Data {
+    pub(super) stored: Stored,
+    pub(super) snapshot_store: Box<dyn SnapshotStore>,
+    pub(super) durable: Option<Durable>,
+}
 
-/// Opens the snapshots and tables of a node, and combines them with its `loaded` journal. Returns
-/// this data, and the journal's writer. Without a journal, the data is empty, and the snapshot
-/// store is in memory.
+/// The WAL reader and tables of a durable node.
+pub(super) struct Durable {
+    pub(super) journal: DiskJournal,
+    pub(super) tables: Tables,
+}
+
+/// Opens the snapshots and tables that go with the `loaded` WAL, and also returns its writer.
+/// Without a WAL, the data is empty and snapshots are kept in memory.
 pub(super) fn load(
     config: &ClusterConfig,
     node: NodeId,
     loaded: Option<(DiskStorage, Stored)>,
 ) -> Result<(Data, Option<DiskStorage>), StartError> {
     let Some((mut journal, mut stored)) = loaded else {
-        return Ok((
-            (
-                Stored::default(),
-                Box::new(MemorySnapshotStore::new()),
-                None,
-            ),
-            None,
-        ));
+        let data = Data {
+            stored: Stored::default(),
+            snapshot_store: Box::new(MemorySnapshotStore::new()),
+            durable: None,
+        };
+        return Ok((data, None));
     };
+
     let path = config.node_dir(node)?.join(SNAPSHOTS);
     let mut snapshot_store = FileSnapshotStore::open(journal.files(), &path, journal.safety())?;
     let tables = Tables::open(
@@ -52,9 +55,10 @@ pub(super) fn load(
         tables.store(),
         &mut stored,
     )?;
-    // The core would stop too, but only after the service has loaded its state and the WAL has
-    // grown. It does run if a received snapshot replaces the log, because its first batch then
-    // frees the WAL.
+
+    // Fail early: the core would stop too, but only after the service has loaded its state and the
+    // WAL has grown. The exception is a received snapshot that replaces the log, because the first
+    // batch then frees the WAL.
     let frees_wal = stored
         .snapshot
         .as_ref()
@@ -64,19 +68,23 @@ pub(super) fn load(
             .space()
             .is_some_and(|space| space.missing_for(0) > 0)
     {
-        // Reports any damage that has kept the merge from freeing space.
+        // Report any damage that kept compaction from freeing space.
         tables.store().scrub()?;
         return Err(StorageError::Full("the free space is below the floor".into()).into());
     }
+
     let snapshot = stored.snapshot.as_ref().map_or(0, |(info, _)| info.index);
-    tracing::info!(%node, entries = stored.log.last() - stored.log.base().0, snapshot, "loaded the stored log");
+    let entries = stored.log.last() - stored.log.base().0;
+    tracing::info!(%node, entries, snapshot, "loaded the stored log");
+
     let snapshot_store = DurableSnapshotStore::new(snapshot_store, tables.store());
-    Ok((
-        (
-            stored,
-            Box::new(snapshot_store),
-            Some((journal.journal(), tables)),
-        ),
-        Some(journal),
-    ))
+    let data = Data {
+        stored,
+        snapshot_store: Box::new(snapshot_store),
+        durable: Some(Durable {
+            journal: journal.journal(),
+            tables,
+        }),
+    };
+    Ok((data, Some(journal)))
 }

@@ -1,4 +1,4 @@
-//! The loop of the network thread. It fulfils the driver's part of the contract in
+//! The network thread's event loop, which implements the driver contract in
 //! [`hovercraft_core::node`].
 
 use std::sync::Arc;
@@ -21,61 +21,58 @@ use super::stamp::Stamp;
 use super::stopper::Stopper;
 use crate::storage::DiskStorage;
 
-/// Longest time that a stopping node waits for a quorum to confirm its latest state hash, which
-/// also covers its last replies to clients.
+/// How long a stopping node waits in [`Phase::Confirming`].
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The parts of a starting node that exist before it knows its identity as a cluster member.
+/// The parts of a node that exist before its identity is known.
 pub struct Parts {
-    /// The configuration of the cluster.
+    /// The cluster configuration.
     pub config: ClusterConfig,
     /// The service, in its initial state.
     pub service: Box<dyn Machine>,
-    /// The versions of the service that this program can execute.
+    /// The service versions that this build can execute.
     pub versions: Arc<Versions>,
-    /// The stamp of a durable node, which is written once its data is loaded.
+    /// A durable node's stamp, written once its data is loaded.
     pub stamp: Option<Stamp>,
-    /// The keys and the sockets.
+    /// The keys and sockets.
     pub endpoint: Endpoint,
-    /// Tells the program about the node's role and readiness.
+    /// Publishes the node's role and readiness to the application.
     pub publisher: Publisher,
-    /// Brings the application's local reads. Pass a clone of the same handle at every start.
+    /// The source of local reads. Pass a clone of the same handle on every start.
     pub local: LocalReplica,
-    /// Tells the node when to stop.
+    /// Signals the node to stop.
     pub stopper: Stopper,
-    /// Returns the counters that the program adds to each status report, such as those of its log
-    /// output.
+    /// Extra counters for each status report, such as those of the log output.
     pub process_counters: ExtraCounters,
 }
 
-/// The event loop of the network thread. Each iteration reads the sockets, lets this node's replica
-/// handle the input, and waits.
+/// The network thread's event loop.
 pub struct Driver {
-    /// The sockets and the journal of the node. This field is declared first so that it is dropped
-    /// first: other members then learn of a stop before `group` frees its memory.
+    /// Declared first so that it's dropped first, and peers learn of the stop before `group` frees
+    /// its memory.
     process: Process,
     group: Group,
     stopper: Stopper,
     phase: Phase,
 }
 
-/// Progress of the node's shutdown. The `Instant` in a variant is the deadline of that phase.
+/// Shutdown progress, with the deadline of each phase.
 #[derive(Clone, Copy)]
 enum Phase {
     Running,
-    /// Before it stops, the node waits for a quorum to confirm its latest state hash, which covers
-    /// the replies to the writes that it has executed.
+    /// Waiting for a quorum to confirm the latest state hash, which covers our last replies.
     Confirming(Instant),
-    /// The node is transferring leadership, and waits until another node leads.
+    /// Waiting for another node to take over as leader.
     Resigning(Instant),
 }
 
 impl Driver {
-    /// Loads the node's data, and starts all its threads but the network thread. `store` is the
-    /// opened WAL of a durable node, with its contents.
+    /// Loads the node's data and starts all threads except the network thread.
+    ///
+    /// `store` is a durable node's open WAL and its contents.
     ///
     /// # Errors
-    /// The error says why the node cannot start, and what to do about it.
+    /// Fails if the node can't start.
     pub fn new(
         parts: Parts,
         startup: Startup,
@@ -96,12 +93,14 @@ impl Driver {
         let boot_id = startup.identity.boot_id;
 
         let (data, journal) = data::load(&config, member.node(), store)?;
-        stamp.iter().for_each(Stamp::write);
+        if let Some(stamp) = &stamp {
+            stamp.write();
+        }
 
         let tables = data
-            .2
+            .durable
             .as_ref()
-            .map(|(_, tables)| Arc::clone(tables.activity()));
+            .map(|durable| Arc::clone(durable.tables.activity()));
         let group = Group::start(
             &config,
             startup,
@@ -130,11 +129,15 @@ impl Driver {
 
     /// Runs until the node is asked to stop or fails.
     pub fn run(mut self, realtime: bool) -> Result<(), RunError> {
-        // Other nodes wait for this thread's votes and acknowledgements.
+        // Peers wait on this thread's votes and acknowledgements.
         run_soon(realtime);
+
         let result = self.turns();
         if let Err(error) = &result {
-            tracing::error!(node = %self.group.me().node(), %error, "the node stops because of an error");
+            tracing::error!(
+                            node = %self.group.me().node(), %error,
+                            "the node stops because of an error"
+            );
         }
         result.and(self.process.finish()).and(self.group.finish())
     }
@@ -143,8 +146,9 @@ impl Driver {
         while !self.may_stop()? {
             let process = &mut self.process;
             let group = &mut self.group;
-            // Poll process exits before reading the sockets, but deliver them after the packets.
-            // This way, everything that a process sent is handled before its exit.
+
+            // Poll for peer exits before reading the sockets, but deliver them after the packets,
+            // so that everything a peer sent is handled before its exit.
             let ended = process.ended_peers();
             let unread = process.receive(!ended.is_empty(), !group.is_leader())?;
             let began = process.received_at();
@@ -156,11 +160,14 @@ impl Driver {
             );
             let now = group.advance(began, process)?;
 
-            let sleeps = !unread.from_clients && !unread.from_peers && group.may_sleep();
-            let deadline = sleeps.then(|| match self.phase {
-                Phase::Running => group.deadline(),
-                Phase::Confirming(until) | Phase::Resigning(until) => group.deadline().min(until),
-            });
+            let may_sleep = !unread.from_clients && !unread.from_peers && group.may_sleep();
+            let deadline = match self.phase {
+                _ if !may_sleep => None,
+                Phase::Running => Some(group.deadline()),
+                Phase::Confirming(until) | Phase::Resigning(until) => {
+                    Some(group.deadline().min(until))
+                }
+            };
             let waited = process.wait(deadline, group.can_bodies_wait(now));
             group.resume();
             waited?;
@@ -168,13 +175,15 @@ impl Driver {
         Ok(())
     }
 
-    /// Advances a requested shutdown, and returns whether the node may stop now. The node first
-    /// persists a hash of its latest results, against which it can check the log replay after a
-    /// restart. It then transfers leadership if it is the leader. Each step has a deadline.
+    /// Advances a requested shutdown, and returns whether it's complete.
+    ///
+    /// The node first persists a hash of its latest results, to verify the replay after a restart,
+    /// and then hands over leadership.
     fn may_stop(&mut self) -> Result<bool, RunError> {
         if !self.stopper.is_requested() {
             return Ok(false);
         }
+
         let now = self.process.now();
         loop {
             self.phase = match self.phase {

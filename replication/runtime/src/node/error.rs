@@ -1,4 +1,4 @@
-//! Reasons why a node does not start or stops by itself.
+//! Errors from starting and running a node.
 
 use std::io;
 use std::path::PathBuf;
@@ -19,100 +19,98 @@ use crate::client::ConnectError;
 use crate::metrics::MetricsError;
 use crate::storage::{DiskTooSmall, NoEngines};
 
-/// Reason why a node cannot be started. Every message says what to do.
+/// A node failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The key file cannot be used.
+    /// The key file is unusable.
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// A socket cannot be opened at its configured address.
+    /// A socket couldn't be bound to its configured address.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// The node cannot receive from a multicast group.
+    /// The node can't join a multicast group.
     #[error("`{field}`: {error}")]
     Join {
-        /// Configuration key of the multicast address.
+        /// The configuration key of the multicast address.
         field: &'static str,
-        /// Why the node cannot join the multicast group.
+        /// The underlying error.
         error: JoinError,
     },
-    /// The node cannot send to a multicast group.
+    /// The node can't send to a multicast group.
     #[error("`{field}`: {error}")]
     Sender {
-        /// Configuration key of the multicast address.
+        /// The configuration key of the multicast address.
         field: &'static str,
-        /// Why the node cannot send to the multicast group.
+        /// The underlying error.
         error: SenderError,
     },
-    /// The service cannot acquire its resources.
+    /// The service couldn't acquire its resources.
     #[error("{0}")]
     Service(String),
-    /// A type of the service cannot be encoded.
+    /// One of the service's types can't be encoded.
     #[error("{0}")]
     Types(String),
-    /// This program is incompatible with the service, or the version of it, that the cluster
-    /// currently runs.
+    /// This build is incompatible with the cluster's service or its active version.
     #[error("{0}")]
     Incompatible(Incompatibility),
-    /// The program cannot execute a version of the service that the node's stored data contains.
+    /// This build can't execute a service version found in the stored data.
     #[error(transparent)]
     Data(#[from] DataIncompatibility),
-    /// The program has changed since the last start, and cannot load the node's snapshot.
+    /// The binary changed since the last start, and can't load the node's snapshot.
     #[error(
         "cannot restore the service from a snapshot: {0}. No file was changed; start the previous \
-         program again"
+         build again"
     )]
     Restore(RestoreError),
-    /// The sockets cannot be configured.
+    /// The sockets couldn't be configured.
     #[error(transparent)]
     Setup(#[from] SetupError),
-    /// The node cannot open a socket to contact the members.
+    /// A socket for contacting the members couldn't be opened.
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    /// The node's data is damaged, and the configuration names no other node from which it could
-    /// get a fresh copy.
+    /// The data is damaged, and no other node is configured to provide a fresh copy.
     #[error(
         "the stored data is damaged: {0}. The configuration names no other node from which this \
          one could get the data. Repair the disk, or restore a backup"
     )]
     DamagedAlone(String),
-    /// The data directory was empty, but data appeared in it while the node was waiting. The next
-    /// start uses it.
-    #[error("{} has got data while the node waited", .0.display())]
+    /// Data appeared in the empty data directory while the node was waiting. The next start uses
+    /// it.
+    #[error("data appeared in {} while the node was waiting", .0.display())]
     DataAppeared(PathBuf),
-    /// The node's stored data cannot be used.
+    /// The stored data is unusable.
     #[error("cannot use the node's stored data: {0}")]
     Storage(#[from] StorageError),
     /// The disk is too small for a new data directory.
     #[error(transparent)]
     DiskTooSmall(#[from] DiskTooSmall),
-    /// The node is durable, but the program includes no storage engines.
+    /// The node is durable, but the build includes no storage engines.
     #[error(transparent)]
     NoEngines(#[from] NoEngines),
-    /// The node's metrics cannot be served.
+    /// Metrics can't be served.
     #[error(transparent)]
     Metrics(#[from] MetricsError),
-    /// The system does not permit another thread.
+    /// A thread couldn't be spawned.
     #[error("cannot start a thread: {0}; check the limit on processes (`ulimit -u`)")]
     Thread(#[source] io::Error),
 }
 
 impl StartError {
-    /// Whether the node's disk is full, even after the node has freed what it could.
+    /// Returns whether the disk is full, even after freeing what was possible.
     pub fn is_disk_full(&self) -> bool {
         matches!(self, Self::Storage(StorageError::Full(_)))
     }
 
-    /// Whether this program is incompatible with the node's data, its cluster or the encoding.
-    /// Starting the same program again then fails too.
+    /// Returns whether this build is incompatible with the node's data, its cluster or the
+    /// encoding, so that retrying won't help.
     pub fn is_incompatible(&self) -> bool {
         match self {
             Self::Types(_) | Self::Incompatible(_) | Self::Data(_) => true,
             Self::Storage(error) => error.is_incompatible(),
-            // The same service fails again on the same snapshot.
+            // The same service would fail on the same snapshot again.
             Self::Restore(RestoreError::Service(_) | RestoreError::StateHash { .. }) => true,
             Self::Restore(error) => error.is_incompatible(),
             _ => false,
@@ -120,23 +118,21 @@ impl StartError {
     }
 }
 
-/// Reason why one run of a node ended without a request to stop. The supervisor in
-/// `hovercraft-control` decides whether another run follows.
+/// A node stopped without being asked to. The supervisor in `hovercraft-control` decides whether to
+/// restart it.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// The node had to wait until a cluster made it a member, and then failed to start.
+    /// The node waited to become a member, and then failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The service panicked while it executed a write. It would do so on every replica.
+    /// The service panicked on a write, as it would on every replica.
     #[error(transparent)]
     Apply(#[from] ApplyPanic),
-    /// The service cannot be restored from a snapshot. The snapshot store has verified the
-    /// snapshot, so either the service cannot read its own format, or the nodes have different
-    /// configurations.
+    /// The service couldn't be restored from a snapshot. The snapshot was verified, so either the
+    /// service can't read its own format or the nodes' configurations differ.
     #[error("cannot restore the service from a snapshot: {0}")]
     Restore(#[from] RestoreError),
-    /// The replication protocol requires this node to stop, for example because its storage has
-    /// reverted to an earlier state.
+    /// The protocol requires this node to stop, for example because its storage was rolled back.
     #[error(transparent)]
     Stopped(#[from] StopReason),
     /// The node can no longer send or receive.
@@ -153,14 +149,16 @@ pub enum RunError {
     Panicked {
         /// The node whose thread panicked.
         node: NodeId,
-        /// Name of the thread.
+        /// The thread's name.
         thread: &'static str,
     },
 }
 
 impl RunError {
-    /// Whether the node stopped because its disk is full. Start it again after a pause: a start
-    /// frees what it can, and succeeds once there is enough space.
+    /// Returns whether the disk is full.
+    ///
+    /// Restart the node after a pause: starting frees what it can, and succeeds once there is
+    /// enough space.
     pub fn is_disk_full(&self) -> bool {
         match self {
             Self::Start(error) => error.is_disk_full(),
@@ -169,8 +167,8 @@ impl RunError {
         }
     }
 
-    /// Whether this executable is incompatible with the node's data or its cluster, so that the
-    /// node can continue only with a different executable.
+    /// Returns whether this build is incompatible with the node's data or cluster, so that only a
+    /// different build can continue.
     pub fn is_incompatible(&self) -> bool {
         match self {
             Self::Start(error) => error.is_incompatible(),
@@ -180,8 +178,9 @@ impl RunError {
         }
     }
 
-    /// Whether the node stopped because data that it needed is damaged on its disk. Start the node
-    /// again: it then gets that data from the other members.
+    /// Returns whether the node needed data that is damaged on disk.
+    ///
+    /// Restart the node, and it will fetch that data from the other members.
     pub fn is_damage(&self) -> bool {
         match self {
             Self::Stopped(reason) => reason.is_damage(),
@@ -197,8 +196,8 @@ mod tests {
 
     use super::*;
 
-    /// A supervisor does not restart a node after an incompatibility, so trouble with a disk must
-    /// not be one.
+    /// The supervisor doesn't restart after an incompatibility, so disk errors must not count as
+    /// one.
     #[test]
     fn a_snapshot_of_a_later_program_is_an_incompatibility_and_a_damaged_one_is_not() {
         for (error, is_incompatible) in [

@@ -1,52 +1,51 @@
-//! Compares the service versions of a program with those in a node's data
-//! (docs/internals/protocol/upgrades.md#rolling-upgrade).
+//! Checks a build against the service versions in a node's data.
+//!
+//! See docs/internals/protocol/upgrades.md#rolling-upgrade.
 
 use std::sync::Arc;
 
 use hovercraft_core::service::{Descriptor, Incompatibility, Versions};
 
-/// The program cannot execute a version of the service that a node's stored data contains.
+/// This build can't execute a service version found in the node's data.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DataIncompatibility {
-    /// The program is incompatible with the latest version of the service in the data.
+    /// The build is incompatible with the latest version in the data.
     #[error(transparent)]
     Latest(Incompatibility),
-    /// The program is compatible with the latest version of the service, but not with an earlier
-    /// one that the node has to execute first.
+    /// The build supports the latest version, but not an earlier one that must be replayed first.
     #[error(
         "the node has no snapshot of version {latest} yet, and must first execute its log with \
-         version {earlier}. Run it with the previous program until `hovercraft cluster upgrade` \
-         shows that no member needs version {earlier}. This program cannot execute that version: \
+         version {earlier}. Run it with the previous build until `hovercraft cluster upgrade` \
+         shows that no member needs version {earlier}. This build cannot execute that version: \
          {incompatibility}"
     )]
     Earlier {
-        /// The latest version of the service that the node's stored data contains.
+        /// The latest version in the data.
         latest: u32,
-        /// The earlier version of the service, which the program cannot execute.
+        /// The unsupported version.
         earlier: u32,
-        /// Why the program cannot execute the earlier version.
+        /// Why it is unsupported.
         incompatibility: Incompatibility,
     },
 }
 
 impl DataIncompatibility {
-    /// Checks that this program, which supports `versions`, can execute every service version
-    /// recorded in the node's data. `stored` lists the recorded versions, with the latest one last.
+    /// Checks that `versions` can execute all the `stored` versions, which are listed oldest first.
     pub fn find(versions: &Versions, stored: &[Arc<Descriptor>]) -> Result<(), Self> {
         let Some((latest, earlier)) = stored.split_last() else {
             return Ok(());
         };
+
         versions.check(latest).map_err(Self::Latest)?;
-        earlier.iter().try_for_each(|earlier| {
-            let numbers = (latest.version(), earlier.version());
-            versions
-                .check(earlier)
-                .map_err(|incompatibility| Self::Earlier {
-                    latest: numbers.0,
-                    earlier: numbers.1,
+        for earlier in earlier {
+            if let Err(incompatibility) = versions.check(earlier) {
+                return Err(Self::Earlier {
+                    latest: latest.version(),
+                    earlier: earlier.version(),
                     incompatibility,
-                })
-        })?;
+                });
+            }
+        }
         versions.check_log(stored).map_err(Self::Latest)
     }
 }

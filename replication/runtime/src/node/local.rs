@@ -1,8 +1,8 @@
-//! Passes local reads between the application's threads and the node's: [`LocalReplica`].
+//! Passes local reads between the application's threads and the node's.
 //!
-//! The node core decides what happens to a read (docs/internals/protocol/services.md#local-reads).
-//! A caller queues its call here and wakes the network thread. The thread that executes the read
-//! wakes the caller directly.
+//! A caller queues its call and wakes the network thread, the node core decides what to do with it,
+//! and the executing thread wakes the caller directly. See
+//! docs/internals/protocol/services.md#local-reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -26,39 +26,39 @@ use r2p2_udp::{Clock, Waker};
 
 use super::block_on::{block_on, poll_on_thread};
 
-/// Time within which the service must deliver its metrics. It is short, because a scrape of the
-/// node's own metrics waits for it.
+/// Timeout for the service's metrics. It's short because a scrape of the node's own metrics waits
+/// for it.
 const METRICS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A handle for reading the replica of a node in this process, without the network.
+/// A handle for reading an in-process node's replica, without the network.
 ///
-/// Create it once, and pass a clone in the [`Parts`](super::Parts) of every start. Calls fail while
-/// no node runs. The futures work on any executor, because the node's threads enforce their
-/// deadlines. Dropping a future cancels its call.
+/// Create it once, and pass a clone in [`Parts`](super::Parts) on every start. Calls fail while no
+/// node is running. The futures work on any executor, because the node's threads enforce the
+/// deadlines, and dropping one cancels its call.
 #[derive(Clone, Default)]
 pub struct LocalReplica(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    /// Whether the [`Inbox`] may have events. The network thread checks it without the lock.
+    /// Lets the network thread check the [`Inbox`] without locking.
     has_events: AtomicBool,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// Wakes the network thread. `None` while no node runs.
+    /// `None` while no node is running.
     network: Option<Waker>,
     next_id: u64,
-    /// One element for each future that is alive.
+    /// One entry per live future.
     calls: BTreeMap<LocalReadId, Call>,
     inbox: Inbox,
 }
 
-/// Events that the network thread has yet to pass to the node core.
+/// Events that haven't reached the node core yet.
 ///
-/// They need no limit of their own: a submitted read belongs to a future that is alive, and the
-/// other events concern reads that the core has admitted.
+/// They need no limit of their own: each submitted read belongs to a live future, and the rest
+/// concern reads that the core has admitted.
 #[derive(Default)]
 struct Inbox {
     submitted: BTreeMap<LocalReadId, Submitted>,
@@ -72,7 +72,7 @@ struct Submitted {
     after: Position,
 }
 
-enum Question {
+enum Query {
     Service(Submitted),
     Status,
 }
@@ -91,23 +91,24 @@ enum Call {
 }
 
 impl LocalReplica {
-    /// Creates a handle that belongs to no node yet.
+    /// Creates a handle that isn't attached to a node yet.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Executes the read `request` on this node's replica, once that has reached the position
-    /// `after`. With `Position::default()`, it does not wait.
+    /// Executes a read on this node's replica once it has reached `after`.
+    ///
+    /// Pass `Position::default()` to read without waiting.
     ///
     /// # Errors
-    /// If the replica cannot be read, does not reach the position within the client timeout, or the
-    /// request fails.
+    /// Fails if the replica can't be read, doesn't reach `after` within the client timeout, or
+    /// fails the request.
     pub async fn read(&self, request: Bytes, after: Position) -> Result<Bytes, CallError> {
-        let question = Question::Service(Submitted {
+        let query = Query::Service(Submitted {
             query: LocalQuery::Request(request),
             after,
         });
-        match self.call(question).await? {
+        match self.call(query).await? {
             Answer::Service(LocalAnswer::Reply(reply)) => Ok(reply),
             _ => unreachable!("a request is answered with a reply"),
         }
@@ -124,20 +125,23 @@ impl LocalReplica {
     /// Collects the service's metrics from this node's replica.
     ///
     /// # Errors
-    /// If the replica cannot be read, or the service is busy, panics or produces invalid metrics.
+    /// Fails if the replica can't be read, or the service is busy, panics or produces invalid
+    /// metrics.
     pub async fn service_metrics(&self) -> Result<Metrics, LocalReadError> {
-        let question = Question::Service(Submitted {
+        let query = Query::Service(Submitted {
             query: LocalQuery::Metrics,
             after: Position::default(),
         });
-        match self.call(question).await? {
+        match self.call(query).await? {
             Answer::Service(LocalAnswer::Metrics(metrics)) => Ok(*metrics),
             _ => unreachable!("a query for metrics is answered with metrics"),
         }
     }
 
-    /// Like [`service_metrics`](Self::service_metrics), but blocks the thread. It times out even if
-    /// the network thread hangs, so that a health check behind it can still report that.
+    /// Like [`service_metrics`](Self::service_metrics), but blocks the thread.
+    ///
+    /// It times out even if the network thread hangs, so that a health check can still report the
+    /// hang.
     ///
     /// # Errors
     /// As for [`service_metrics`](Self::service_metrics).
@@ -145,6 +149,7 @@ impl LocalReplica {
         let clock = Clock::new();
         let deadline = clock.now() + 2 * METRICS_TIMEOUT;
         let mut metrics = std::pin::pin!(self.service_metrics());
+
         loop {
             if let Poll::Ready(result) = poll_on_thread(metrics.as_mut()) {
                 return result;
@@ -157,20 +162,20 @@ impl LocalReplica {
         }
     }
 
-    /// Returns the status that the node would report to an operator, or `None` if it does not run.
+    /// Returns the node's status report, or `None` if it isn't running.
     pub async fn status(&self) -> Option<StatusReport> {
-        match self.call(Question::Status).await.ok()? {
+        match self.call(Query::Status).await.ok()? {
             Answer::Status(status) => Some(*status),
             Answer::Service(_) => unreachable!("a query for the status is answered with a status"),
         }
     }
 
-    async fn call(&self, question: Question) -> Result<Answer, LocalReadError> {
-        let pending = self.submit(question)?;
+    async fn call(&self, query: Query) -> Result<Answer, LocalReadError> {
+        let pending = self.submit(query)?;
         poll_fn(|context| pending.poll(context)).await
     }
 
-    fn submit(&self, question: Question) -> Result<Pending<'_>, LocalReadError> {
+    fn submit(&self, query: Query) -> Result<Pending<'_>, LocalReadError> {
         let mut state = self.lock();
         if state.network.is_none() {
             return Err(LocalReadError::Unavailable(Unavailable::NotRunning));
@@ -181,21 +186,21 @@ impl LocalReplica {
         state.calls.insert(
             id,
             Call::Waiting {
-                is_for_status: matches!(question, Question::Status),
+                is_for_status: matches!(query, Query::Status),
                 waker: None,
             },
         );
-        match question {
-            Question::Service(read) => _ = state.inbox.submitted.insert(id, read),
-            Question::Status => state.inbox.wants_status = true,
+        match query {
+            Query::Service(read) => _ = state.inbox.submitted.insert(id, read),
+            Query::Status => state.inbox.wants_status = true,
         }
 
         self.wake_network(state);
         Ok(Pending { replica: self, id })
     }
 
-    /// Connects this handle to a starting node, whose network thread `network` wakes. Requests time
-    /// out after `timeout`.
+    /// Attaches a starting node. `network` wakes its network thread, and `timeout` applies to
+    /// reads.
     pub(super) fn attach(&self, network: Waker, timeout: Duration) -> Attachment {
         let mut state = self.lock();
         state.network = Some(network);
@@ -206,7 +211,7 @@ impl LocalReplica {
         }
     }
 
-    /// Hands the results of the local reads that `applier` has finished to their callers.
+    /// Hands finished local reads to their callers.
     #[inline]
     pub(super) fn deliver_replies(&self, applier: &mut Applier) {
         if applier.has_local_replies() {
@@ -220,26 +225,23 @@ impl LocalReplica {
         let mut wakers = Vec::new();
         for reply in applier.take_local_replies() {
             state.inbox.finished.push(reply.id);
-            wakers.extend(
-                state
-                    .calls
-                    .get_mut(&reply.id)
-                    .and_then(|call| call.end(reply.result.map(Answer::Service))),
-            );
+            if let Some(call) = state.calls.get_mut(&reply.id) {
+                wakers.extend(call.end(reply.result.map(Answer::Service)));
+            }
         }
 
-        // The freed slots are urgent only if another read may be waiting for one.
-        if state
+        // Freeing the slots is urgent only if another read may be waiting for one.
+        let any_waiting = state
             .calls
             .values()
-            .any(|call| matches!(call, Call::Waiting { .. }))
-        {
+            .any(|call| matches!(call, Call::Waiting { .. }));
+        if any_waiting {
             self.wake_network(state);
         } else {
             self.0.has_events.store(true, Ordering::Release);
             drop(state);
         }
-        wakers.into_iter().for_each(task::Waker::wake);
+        wake_all(wakers);
     }
 
     fn wake_network(&self, state: MutexGuard<'_, State>) {
@@ -256,6 +258,12 @@ impl LocalReplica {
     }
 }
 
+fn wake_all(wakers: Vec<task::Waker>) {
+    for waker in wakers {
+        waker.wake();
+    }
+}
+
 impl fmt::Debug for LocalReplica {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LocalReplica").finish_non_exhaustive()
@@ -263,7 +271,7 @@ impl fmt::Debug for LocalReplica {
 }
 
 impl Call {
-    /// Stores the result, unless the call already has one. Returns the waker of its caller.
+    /// Stores the result unless there already is one, and returns the caller's waker.
     fn end(&mut self, result: Result<Answer, LocalReadError>) -> Option<task::Waker> {
         let Self::Waiting { waker, .. } = self else {
             return None;
@@ -287,6 +295,7 @@ impl Pending<'_> {
             *waker = Some(context.waker().clone());
             return Poll::Pending;
         }
+
         match state.calls.remove(&self.id) {
             Some(Call::Done(result)) => Poll::Ready(result),
             _ => unreachable!("a call is not polled after its result"),
@@ -306,11 +315,12 @@ impl Drop for Pending<'_> {
             })
         );
         if is_unanswered_read && state.inbox.submitted.remove(&self.id).is_none() {
-            // The core learns of this before the next read, so the thread need not wake up now.
+            // No need to wake the network thread, since the core sees this before the next read.
             state.inbox.cancelled.insert(self.id);
             self.replica.0.has_events.store(true, Ordering::Release);
         }
-        // Dropping a waker runs the executor's code, which must not find the lock held.
+
+        // Dropping a waker runs executor code, which must not happen under the lock.
         drop(state);
         drop(call);
     }
@@ -323,14 +333,12 @@ pub(super) struct Attachment {
 }
 
 impl Attachment {
-    /// Whether [`forward_events`](Self::forward_events) may have something to do.
     #[inline]
     pub(super) fn has_events(&self) -> bool {
         self.replica.0.has_events.load(Ordering::Acquire)
     }
 
-    /// Passes finished, cancelled and new reads to `node`. Returns whether a caller has asked for
-    /// the node's status.
+    /// Passes finished, cancelled and new reads to `node`. Returns whether a status was requested.
     pub(super) fn forward_events(&self, now: Instant, node: &mut Node) -> bool {
         let mut state = self.replica.lock();
         self.replica.0.has_events.store(false, Ordering::Relaxed);
@@ -349,20 +357,21 @@ impl Attachment {
             } else {
                 self.timeout
             };
+            let deadline = now + timeout;
             node.read_locally(
                 now,
                 LocalRead {
                     id,
                     query,
                     after,
-                    deadline: now + timeout,
+                    deadline,
                 },
             );
         }
         inbox.wants_status
     }
 
-    /// Ends the read `id` with `error`, unless it has already ended.
+    /// No-op if the read has already ended.
     pub(super) fn fail(&self, id: LocalReadId, error: LocalReadError) {
         let waker = self
             .replica
@@ -375,7 +384,6 @@ impl Attachment {
         }
     }
 
-    /// Answers all calls that wait for the node's status.
     pub(super) fn answer_status(&self, status: &StatusReport) {
         let mut state = self.replica.lock();
         let waiting = state.calls.values_mut().filter(|call| {
@@ -390,8 +398,9 @@ impl Attachment {
         let wakers: Vec<_> = waiting
             .filter_map(|call| call.end(Ok(Answer::Status(Box::new(status.clone())))))
             .collect();
+
         drop(state);
-        wakers.into_iter().for_each(task::Waker::wake);
+        wake_all(wakers);
     }
 }
 
@@ -406,8 +415,9 @@ impl Drop for Attachment {
             .values_mut()
             .filter_map(|call| call.end(stopped()))
             .collect();
+
         drop(state);
-        wakers.into_iter().for_each(task::Waker::wake);
+        wake_all(wakers);
     }
 }
 

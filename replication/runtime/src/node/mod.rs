@@ -1,26 +1,27 @@
-//! Runs a node: sockets, threads and a clock around the protocol cores, which make all decisions.
+//! Runs a node by connecting the protocol cores to sockets, threads and a clock.
 //!
 //! `hovercraft-control` opens an [`Endpoint`], determines the node's identity, and then runs a
 //! [`Driver`].
 //!
 //! # Parts
-//! A node consists of a *process* and a *group*. The process has the keys, the sockets and the
-//! journal. The group has the node core, the service and the snapshots. The network thread takes
-//! turns, in each of which it lends the process to the group.
+//! A node consists of a *process*, which owns the keys, sockets and WAL, and a *group*, which owns
+//! the node core, service and snapshots. The network thread runs in *turns*, lending the process to
+//! the group in each.
 //!
 //! # Threads
-//! With one thread, the node executes requests on its network thread. It returns to the network
-//! after 50 µs, or after 500 µs of bundled writes. Within a bundle of writes it notices the time
-//! only when a coarse clock ticks. Under overload both get equal time.
-//! With two threads, the second one executes requests and answers clients itself. The network
-//! thread never waits for it, so heartbeats go out however long an operation takes. An idle node
-//! blocks in the kernel until its next timer.
+//! With one thread, requests execute on the network thread, which returns to I/O after 50 µs, or
+//! 500 µs for bundled writes. Within a bundle it checks the time only when a coarse clock ticks.
+//! Under overload, execution and I/O get equal time.
 //!
-//! In both cases, workers execute the long requests of a service with partitions.
+//! With two threads, the second executes requests and sends the replies. The network thread never
+//! waits for it, so heartbeats go out however long an operation takes. An idle node blocks in the
+//! kernel until its next timer.
 //!
-//! Some helper threads never delay the network thread: one watches the processes of other members,
-//! one keeps snapshots ([`hovercraft_core::snapshot`]), and a durable node has one that writes its
-//! log ([`hovercraft_core::storage`]).
+//! Either way, long requests of a partitioned service run on workers.
+//!
+//! Helper threads, which never delay the network thread, watch other members' processes, store
+//! snapshots ([`hovercraft_core::snapshot`]) and write a durable node's WAL
+//! ([`hovercraft_core::storage`]).
 
 mod block_on;
 mod data;
@@ -51,16 +52,16 @@ pub use role_watch::RoleChanges;
 pub use stamp::Stamp;
 pub use stopper::Stopper;
 
-/// Size in bytes of the stack of a thread that runs the service. Serde recurses once for each level
-/// of a state, whose nesting has no limit. Pages that are never used take no memory.
+/// Stack size for service threads, in bytes. Serde recurses once per nesting level of the state,
+/// which is unbounded. Untouched pages cost nothing.
 const SERVICE_STACK: usize = 64 << 20;
 
-/// Prepares a thread that runs code of the service.
+/// Returns a builder for a thread that runs service code.
 pub fn service_thread(name: String) -> thread::Builder {
     thread::Builder::new().name(name).stack_size(SERVICE_STACK)
 }
 
-/// Opens a datapath with one socket on loopback, for tests of the parts of a node.
+/// Opens a datapath with one loopback socket.
 #[cfg(test)]
 fn loopback_datapath(clock: r2p2_udp::Clock) -> Box<dyn r2p2_udp::Datapath> {
     use std::net::{Ipv4Addr, UdpSocket};

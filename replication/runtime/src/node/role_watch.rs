@@ -1,8 +1,7 @@
-//! Tells the application which role its node has, and whether the node is ready.
+//! Publishes a node's role and readiness to the application.
 //!
-//! A [`RoleWatch`] outlives restarts of the node. Each run has a [`Publisher`], with which the
-//! network thread publishes both. If a reader holds the lock, that thread publishes a new role in
-//! its next loop iteration instead of waiting.
+//! A [`RoleWatch`] outlives restarts, and each run updates it through a [`Publisher`]. If a reader
+//! holds the lock, the network thread publishes a new role in its next turn instead of blocking.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -18,30 +17,28 @@ use r2p2_udp::Clock;
 
 use super::block_on::block_on;
 
-/// The reason why a running node is not ready.
+/// Why a running node isn't ready.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Unready {
-    /// The node is not a member of a cluster yet.
+    /// The node isn't a member of a cluster yet.
     #[error("it waits until its cluster adds it, or until a new cluster is initialized")]
     Waiting,
-    /// The replication protocol knows a reason.
+    /// The replication protocol reports a reason.
     #[error(transparent)]
     Protocol(NotReady),
-    /// The node has not executed all committed entries.
+    /// The node hasn't applied all committed entries.
     #[error("it has not caught up with the leader")]
     Lagging,
 }
 
-/// The state that the network thread publishes, and other threads of the process read.
 #[derive(Debug)]
 struct Shared {
     clock: Clock,
     leads: AtomicBool,
-    /// Number of loop iterations of the network thread so far.
     turns: AtomicU64,
-    /// Time until which the node is ready, in nanoseconds of `clock`; 0 if it is not ready.
+    /// In nanoseconds of `clock`, or 0 if not ready.
     ready_until: AtomicU64,
-    /// Whether a task waits for readiness. Otherwise the publisher does not take the lock for it.
+    /// Lets the publisher skip the lock unless a task is waiting for readiness.
     is_ready_awaited: AtomicBool,
     state: Mutex<State>,
 }
@@ -49,19 +46,21 @@ struct Shared {
 #[derive(Debug)]
 struct State {
     role: Role,
-    /// Counter of the node's role changes, by which readers notice a new role. It starts at 1.
+    /// Starts at 1, and increments on each role change.
     number: u64,
     unready: Unready,
     has_ended: bool,
-    /// Wakers of the waiting tasks, by the id of their [`Waiter`].
+    /// Keyed by [`Waiter`] id.
     wakers: BTreeMap<u64, Waker>,
-    /// Number of [`Waiter`]s created so far, which gives each its id.
+    /// The last [`Waiter`] id issued.
     waiters: u64,
 }
 
 impl State {
     fn set_role(&mut self, role: Role) {
-        self.number += u64::from(role != self.role);
+        if role != self.role {
+            self.number += 1;
+        }
         self.role = role;
     }
 }
@@ -80,19 +79,19 @@ impl Shared {
     }
 }
 
-/// Releases the lock, and then wakes all waiting tasks.
 fn wake_all(mut state: MutexGuard<'_, State>) {
     let wakers = std::mem::take(&mut state.wakers);
     drop(state);
-    wakers.into_values().for_each(Waker::wake);
+    for waker in wakers.into_values() {
+        waker.wake();
+    }
 }
 
-/// The network thread's end of a [`RoleWatch`]. Dropping it makes the node a follower that is not
-/// ready.
+/// The network thread's end of a [`RoleWatch`]. Dropping it publishes an unready follower.
 #[derive(Debug)]
 pub struct Publisher {
     shared: Arc<Shared>,
-    /// How much later than the clock of the watch the clock of this run has started.
+    /// How much later this run's clock started than the watch's.
     clock_offset: Duration,
     role: Role,
     ready_until: Option<Instant>,
@@ -100,15 +99,12 @@ pub struct Publisher {
 }
 
 impl Publisher {
-    /// Publishes the node's Raft role, and the time until which it counts as ready (`None` if it is
-    /// not).
+    /// Publishes the role, and the time until which the node is ready (`None` if it isn't).
     pub fn publish(&mut self, role: Role, ready_until: Option<Instant>) {
-        // Only this thread writes the number, so it needs no atomic addition.
-        self.shared.turns.store(
-            self.shared.turns.load(Ordering::Relaxed) + 1,
-            Ordering::Relaxed,
-        );
-        // The role comes first, so that a task that has waited for readiness sees it.
+        // Only this thread writes the counter, so no atomic add is needed.
+        let turns = self.shared.turns.load(Ordering::Relaxed);
+        self.shared.turns.store(turns + 1, Ordering::Relaxed);
+        // Publish the role first, so that a task woken by readiness sees it.
         if role != self.role {
             self.publish_role(role);
         }
@@ -117,7 +113,7 @@ impl Publisher {
         }
     }
 
-    /// Publishes the reason that applies whenever the node is not ready.
+    /// Sets the reason to report whenever the node isn't ready.
     pub fn explain(&mut self, unready: Unready) {
         if unready != self.unready
             && let Some(mut state) = self.shared.try_lock()
@@ -132,6 +128,7 @@ impl Publisher {
         self.shared
             .leads
             .store(role == Role::Leader, Ordering::Relaxed);
+
         let Some(mut state) = self.shared.try_lock() else {
             return;
         };
@@ -145,10 +142,11 @@ impl Publisher {
         let offset = self.clock_offset.as_nanos() as u64;
         let nanos = ready_until.map_or(0, |at| at.as_nanos().saturating_add(offset).max(1));
 
-        // `RoleWatch::ready` accesses these two in the opposite order, so one side sees the other.
+        // `RoleWatch::ready` accesses these two in the opposite order, so at least one side sees
+        // the other.
         self.shared.ready_until.store(nanos, Ordering::SeqCst);
         if ready_until.is_some() && self.shared.is_ready_awaited.swap(false, Ordering::SeqCst) {
-            // This cannot be deferred, because an idle node may have no next iteration.
+            // Block rather than defer, because an idle node may have no next turn.
             wake_all(self.shared.lock());
         }
     }
@@ -158,6 +156,7 @@ impl Drop for Publisher {
     fn drop(&mut self) {
         self.shared.leads.store(false, Ordering::Relaxed);
         self.shared.ready_until.store(0, Ordering::SeqCst);
+
         let mut state = self.shared.lock();
         state.set_role(Role::Follower);
         state.unready = Unready::Lagging;
@@ -165,12 +164,12 @@ impl Drop for Publisher {
     }
 }
 
-/// The role and the readiness of a node, across all its runs.
+/// A node's role and readiness, across restarts.
 #[derive(Clone, Debug)]
 pub struct RoleWatch(Arc<Shared>);
 
 impl Default for RoleWatch {
-    /// Creates the watch of a node that is a follower and not ready.
+    /// Starts out as an unready follower.
     fn default() -> Self {
         let state = State {
             role: Role::Follower,
@@ -192,8 +191,9 @@ impl Default for RoleWatch {
 }
 
 impl RoleWatch {
-    /// Creates the publisher for a run whose times come from `clock`, which must be younger than
-    /// this watch. The publisher of the previous run must have been dropped.
+    /// Creates the publisher for one run.
+    ///
+    /// `clock` must be younger than this watch, and the previous publisher must have been dropped.
     pub fn publisher(&self, clock: Clock) -> Publisher {
         Publisher {
             shared: Arc::clone(&self.0),
@@ -204,30 +204,30 @@ impl RoleWatch {
         }
     }
 
-    /// Announces that the node will not run again, which ends all waits.
+    /// Signals that the node won't run again, which ends all waits.
     pub fn end(&self) {
         let mut state = self.0.lock();
         state.has_ended = true;
         wake_all(state);
     }
 
-    /// Whether the node is the leader, as far as it knows.
+    /// Returns whether the node believes that it's the leader.
     pub fn is_leader(&self) -> bool {
         self.0.leads.load(Ordering::Relaxed)
     }
 
-    /// Number of loop iterations of the node's network threads so far.
+    /// Returns the total number of network loop turns.
     pub fn turns(&self) -> u64 {
         self.0.turns.load(Ordering::Relaxed)
     }
 
-    /// Whether the node is ready now, by the time that it has last published.
+    /// Returns whether the last published readiness still holds.
     pub fn is_ready(&self) -> bool {
         let at = self.0.ready_until.load(Ordering::SeqCst);
         at > 0 && self.0.clock.now() <= Instant::from_nanos(at)
     }
 
-    /// Returns why the running node is not ready, or `None` if it is.
+    /// Returns why the node isn't ready, or `None` if it is.
     pub fn unready(&self) -> Option<Unready> {
         if self.is_ready() {
             None
@@ -243,8 +243,10 @@ impl RoleWatch {
             self.0.is_ready_awaited.store(true, Ordering::SeqCst);
             if state.has_ended {
                 Some(false)
+            } else if self.is_ready() {
+                Some(true)
             } else {
-                self.is_ready().then_some(true)
+                None
             }
         };
         poll_fn(|context| waiter.poll(context, check)).await
@@ -253,10 +255,11 @@ impl RoleWatch {
     /// Waits until [`end`](Self::end) has been called.
     pub async fn ended(&self) {
         let waiter = Waiter::new(&self.0);
-        poll_fn(|context| waiter.poll(context, |state| state.has_ended.then_some(()))).await;
+        let check = |state: &State| if state.has_ended { Some(()) } else { None };
+        poll_fn(|context| waiter.poll(context, check)).await;
     }
 
-    /// Subscribes to the roles of the node.
+    /// Subscribes to the node's role changes.
     pub fn role_changes(&self) -> RoleChanges {
         RoleChanges {
             waiter: Waiter::new(&self.0),
@@ -265,8 +268,7 @@ impl RoleWatch {
     }
 }
 
-/// The slot in which one task leaves its waker. Dropping it frees the slot, so cancelled waits use
-/// no memory.
+/// A task's waker slot, freed on drop so that cancelled waits don't leak.
 #[derive(Debug)]
 struct Waiter {
     shared: Arc<Shared>,
@@ -283,14 +285,15 @@ impl Waiter {
         }
     }
 
-    /// Returns the result of `check`. If there is none, wakes the task at the next change.
+    /// Ready once `check` returns `Some`. Otherwise the task is woken on the next change.
     fn poll<T>(&self, context: &Context<'_>, check: impl FnOnce(&State) -> Option<T>) -> Poll<T> {
         let mut state = self.shared.lock();
         if let Some(result) = check(&state) {
             return Poll::Ready(result);
         }
+
         let replaced = state.wakers.insert(self.id, context.waker().clone());
-        // Dropping a waker can drop its task, and so another waiter.
+        // Unlock first, because dropping a waker can drop its task, and with it another waiter.
         drop(state);
         drop(replaced);
         Poll::Pending
@@ -299,30 +302,32 @@ impl Waiter {
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        // The waker is dropped after the lock, as in `poll`.
+        // Drop the waker after unlocking, as in `poll`.
         let _waker = self.shared.lock().wakers.remove(&self.id);
     }
 }
 
-/// The roles of a node over time: first its present role, then each later one.
+/// A node's current role, followed by each later one.
 ///
-/// A reader that is slower than the elections misses roles, but never the latest one. A node that
-/// restarts is a follower. The roles end when the node stops for good.
+/// A slow reader may miss intermediate roles, but never the latest. A restarting node is a
+/// follower. The sequence ends when the node stops for good.
 ///
-/// As an iterator it blocks the thread. Tasks call [`changed`](Self::changed) instead, with any
-/// async runtime.
+/// Iterating blocks the thread. In async code, on any runtime, call [`changed`](Self::changed)
+/// instead.
 #[derive(Debug)]
 pub struct RoleChanges {
     waiter: Waiter,
-    /// Serial number of the last role that this reader has returned.
+    /// The `State::number` of the last role returned.
     seen: u64,
 }
 
 impl RoleChanges {
-    /// Waits until the node's Raft role changes, and returns the new role. The first call returns
-    /// the present role at once. Returns `None` if the node has stopped.
+    /// Waits for the node's role to change, and returns the new one.
     ///
-    /// This method is cancel safe: dropping the future loses no change.
+    /// The first call returns the current role immediately. Returns `None` once the node has
+    /// stopped.
+    ///
+    /// This method is cancel safe: dropping the future doesn't lose a change.
     pub async fn changed(&mut self) -> Option<Role> {
         poll_fn(|context| self.poll_changed(context)).await
     }
@@ -332,8 +337,11 @@ impl RoleChanges {
             if state.has_ended {
                 return Some(None);
             }
-            let seen = std::mem::replace(&mut self.seen, state.number);
-            (seen != state.number).then_some(Some(state.role))
+            if self.seen == state.number {
+                return None;
+            }
+            self.seen = state.number;
+            Some(Some(state.role))
         })
     }
 }
@@ -373,6 +381,7 @@ mod tests {
         let (mut publisher, role_watch) = channel();
         let mut changes = role_watch.role_changes();
         assert_eq!(changes.next(), Some(Role::Follower));
+
         publisher.publish(Role::Leader, None);
         assert!(role_watch.is_leader());
         assert_eq!(changes.next(), Some(Role::Leader));
@@ -413,6 +422,7 @@ mod tests {
         for _ in 0..3 {
             assert_eq!(changes.poll_changed(&context), Poll::Pending);
         }
+
         publisher.publish(Role::Follower, None);
         assert_eq!(count.0.load(Ordering::SeqCst), 0, "the role is the same");
         publisher.publish(Role::Leader, None);
@@ -422,6 +432,7 @@ mod tests {
             Poll::Ready(Some(Role::Leader))
         );
         assert_eq!(changes.poll_changed(&context), Poll::Pending);
+
         role_watch.end();
         assert_eq!(count.0.load(Ordering::SeqCst), 2);
         assert_eq!(changes.poll_changed(&context), Poll::Ready(None));

@@ -1,4 +1,4 @@
-//! Remembers the program that has passed the check of a node's data: [`Stamp`].
+//! Remembers which build passed the compatibility check on a node's data.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -11,23 +11,19 @@ use hovercraft_core::service::Versions;
 
 use super::error::StartError;
 
-/// Name of the stamp file, which records the last program that was compatible with the node's data.
-/// The file is hidden, so that it does not count as data of the node.
+/// Hidden, so that it doesn't count as node data.
 const STAMP: &str = ".program";
 
-/// A file in the data directory of a durable node that records the last program found compatible
-/// with the data. A restart of the same program then skips the check.
+/// A file in a durable node's data directory that records the last build found compatible with the
+/// data, so that restarting it can skip the check.
 pub struct Stamp {
     path: PathBuf,
-    /// The contents that the stamp file has for this program: the fingerprint of its service, and
-    /// its build id.
+    /// This build's service fingerprint and build id.
     text: String,
 }
 
 impl Stamp {
-    /// Prepares a stamp file, which records that this program is compatible with the stored data of
-    /// `node`. The file is not written yet. Returns `None` if the node keeps its data only in
-    /// memory.
+    /// Prepares this build's stamp without writing it. Returns `None` for an in-memory node.
     pub fn new(
         config: &ClusterConfig,
         node: NodeId,
@@ -37,7 +33,9 @@ impl Stamp {
             return Ok(None);
         }
         crate::storage::engines()?;
-        // Another executable with the same schemas may lack a migration, or restore differently.
+
+        // Include the build id, because a build with the same schemas may lack a migration or
+        // restore differently.
         let text = format!(
             "{:016x} {:016x}\n",
             versions.own().fingerprint(),
@@ -49,16 +47,14 @@ impl Stamp {
         }))
     }
 
-    /// Whether this program was already found compatible with the node's data. A stamp file records
-    /// the last program that passed that check, by its fingerprint and build id.
+    /// Returns whether this build has already been found compatible.
     pub fn is_present(&self) -> bool {
         let has_len =
             fs::metadata(&self.path).is_ok_and(|file| file.len() == self.text.len() as u64);
         has_len && fs::read(&self.path).is_ok_and(|text| text == self.text.as_bytes())
     }
 
-    /// Writes a small file which records that this program is compatible with the node's data. If
-    /// the write fails, the next start repeats the compatibility check.
+    /// If this fails, the next start just repeats the check.
     pub(crate) fn write(&self) {
         let write = || {
             let mut file = File::options()
@@ -74,18 +70,15 @@ impl Stamp {
         }
     }
 
-    /// Removes the stamp file, so that the next start checks again whether this program is
-    /// compatible with the node's data. While the file exists, a restart of the same program skips
-    /// that check. Called when the node has stored a service version with which this program is
-    /// incompatible.
+    /// Forces the check on the next start, after the node has stored an incompatible service
+    /// version.
     pub(crate) fn remove(&self) {
         self.report(fs::remove_file(&self.path));
     }
 
     fn report(&self, changed: io::Result<()>) {
-        if let Some(error) = changed
-            .err()
-            .filter(|error| error.kind() != ErrorKind::NotFound)
+        if let Err(error) = changed
+            && error.kind() != ErrorKind::NotFound
         {
             tracing::warn!(%error, "cannot write to {}", self.path.display());
         }

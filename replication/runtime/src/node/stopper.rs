@@ -1,11 +1,11 @@
-//! The request to stop a node, which any thread can make.
+//! Stopping a node from any thread.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use r2p2_udp::Waker;
 
-/// Handle that stops a node from any thread. It outlives restarts of the node.
+/// A handle that stops a node from any thread, and outlives its restarts.
 #[derive(Clone, Debug, Default)]
 pub struct Stopper(Arc<Shared>);
 
@@ -16,18 +16,19 @@ struct Shared {
 }
 
 impl Stopper {
-    /// Sets the waker of the thread that acts on a request. That thread must check
-    /// [`is_requested`](Self::is_requested) afterwards, before it blocks.
+    /// Sets the waker of the thread that handles the request.
+    ///
+    /// That thread must then check [`is_requested`](Self::is_requested) before it blocks.
     pub fn attach(&self, waker: Waker) {
         *self.0.waker.lock().unwrap_or_else(PoisonError::into_inner) = Some(waker);
     }
 
-    /// Whether the node was asked to stop.
+    /// Returns whether the node was asked to stop.
     pub fn is_requested(&self) -> bool {
         self.0.is_requested.load(Ordering::Acquire)
     }
 
-    /// Asks the node to stop, and returns immediately. Repeated calls have no further effect.
+    /// Asks the node to stop, without waiting. Idempotent.
     pub fn stop(&self) {
         self.0.is_requested.store(true, Ordering::Release);
         self.wake();

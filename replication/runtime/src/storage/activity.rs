@@ -1,4 +1,4 @@
-//! The statistics of a durable node's tables: [`Activity`].
+//! I/O statistics for a durable node's tables.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -9,19 +9,16 @@ use r2p2_udp::Clock;
 
 use crate::metrics::TableCounters;
 
-/// A read that takes at least this long has probably waited for the disk.
+/// A read this slow probably waited for the disk.
 const SLOW_READ: Duration = Duration::from_micros(40);
-/// Time after a slow read from a table file during which prefetching keys is worth its cost,
-/// because further reads will probably wait for the disk too.
+/// How long prefetching stays worthwhile after a slow read, since more are likely to follow.
 const COLD_FOR: Duration = Duration::from_millis(20);
 
-/// The statistics of reads and writes, and the cache size, that all files and threads of one node's
-/// tables share.
+/// I/O statistics and the cache size, shared by all files and threads of a node's tables.
 #[derive(Debug)]
 pub struct Activity {
     clock: Clock,
-    /// Clock reading in nanoseconds until which the service's on-disk tables count as cold (not
-    /// cached), because a recent read has waited for the disk.
+    /// In nanoseconds of `clock`.
     cold_until: AtomicU64,
     cache_bytes: u64,
     reads: AtomicU64,
@@ -33,17 +30,16 @@ pub struct Activity {
     working_space: Mutex<WorkingSpace>,
 }
 
-/// The bytes of disk space that running checkpoints and merges use.
+/// Disk space used by running checkpoints and merges, in bytes.
 #[derive(Debug, Default)]
 struct WorkingSpace {
     current: u64,
-    /// The highest value since the last measurement of the disk.
+    /// The peak since the disk was last measured.
     peak: u64,
 }
 
 impl Default for Activity {
-    /// Creates empty I/O statistics for a node's on-disk tables, with a small cache size that
-    /// suffices for a command-line tool.
+    /// Uses a small cache, enough for a command-line tool.
     fn default() -> Self {
         Self::new(8 << 20)
     }
@@ -51,35 +47,26 @@ impl Default for Activity {
 
 impl Activity {
     pub(super) fn new(cache_bytes: u64) -> Self {
-        let [
-            cold_until,
-            reads,
-            slow_reads,
-            prefetches,
-            prefetches_dropped,
-            bytes_written,
-            waits_for_space,
-        ] = Default::default();
-        let clock = Clock::new();
         Self {
-            clock,
-            cold_until,
+            clock: Clock::new(),
+            cold_until: AtomicU64::new(0),
             cache_bytes,
-            reads,
-            slow_reads,
-            prefetches,
-            prefetches_dropped,
-            bytes_written,
-            waits_for_space,
+            reads: AtomicU64::new(0),
+            slow_reads: AtomicU64::new(0),
+            prefetches: AtomicU64::new(0),
+            prefetches_dropped: AtomicU64::new(0),
+            bytes_written: AtomicU64::new(0),
+            waits_for_space: AtomicU64::new(0),
             working_space: Mutex::default(),
         }
     }
 
-    /// Calls `read`, and counts it as a read of the disk.
+    /// Calls `read`, and counts it as a disk read.
     pub fn time_read<T>(&self, read: impl FnOnce() -> T) -> T {
         let began = self.clock.now();
         let result = read();
         let now = self.clock.now();
+
         self.reads.fetch_add(1, Ordering::Relaxed);
         if now.since(began) >= SLOW_READ {
             self.slow_reads.fetch_add(1, Ordering::Relaxed);
@@ -89,41 +76,40 @@ impl Activity {
         result
     }
 
-    /// Whether a recent read has waited for the disk.
+    /// Returns whether a recent read waited for the disk.
     pub fn is_cold(&self) -> bool {
         self.was_cold_within(Duration::ZERO)
     }
 
-    /// Whether the tables were cold (a recent read had waited for the disk) at any moment of the
-    /// last `time`.
+    /// Returns whether [`is_cold`](Self::is_cold) held at any point in the last `time`.
     pub fn was_cold_within(&self, time: Duration) -> bool {
         self.clock.now().as_nanos()
             < self.cold_until.load(Ordering::Relaxed) + time.as_nanos() as u64
     }
 
-    /// Maximum size of the engine's cache in bytes.
+    /// Returns the engine's cache limit in bytes.
     pub fn cache_bytes(&self) -> u64 {
         self.cache_bytes
     }
 
-    /// Counts a request to prefetch a key: as queued if `is_queued` is set, and otherwise as
-    /// dropped.
+    /// Counts a prefetch as either queued or dropped.
     pub fn count_prefetch(&self, is_queued: bool) {
-        if is_queued {
+        let counter = if is_queued {
             &self.prefetches
         } else {
             &self.prefetches_dropped
-        }
-        .fetch_add(1, Ordering::Relaxed);
+        };
+        counter.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts bytes that were written to a file.
+    /// Counts bytes written to a file.
     pub fn count_written(&self, bytes: u64) {
         self.bytes_written.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Records that the working space of one engine has changed from `before` to `after` bytes. An
-    /// engine reports growth before it writes, and shrinkage after it has deleted.
+    /// Records that an engine's working space changed from `before` to `after` bytes.
+    ///
+    /// Engines report growth before writing, and shrinkage after deleting.
     pub fn replace_working_space(&self, before: u64, after: u64) {
         let mut working = self
             .working_space
@@ -133,15 +119,17 @@ impl Activity {
         working.peak = working.peak.max(working.current);
     }
 
-    /// Returns `measured` with the working space counted as available. The measurement must have
-    /// been taken since the previous call.
+    /// Adds the working space to the available space in `measured`, which must be newer than the
+    /// previous call.
     ///
-    /// It adds the peak since that call, because a merge may have ended just after the measurement.
+    /// This uses the peak since that call, because a merge may have ended just after the
+    /// measurement.
     pub fn with_working_space(&self, measured: DiskSpace) -> DiskSpace {
         let mut working = self
             .working_space
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
+
         let used = working.peak.min(measured.floor());
         working.peak = working.current;
         DiskSpace {
@@ -150,7 +138,7 @@ impl Activity {
         }
     }
 
-    /// Counts a write that must wait, because the disk has no space for it.
+    /// Counts a write that was postponed for lack of disk space.
     pub fn count_full_disk(&self) {
         self.waits_for_space.fetch_add(1, Ordering::Relaxed);
     }

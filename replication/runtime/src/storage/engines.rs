@@ -1,4 +1,4 @@
-//! The databases of a durable node: [`Engines`].
+//! Pluggable databases for durable nodes.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -9,13 +9,12 @@ use hovercraft_core::table::Engine;
 
 use super::Activity;
 
-/// The storage engines of this process, once `install` has set them.
 static INSTALLED: OnceLock<&'static dyn Engines> = OnceLock::new();
 
-/// The databases in which a durable node keeps its manifest and its tables.
+/// The databases that hold a durable node's manifest and tables.
 ///
-/// The crate `hovercraft-engines` implements this trait. It is a crate of its own, so that a
-/// program whose nodes are in memory, such as the demo, does not compile any database.
+/// The implementation is in the separate `hovercraft-engines` crate, so that in-memory applications
+/// such as the demo don't compile a database.
 pub trait Engines: Sync {
     /// See [`FileSystem::open_database`](hovercraft_core::file_system::FileSystem::open_database).
     fn open_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError>;
@@ -23,8 +22,7 @@ pub trait Engines: Sync {
     /// See [`FileSystem::copy_database`](hovercraft_core::file_system::FileSystem::copy_database).
     fn copy_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError>;
 
-    /// Opens the database of tables at `path`, or creates it. With `is_read_only`, nothing on the
-    /// disk is changed.
+    /// Opens or creates the table database at `path`. With `is_read_only`, nothing on disk changes.
     fn open_tables(
         &self,
         path: &Path,
@@ -33,22 +31,21 @@ pub trait Engines: Sync {
     ) -> Result<Arc<dyn Engine>, StorageError>;
 }
 
-/// Sets the storage engines of this process. Does nothing if engines are already installed.
+/// Sets this process's storage engines, unless some are already installed.
 pub fn install(engines: &'static dyn Engines) {
     INSTALLED.get_or_init(|| engines);
 }
 
-/// Returns the database implementations that this process has installed for durable nodes, or an
-/// error if it has installed none.
+/// Returns the installed storage engines.
 pub fn installed() -> Result<&'static dyn Engines, NoEngines> {
     INSTALLED.get().copied().ok_or(NoEngines)
 }
 
-/// The error of a program that needs a database and has installed no [`Engines`].
+/// A database is needed, but no [`Engines`] are installed.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "this program has no storage engines, so its nodes can only be in memory; use the program \
-     `hovercraft`"
+    "this build has no storage engines, so its nodes can only be in memory; use the `hovercraft` \
+     binary"
 )]
 pub struct NoEngines;
 

@@ -1,4 +1,4 @@
-//! [`FileSystem`] and its files, by system calls.
+//! [`FileSystem`] implemented with system calls.
 
 use std::fmt::Debug;
 use std::fs::{self, OpenOptions};
@@ -24,12 +24,11 @@ pub fn files() -> Files {
     Arc::new(OsFileSystem)
 }
 
-/// The file system of this machine.
 #[derive(Debug)]
 struct OsFileSystem;
 
-/// A locked directory, which is unlocked explicitly when dropped. Closing the file may not release
-/// the lock, because a child process shares it until its `exec`.
+/// Unlocks explicitly on drop. Closing isn't enough, because a child process shares the lock until
+/// its `exec`.
 #[derive(Debug)]
 struct Locked(fs::File);
 
@@ -41,12 +40,11 @@ impl Drop for Locked {
 
 impl FileSystem for OsFileSystem {
     fn kind(&self, path: &Path) -> Option<Kind> {
-        fs::metadata(path).ok().map(|found| {
-            if found.is_dir() {
-                Kind::Directory
-            } else {
-                Kind::File
-            }
+        let metadata = fs::metadata(path).ok()?;
+        Some(if metadata.is_dir() {
+            Kind::Directory
+        } else {
+            Kind::File
         })
     }
 
@@ -86,19 +84,20 @@ impl FileSystem for OsFileSystem {
     }
 
     fn space(&self, path: &Path) -> Option<DiskSpace> {
+        let (available, size) = disk_space(path).ok()?;
         // Some user-space file systems report no size.
-        disk_space(path)
-            .ok()
-            .map(|(available, size)| DiskSpace { available, size })
-            .filter(|space| space.size > 0)
+        if size == 0 {
+            return None;
+        }
+        Some(DiskSpace { available, size })
     }
 
     fn create_directory(&self, path: &Path) -> Result<(), StorageError> {
         trusted::create_directory(path).map_err(path_error)
     }
 
-    /// Syncs a directory, and ignores `EINVAL`. Some network and user-space file systems cannot
-    /// sync directories. They make changes of names durable by themselves or not at all.
+    /// Ignores `EINVAL`, because some network and user-space file systems can't sync directories.
+    /// They make name changes durable on their own or not at all.
     fn sync_directory(&self, path: &Path) -> Result<(), StorageError> {
         match fs::File::open(path).and_then(|directory| directory.sync_all()) {
             Err(error) if error.raw_os_error() != Some(libc::EINVAL) => Err(io_error(error)),
@@ -110,8 +109,7 @@ impl FileSystem for OsFileSystem {
         trusted::check_tree(path).map_err(path_error)
     }
 
-    /// Takes an exclusive `flock` on the directory `path`, without waiting. The directory itself is
-    /// locked, so no lock file can be left behind.
+    /// Takes a non-blocking `flock` on the directory itself, so no lock file can be left behind.
     fn lock(&self, path: &Path) -> Result<Box<dyn Debug + Send>, StorageError> {
         let directory = fs::File::open(path).map_err(io_error)?;
         // SAFETY: the descriptor is open.
@@ -131,11 +129,10 @@ impl FileSystem for OsFileSystem {
     }
 
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<Box<dyn Background>> {
-        Ok(Box::new(Thread(
-            thread::Builder::new()
-                .name("journal".to_owned())
-                .spawn(job)?,
-        )))
+        let thread = thread::Builder::new()
+            .name("journal".to_owned())
+            .spawn(job)?;
+        Ok(Box::new(Thread(thread)))
     }
 }
 
@@ -172,10 +169,9 @@ impl File for OsFile {
     }
 
     fn bypass_cache(&self, offsets: Range<u64>) {
-        drop_cache(
-            &self.file,
-            offsets.start - offsets.start % PAGE..offsets.end - offsets.end % PAGE,
-        );
+        let start = offsets.start - offsets.start % PAGE;
+        let end = offsets.end - offsets.end % PAGE;
+        drop_cache(&self.file, start..end);
     }
 }
 
@@ -188,7 +184,7 @@ impl Background for Thread {
     }
 
     fn wait(self: Box<Self>) {
-        // After a panic the job has no result, which the store reports.
+        // A panic leaves the job without a result, which the store reports.
         _ = self.0.join();
     }
 }

@@ -1,7 +1,6 @@
-//! The file system of the operating system, on which the crate `hovercraft-storage` runs.
+//! The real file system behind the `hovercraft-storage` crate.
 //!
-//! That crate decides what is written and when it is synced. This module only makes the system
-//! calls.
+//! That crate decides what to write and when to sync. This module only makes the system calls.
 
 mod activity;
 mod engines;
@@ -26,29 +25,27 @@ pub(crate) use self::space::describe_set_aside;
 pub use self::space::{DiskTooSmall, check_disk_size, describe_full_disk};
 pub use self::tables::Tables;
 
-/// Returns the configuration of a store on this machine, with a new random seed.
+/// Returns a store configuration for this machine, with a fresh random seed.
 pub fn store_config(safety: Safety) -> StoreConfig {
     StoreConfig::new(files(), safety, entropy::draw())
 }
 
-/// Checks that no other user can change a directory or its contents. A missing directory passes.
+/// Checks that no other user can modify a directory or its contents. A missing directory passes.
 pub fn check_trusted(path: &Path) -> Result<(), StorageError> {
     files().check_trusted(path)
 }
 
-/// Creates a directory and its missing parents on this machine's file system; see
-/// [`directory::create_directory`].
+/// Creates a directory and any missing parents. See [`directory::create_directory`].
 pub fn create_directory(path: &Path, safety: Safety) -> Result<(), StorageError> {
     directory::create_directory(&files(), path, safety)
 }
 
-/// Returns the names of the files in a directory, without those that an empty volume may contain;
-/// see [`directory::names_in`].
+/// Lists a directory, ignoring what an empty volume may contain. See [`directory::names_in`].
 pub fn data_in(path: &Path) -> Result<Vec<String>, StorageError> {
     directory::names_in(&files(), path)
 }
 
-/// Makes the created, renamed and removed names in a directory survive a power loss.
+/// Makes creations, renames and removals in a directory survive power loss.
 pub(crate) fn sync_directory(path: &Path) -> Result<(), StorageError> {
     files().sync_directory(path)
 }

@@ -1,4 +1,4 @@
-//! What an operator is told about a disk that is too small or full.
+//! Operator messages about small or full disks.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ use hovercraft_storage::tables::{DAMAGED, SUFFIX};
 
 use super::files;
 
-/// The file system of a new data directory is smaller than [`DiskSpace::SIZE_MIN`].
+/// A new data directory's file system is smaller than [`DiskSpace::SIZE_MIN`].
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the disk of {} is too small: its file system has {} MiB, and the minimum is {} MiB. Choose a \
@@ -23,7 +23,7 @@ pub struct DiskTooSmall {
 /// Checks that a node may create its data in `directory`, which need not exist yet.
 ///
 /// # Errors
-/// The disk is too small. One that reports no size passes.
+/// Fails if the disk is too small. A disk that reports no size passes.
 pub fn check_disk_size(directory: &Path) -> Result<(), DiskTooSmall> {
     match measure(directory) {
         Some(DiskSpace { size, .. }) if size < DiskSpace::SIZE_MIN => Err(DiskTooSmall {
@@ -34,8 +34,7 @@ pub fn check_disk_size(directory: &Path) -> Result<(), DiskTooSmall> {
     }
 }
 
-/// Describes the full disk of a data directory: the missing bytes, and the files that may be
-/// deleted.
+/// Describes a full disk: how much space is missing, and which files may be deleted.
 pub fn describe_full_disk(directory: &Path) -> String {
     let mut text = format!("The data directory is {}.", directory.display());
     if let Some(space) = measure(directory) {
@@ -54,15 +53,15 @@ pub fn describe_full_disk(directory: &Path) -> String {
     text + &describe_set_aside(directory, false)
 }
 
-/// Names the files in a data directory that its node has no use for, in one sentence each. If it
-/// `has_lost_state`, these include all its tables.
+/// Returns one sentence for each file that the node no longer needs. With `has_lost_state`, that
+/// includes all its tables.
 pub(crate) fn describe_set_aside(directory: &Path, has_lost_state: bool) -> String {
     let mut text = String::new();
     for directory in [directory, &directory.join(SNAPSHOTS)] {
         for name in files().list(directory).unwrap_or_default() {
             if name.starts_with(STALE_STORE)
                 || name == DAMAGED
-                || has_lost_state && name.ends_with(SUFFIX)
+                || (has_lost_state && name.ends_with(SUFFIX))
             {
                 let path = directory.join(name);
                 text += &format!(
@@ -76,10 +75,6 @@ pub(crate) fn describe_set_aside(directory: &Path, has_lost_state: bool) -> Stri
 }
 
 fn measure(directory: &Path) -> Option<DiskSpace> {
-    files().space(
-        directory
-            .ancestors()
-            .find(|path| path.exists())
-            .unwrap_or(Path::new(".")),
-    )
+    let existing = directory.ancestors().find(|path| path.exists());
+    files().space(existing.unwrap_or(Path::new(".")))
 }

@@ -1,4 +1,4 @@
-//! The tables of a durable node on this machine: the core's [`Store`] on the installed engine.
+//! A durable node's tables: the core's [`Store`] on the installed engine.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use super::activity::Activity;
 use super::{Engines, engines, files};
 use crate::metrics::TableCounters;
 
-/// The database that holds a node's tables, and the statistics of the reads from its files.
+/// A node's table database and its I/O statistics.
 #[derive(Clone, Debug)]
 pub struct Tables {
     store: Arc<Store>,
@@ -19,8 +19,7 @@ pub struct Tables {
 }
 
 impl Tables {
-    /// Opens the tables in `directory`, with a cache of `cache_bytes`. `owner` is the boot id (the
-    /// random id) of the journal to which they belong.
+    /// `owner` is the boot id of the WAL that the tables belong to.
     pub(crate) fn open(
         directory: &Path,
         owner: u64,
@@ -29,8 +28,7 @@ impl Tables {
         Self::with_access(directory, owner, Activity::new(cache_bytes), false)
     }
 
-    /// Opens the tables for reading, and changes no file. Fails with [`StorageError::InUse`] while
-    /// their node runs.
+    /// Opens the tables read-only. Fails with [`StorageError::InUse`] while their node is running.
     pub fn inspect(directory: &Path, owner: u64) -> Result<Self, StorageError> {
         Self::with_access(directory, owner, Activity::default(), true)
     }
@@ -42,16 +40,14 @@ impl Tables {
         is_read_only: bool,
     ) -> Result<Self, StorageError> {
         let activity = Arc::new(activity);
+        let files = Self::files(engines()?, directory, &activity, is_read_only);
         Ok(Self {
-            store: Store::open(
-                Self::files(engines()?, directory, &activity, is_read_only),
-                owner,
-            )?,
+            store: Store::open(files, owner)?,
             activity,
         })
     }
 
-    /// Returns the files of the tables in `directory`.
+    /// Returns the table files in `directory`.
     pub fn files(
         engines: &'static dyn Engines,
         directory: &Path,
@@ -63,7 +59,7 @@ impl Tables {
         TableFiles::new(&files(), directory, open).with_read_only(is_read_only)
     }
 
-    /// The database of the tables.
+    /// Returns the table database.
     pub fn store(&self) -> &Arc<Store> {
         &self.store
     }

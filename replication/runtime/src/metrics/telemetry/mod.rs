@@ -1,22 +1,21 @@
-//! Latency of operations by stage, and traces of sampled operations.
+//! Per-stage latency of operations, and traces of sampled ones.
 //!
-//! A node notes five times for an operation that it answers. The four [`STAGES`] lie between them:
+//! The replier records five timestamps for an operation, which delimit the four [`STAGES`]:
 //!
-//! | time | the node has |
+//! | Timestamp | Event |
 //! |---|---|
-//! | received | read the request from its socket |
-//! | ordered | the request's entry in its log |
-//! | committed | learnt that the entry is committed, and has stored it |
-//! | executed | executed the request |
-//! | answered | handed the reply to the kernel |
+//! | received | The request was read from the socket. |
+//! | ordered | Its entry was appended to the log. |
+//! | committed | The entry is stored and known to be committed. |
+//! | executed | The request was executed. |
+//! | answered | The reply was handed to the kernel. |
 //!
-//! Each operation has one replier, so the histograms of all nodes add up to those of the cluster.
-//! The times are those that the threads read from the clock anyway: once per turn of the network
-//! thread, and once per execution. A stage that begins and ends in the same turn thus takes no
-//! time.
+//! Each operation has one replier, so the nodes' histograms add up to the cluster's. Timestamps
+//! reuse the clock reads that happen anyway, once per network turn and once per execution, so a
+//! stage that starts and ends in the same turn takes zero time.
 //!
-//! The network thread notes the first three times, and they travel with the work to the executing
-//! thread. That thread owns the histograms, so the threads share nothing.
+//! The first three are taken on the network thread and travel with the work to the executing
+//! thread, which owns the histograms. Nothing is shared.
 
 mod recorder;
 mod stopwatch;

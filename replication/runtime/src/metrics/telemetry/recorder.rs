@@ -1,4 +1,4 @@
-//! Histograms, log lines and spans of finished operations.
+//! Histograms, log lines and spans for finished operations.
 
 use std::time::Duration;
 
@@ -11,22 +11,19 @@ use r2p2_udp::Clock;
 use super::stopwatch::StageTimes;
 use super::trace::Trace;
 
-/// The stages of an operation, in their order.
+/// The stages of an operation, in order.
 pub const STAGES: [&str; 4] = ["order", "commit", "execute", "reply"];
-/// Name under which status reports list the histogram of an operation's total duration: ordering,
-/// commit, execution and reply together.
+/// Name of the end-to-end duration histogram in status reports.
 pub const TOTAL: &str = "operation.duration";
 
-/// Returns the name under which status reports list the histogram of the time that operations spend
-/// in the processing stage `stage`.
+/// Returns the name of the histogram for `stage` in status reports.
 pub fn stage_name(stage: &str) -> String {
     format!("operation.stage_duration.{stage}")
 }
 
-/// Minimum time between two log lines about slow operations. Under overload all of them are slow.
+/// Rate limit for logging slow operations, since under overload all of them are slow.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum number of operations that are merged into one [`Sample`].
 const MERGED_MAX: u8 = 8;
 
 r2p2::counters! {
@@ -37,10 +34,10 @@ r2p2::counters! {
     slow,
 }
 
-/// Consecutive operations that are recorded once, with their number as the weight.
+/// Consecutive operations recorded as one weighted sample.
 ///
-/// They were received, ordered and committed at the same times, and their replies leave together.
-/// So their total duration is exact, and only the end of their execution is approximated.
+/// They share their first three timestamps and their replies leave together, so the total duration
+/// is exact and only the end of execution is approximate.
 #[derive(Debug)]
 struct Sample {
     stage_times: StageTimes,
@@ -49,9 +46,7 @@ struct Sample {
 }
 
 impl Sample {
-    /// Whether the operations with the times `next`, whose execution ended at `now`, can be merged
-    /// into this sample. A trace needs exact times, and a slow operation must not be averaged with
-    /// the ones before it.
+    /// Traces need exact times, and a slow operation must not be averaged with its predecessors.
     #[inline]
     fn can_merge(&self, next: &StageTimes, now: Instant) -> bool {
         let own = &self.stage_times;
@@ -64,23 +59,21 @@ impl Sample {
             && now < self.first_executed + SLICE
     }
 
-    /// Returns the time that stands for the end of each operation's execution.
+    /// The end of execution attributed to every operation in the sample.
     fn executed(&self) -> Instant {
-        Instant::from_nanos(
-            self.first_executed
-                .as_nanos()
-                .midpoint(self.last_executed.as_nanos()),
-        )
+        let first = self.first_executed.as_nanos();
+        let last = self.last_executed.as_nanos();
+        Instant::from_nanos(first.midpoint(last))
     }
 }
 
-/// Records the latencies and traces of operations, on the thread that executes them.
+/// Records latencies and traces on the executing thread.
 #[derive(Debug)]
 pub(crate) struct Recorder {
     node: NodeId,
     clock: Clock,
     slow_ns: u64,
-    /// Executed operations whose replies are not sent yet.
+    /// Executed operations whose replies haven't been sent.
     unanswered: Vec<Sample>,
     stages: [Histogram; 4],
     total: Histogram,
@@ -102,13 +95,13 @@ impl Recorder {
         }
     }
 
-    /// Records that an operation was executed at `now`, for its latency metrics. `stage_times` says
-    /// when it was received, ordered and committed; without them it is not measured.
+    /// Records that an operation finished executing at `now`. No-op without `stage_times`.
     #[inline]
     pub(crate) fn executed(&mut self, now: Instant, stage_times: Option<StageTimes>) {
         let Some(stage_times) = stage_times else {
             return;
         };
+
         match self.unanswered.last_mut() {
             Some(sample) if sample.can_merge(&stage_times, now) => {
                 sample.stage_times.operations += stage_times.operations;
@@ -122,8 +115,7 @@ impl Recorder {
         }
     }
 
-    /// Records that the replies to all executed operations were sent at `now`, and updates the
-    /// histograms and traces.
+    /// Records that the replies to all executed operations were sent at `now`.
     pub(crate) fn answered(&mut self, now: Instant) {
         for sample in &self.unanswered {
             let stage_times = &sample.stage_times;
@@ -134,6 +126,7 @@ impl Recorder {
                 sample.executed(),
                 now,
             ];
+
             if stage_times.is_traced {
                 let times = if stage_times.is_replier {
                     &times[..]
@@ -141,16 +134,12 @@ impl Recorder {
                     &times[..4]
                 };
                 let trace = Trace::new(stage_times.cluster, stage_times.index, self.clock.now());
-                trace.node(
-                    self.node,
-                    (stage_times.is_leader, stage_times.is_replier),
-                    &STAGES,
-                    times,
-                );
+                trace.node(self.node, stage_times, &STAGES, times);
             }
             if !stage_times.is_replier {
                 continue;
             }
+
             let nanos = |from: usize, to: usize| {
                 times[to].as_nanos().saturating_sub(times[from].as_nanos())
             };
@@ -158,9 +147,11 @@ impl Recorder {
                 histogram.record_many(nanos(stage, stage + 1), stage_times.operations);
             }
             self.total.record_many(nanos(0, 4), stage_times.operations);
+
             if nanos(0, 4) < self.slow_ns {
                 continue;
             }
+
             self.counters.slow += u64::from(stage_times.operations);
             if now >= self.next_line {
                 self.next_line = now + LOG_INTERVAL;
@@ -295,7 +286,6 @@ mod tests {
         Instant::ZERO + Duration::from_micros(micros)
     }
 
-    /// An operation that was received, ordered and committed at time zero.
     fn operation() -> StageTimes {
         StageTimes {
             operations: 1,

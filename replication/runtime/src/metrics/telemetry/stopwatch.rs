@@ -1,4 +1,4 @@
-//! Records when an operation was received, ordered and committed.
+//! Timestamps taken on the network thread.
 
 use std::collections::VecDeque;
 
@@ -11,31 +11,28 @@ use r2p2::Instant;
 
 use super::trace::is_sampled;
 
-/// Maximum number of log appends whose times are remembered for latency measurements. Beyond this
-/// limit, a new append is merged with the last remembered one, so their entries share one time.
+/// Limits the remembered appends. Beyond it, new ones share the time of the last.
 const ENDS_MAX: usize = 4096;
 
-/// When an operation was received, ordered and committed. The operations of a bundle (one request
-/// with several operations) share one value.
+/// When an operation was received, ordered and committed. Shared by all operations in a bundle.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct StageTimes {
     pub(super) received: Instant,
     pub(super) ordered: Instant,
     pub(super) committed: Instant,
     pub(super) cluster: u64,
-    /// Log index of the operation's entry; 0 for a direct read, which has no entry.
+    /// 0 for a direct read, which has no entry.
     pub(super) index: LogIndex,
     pub(super) operations: u8,
     pub(super) is_replier: bool,
     pub(super) is_traced: bool,
-    /// Whether this node is the leader. Only set if the operation is traced.
+    /// Only set if the operation is traced.
     pub(super) is_leader: bool,
 }
 
 impl StageTimes {
-    /// Returns these times for a single operation of a bundle (a log entry with several
-    /// operations). Only the last operation is traced, because a trace is identified by the log
-    /// index, which the whole bundle shares.
+    /// Returns the times for one operation of a bundle. Only the last is traced, because they all
+    /// share the log index that identifies a trace.
     pub(crate) fn of_operation(self, is_last: bool) -> Self {
         Self {
             operations: 1,
@@ -45,12 +42,18 @@ impl StageTimes {
     }
 }
 
-/// Records on the network thread when operations are received, ordered and committed.
+/// Produces [`StageTimes`] on the network thread.
 #[derive(Debug)]
 pub(crate) struct Stopwatch {
-    /// For each append to the log whose entries are not yet executed: its last index, and its time.
-    ends: VecDeque<(LogIndex, Instant)>,
+    /// Appends whose entries haven't been executed yet.
+    ends: VecDeque<Append>,
     trace_one_in: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Append {
+    last: LogIndex,
+    at: Instant,
 }
 
 impl Stopwatch {
@@ -61,21 +64,21 @@ impl Stopwatch {
         }
     }
 
-    /// Records that the log ends at index `last` at the time `now`. Call it each time the node core
-    /// has handled its inputs.
-    pub(crate) fn note_log(&mut self, now: Instant, last: LogIndex) {
-        // Another leader may have replaced entries.
+    /// Records that the log ends at `last`. Call it each time the core has handled its inputs.
+    pub(crate) fn record_log_end(&mut self, now: Instant, last: LogIndex) {
+        // A new leader may have truncated the log.
         let mut cut = None;
-        while self.ends.back().is_some_and(|(end, _)| *end > last) || self.ends.len() >= ENDS_MAX {
+        while self.ends.back().is_some_and(|end| end.last > last) || self.ends.len() >= ENDS_MAX {
             cut = self.ends.pop_back();
         }
-        if self.ends.back().is_none_or(|(end, _)| *end < last) {
-            self.ends.push_back((last, cut.map_or(now, |(_, at)| at)));
+
+        if self.ends.back().is_none_or(|end| end.last < last) {
+            let at = cut.map_or(now, |cut| cut.at);
+            self.ends.push_back(Append { last, at });
         }
     }
 
-    /// Returns when the operation in `work` was received, ordered and committed. `None` unless this
-    /// node replies to it or traces it.
+    /// Returns the timestamps for `work`, if this node replies to it or traces it.
     #[inline]
     pub(crate) fn time(&mut self, now: Instant, node: &Node, work: &Work) -> Option<StageTimes> {
         let base = StageTimes {
@@ -84,6 +87,7 @@ impl Stopwatch {
             is_replier: true,
             ..StageTimes::default()
         };
+
         match *work {
             Work::Query(DirectRead { received, .. }) => Some(StageTimes {
                 received,
@@ -102,6 +106,7 @@ impl Stopwatch {
                 if !(is_replier || is_traced) || replayed || entry.kind != EntryKind::Request {
                     return None;
                 }
+
                 // An unreplicated node has no log.
                 let received = node
                     .consensus()
@@ -115,6 +120,7 @@ impl Stopwatch {
                     (0, false)
                 };
                 let operations = entry.request.operations();
+
                 Some(StageTimes {
                     received,
                     ordered,
@@ -131,14 +137,14 @@ impl Stopwatch {
         }
     }
 
-    /// Returns the time at which the entry at `index` was appended to the log, or `None` if that
-    /// was in the current loop iteration. Forgets the times of earlier entries.
+    /// Returns when `index` was appended, or `None` if that was in this turn. Forgets earlier
+    /// appends.
     #[inline]
     fn ordered(&mut self, index: LogIndex) -> Option<Instant> {
-        while self.ends.front()?.0 < index {
+        while self.ends.front()?.last < index {
             self.ends.pop_front();
         }
-        self.ends.front().map(|(_, at)| *at)
+        self.ends.front().map(|end| end.at)
     }
 }
 
@@ -150,7 +156,7 @@ mod tests {
     fn an_entry_has_the_time_at_which_the_log_reached_it() {
         let mut stopwatch = Stopwatch::new(0);
         for (now, last) in [(10, 2), (15, 2), (20, 5), (30, 3), (40, 4)] {
-            stopwatch.note_log(Instant::from_nanos(now), last);
+            stopwatch.record_log_end(Instant::from_nanos(now), last);
         }
         let times = [1, 2, 3, 4, 5].map(|index| stopwatch.ordered(index).map(Instant::as_nanos));
         assert_eq!(times, [Some(10), Some(10), Some(20), Some(40), None]);
@@ -160,7 +166,9 @@ mod tests {
     fn memory_is_bounded_while_nothing_is_executed() {
         let mut stopwatch = Stopwatch::new(0);
         let limit = ENDS_MAX as u64;
-        (1..=limit + 1).for_each(|last| stopwatch.note_log(Instant::from_nanos(last), last));
+        for last in 1..=limit + 1 {
+            stopwatch.record_log_end(Instant::from_nanos(last), last);
+        }
         assert_eq!(stopwatch.ends.len(), ENDS_MAX);
         assert_eq!(
             stopwatch.ordered(limit + 1),

@@ -1,8 +1,8 @@
-//! Spans of sampled operations.
+//! Spans for sampled operations.
 //!
-//! Packets carry no trace context. The client and all nodes learn the index of an operation's entry
-//! anyway, and each derives the sampling decision and the ids from it. The index is known only
-//! late, so a span is created after its end, and states its times in fields.
+//! Packets carry no trace context. The client and all nodes learn an operation's log index anyway,
+//! and derive the sampling decision and ids from it. Since the index is known only late, spans are
+//! created after the fact and carry their times as fields.
 
 use std::collections::BTreeSet;
 
@@ -13,33 +13,33 @@ use r2p2_udp::wall_time;
 use tracing::Span;
 use tracing::field::Empty;
 
-/// Target of the `tracing` spans of sampled operations.
+use super::stopwatch::StageTimes;
+
+/// The `tracing` target of sampled operations.
 ///
-/// Each has the fields `name`, `trace_id`, `span_id`, `parent_id` (0 for the client),
-/// `start_unix_ns`, `duration_ns` and `index`. A node adds `node` and `replier`, and the client
+/// Every span has the fields `name`, `trace_id`, `span_id`, `parent_id` (0 for the client),
+/// `start_unix_ns`, `duration_ns` and `index`. Nodes add `node` and `replier`; the client adds
 /// `attempts`.
 pub const TRACE_TARGET: &str = "hovercraft::trace";
 
-/// Id of the client's span, which is the parent of those of the nodes.
+/// Id of the client's span, the parent of the nodes' spans.
 const CLIENT_SPAN: u64 = 1;
 
-/// Whether the operation at `index` is traced. With `one_in` = 0, none is.
+/// `one_in == 0` disables tracing.
 #[inline]
 pub(super) fn is_sampled(index: LogIndex, one_in: u64) -> bool {
     one_in != 0 && scrambled(index) <= u64::MAX / one_in
 }
 
-/// Spreads an index over 64 bits by Fibonacci hashing. Plain indexes would always sample the same
-/// step of a periodic workload.
+/// Fibonacci hashing. Raw indexes would always sample the same step of a periodic workload.
 fn scrambled(index: LogIndex) -> u64 {
     index.wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// The trace of one operation.
 pub(super) struct Trace {
     id: String,
     index: LogIndex,
-    /// Unix time in nanoseconds at which the monotonic clock of this process was zero.
+    /// Unix time at which this process's monotonic clock was zero.
     zero_unix_ns: u64,
 }
 
@@ -56,38 +56,36 @@ impl Trace {
         }
     }
 
-    /// Creates the tracing span for one node's work on the traced operation. The span records
-    /// whether the node is the leader (`leads`) and whether it answers the client (`replies`). Each
-    /// of the `stages` gets a child span: stage i lasts from `times[i]` to `times[i + 1]`.
+    /// Emits a node's span, with a child for each stage `i` from `times[i]` to `times[i + 1]`.
     pub(super) fn node(
         &self,
         node: NodeId,
-        (leads, replies): (bool, bool),
+        stage_times: &StageTimes,
         stages: &[&str],
         times: &[Instant],
     ) {
         let id = u64::from(node.0) << 8;
-        let role = if leads { "leader" } else { "follower" };
+        let role = if stage_times.is_leader {
+            "leader"
+        } else {
+            "follower"
+        };
         let span = self
-            .span(role, (id, CLIENT_SPAN), times[0], times[times.len() - 1])
+            .span(role, id, CLIENT_SPAN, times[0], times[times.len() - 1])
             .entered();
-        span.record("node", node.0).record("replier", replies);
+        span.record("node", node.0)
+            .record("replier", stage_times.is_replier);
+
         let mut durations = Vec::new();
         for ((stage, ends), child) in stages.iter().zip(times.windows(2)).zip(id + 1..) {
-            self.span(stage, (child, id), ends[0], ends[1])
+            self.span(stage, child, id, ends[0], ends[1])
                 .record("node", node.0);
             durations.push(format!("{stage} {:?}", ends[1].since(ends[0])));
         }
         tracing::debug!(target: TRACE_TARGET, "{}", durations.join(", "));
     }
 
-    fn span(
-        &self,
-        name: &str,
-        (span_id, parent_id): (u64, u64),
-        start: Instant,
-        end: Instant,
-    ) -> Span {
+    fn span(&self, name: &str, span_id: u64, parent_id: u64, start: Instant, end: Instant) -> Span {
         tracing::info_span!(
             target: TRACE_TARGET,
             "operation",
@@ -105,27 +103,35 @@ impl Trace {
     }
 }
 
-/// Creates the spans of a client.
 #[derive(Debug)]
 pub(crate) struct ClientTracer {
     one_in: u64,
-    /// The reads in flight, if the client uses direct reads (reads without a log entry of their
-    /// own). They are not traced, because their replies carry the log index of another operation.
+    /// Direct reads in flight. They aren't traced, because their replies carry another operation's
+    /// index.
     direct_reads: Option<BTreeSet<Ticket>>,
 }
 
 impl ClientTracer {
-    /// Creates the tracer of a client that traces one in `one_in` operations. `None` if it traces
-    /// none.
+    /// Returns `None` if `one_in` is 0, which disables tracing.
     pub(crate) fn new(one_in: u64, direct_reads: bool) -> Option<Self> {
-        (one_in != 0).then(|| Self {
+        if one_in == 0 {
+            return None;
+        }
+        let direct_reads = if direct_reads {
+            Some(BTreeSet::new())
+        } else {
+            None
+        };
+        Some(Self {
             one_in,
-            direct_reads: direct_reads.then(BTreeSet::new),
+            direct_reads,
         })
     }
 
     pub(crate) fn submitted(&mut self, ticket: Ticket, class: Class) {
-        if let (Some(reads), Class::Read) = (&mut self.direct_reads, class) {
+        if let Some(reads) = &mut self.direct_reads
+            && class == Class::Read
+        {
             reads.insert(ticket);
         }
     }
@@ -135,19 +141,17 @@ impl ClientTracer {
             .direct_reads
             .as_mut()
             .is_some_and(|reads| reads.remove(&completion.ticket));
-        if let Some(index) = completion
-            .entry_index
-            .filter(|index| !is_direct && is_sampled(*index, self.one_in))
-        {
-            let span = Trace::new(cluster, index, now).span(
-                "client",
-                (CLIENT_SPAN, 0),
-                completion.submitted,
-                now,
-            );
-            span.record("attempts", completion.attempts);
-            tracing::debug!(target: TRACE_TARGET, parent: &span, "answered");
+        let Some(index) = completion.entry_index else {
+            return;
+        };
+        if is_direct || !is_sampled(index, self.one_in) {
+            return;
         }
+
+        let trace = Trace::new(cluster, index, now);
+        let span = trace.span("client", CLIENT_SPAN, 0, completion.submitted, now);
+        span.record("attempts", completion.attempts);
+        tracing::debug!(target: TRACE_TARGET, parent: &span, "answered");
     }
 }
 

@@ -1,4 +1,4 @@
-//! The addresses to which a node sends a message for all other members of its group.
+//! Where a node sends its broadcasts.
 
 use hovercraft_core::id::MemberId;
 use hovercraft_core::membership::Membership;
@@ -6,23 +6,21 @@ use r2p2::Address;
 
 use hovercraft_config::{ClusterConfig, FanOut};
 
-/// The addresses to which a node sends a message for all other members. With multicast, this is the
-/// group's multicast address. Otherwise they are the addresses of the other members and of the
-/// aggregator, which merges acknowledgements.
+/// The group's multicast address or, with unicast, the other members and the aggregator.
 pub(super) struct Destinations {
     fan_out: FanOut,
-    /// The destinations of a message for all members. With unicast, the last address is that of the
-    /// aggregator, if the group has one.
+    /// With unicast, the aggregator (if any) comes last.
     addresses: Vec<Address>,
     aggregator: Option<Address>,
 }
 
 impl Destinations {
-    /// Creates the destinations from the configuration. With unicast, there are none until
-    /// [`Destinations::set_members`] is called.
+    /// With unicast, the list is empty until [`Destinations::set_members`] is called.
     pub(super) fn new(config: &ClusterConfig) -> Self {
-        let addresses =
-            Vec::from_iter((config.fan_out == FanOut::Auto).then_some(config.peer_group));
+        let mut addresses = Vec::new();
+        if config.fan_out == FanOut::Auto {
+            addresses = vec![config.peer_group];
+        }
         Self {
             fan_out: config.fan_out,
             addresses,
@@ -30,22 +28,20 @@ impl Destinations {
         }
     }
 
-    /// The addresses that each need one copy of a message.
     pub(super) fn addresses(&self) -> &[Address] {
         &self.addresses
     }
 
-    /// Updates the destinations after the aggregator has moved.
     pub(super) fn set_aggregator(&mut self, aggregator: Option<Address>) {
-        if let (FanOut::Unicast, Some(last), Some(aggregator)) =
-            (self.fan_out, self.addresses.last_mut(), aggregator)
+        if self.fan_out == FanOut::Unicast
+            && let Some(last) = self.addresses.last_mut()
+            && let Some(aggregator) = aggregator
         {
             *last = aggregator;
         }
         self.aggregator = aggregator;
     }
 
-    /// Updates the destinations after a change of the membership.
     pub(super) fn set_members(&mut self, me: MemberId, members: &Membership) {
         if self.fan_out == FanOut::Unicast {
             let others = members.members.iter().filter(|(id, _)| **id != me);

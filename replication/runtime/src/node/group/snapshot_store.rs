@@ -1,16 +1,13 @@
-//! The snapshot thread: it writes snapshots, reads them for other nodes and stores received ones
-//! (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
+//! The snapshot thread, which writes snapshots, reads them for peers and stores received ones.
 //!
-//! It does one job at a time. The node core limits the number of waiting jobs, because it has only
-//! a limited number of chunks in flight.
+//! It runs one job at a time. The queue is bounded by the node core's limit on chunks in flight.
+//! See docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
 //!
-//! A durable node reads its journal on a second thread, because execution and followers wait for
-//! these reads, and taking a snapshot may last minutes.
+//! Because a snapshot can take minutes, a durable node has two more threads: one for WAL reads,
+//! which execution and followers wait for, and one for checkpoints.
 //!
-//! It writes the checkpoints of its tables on a third thread, for the same reason.
-//!
-//! Only taking a snapshot runs at low priority. On a busy machine a low-priority thread may wait
-//! for seconds, during which a node that receives a snapshot would fall behind again.
+//! Only taking a snapshot runs at low priority. On a busy machine such a thread can starve for
+//! seconds, which would make a node that is receiving a snapshot fall behind again.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -33,29 +30,31 @@ use r2p2_udp::Waker;
 
 use crate::metrics::{SnapshotStoreCounters, SnapshotStoreGauges, of_part};
 use crate::node::RunError;
+use crate::node::data::Durable;
 use crate::node::failure::Failure;
-use crate::storage::{DiskJournal, Tables};
+use crate::storage::Tables;
 
-/// While a snapshot is written, its progress is reported to the node core each time this many more
-/// bytes are done.
+/// Bytes written between progress reports to the node core.
 const REPORT_EVERY: u64 = 4 << 20;
 
-/// Handle through which the network thread gives work to the thread that writes and reads
-/// snapshots, and receives its results.
+/// The network thread's interface to the snapshot, WAL reader and checkpoint threads.
 pub(super) struct SnapshotThread {
     handle: SnapshotStoreHandle,
     events: Receiver<SnapshotStoreEvent>,
     node: NodeId,
-    /// The thread, until it has been joined.
+    /// `None` once joined.
     thread: Option<JoinHandle<()>>,
-    /// The thread that reads the journal, and its jobs.
-    reader: Option<(JoinHandle<()>, Sender<Job>)>,
-    /// The thread that writes checkpoints.
+    reader: Option<WalReader>,
+    /// The checkpoint thread.
     saver: Option<JoinHandle<()>>,
 }
 
-/// A sender of jobs to the snapshot thread. The network thread and the thread that executes
-/// requests each have one.
+struct WalReader {
+    thread: JoinHandle<()>,
+    jobs: Sender<Job>,
+}
+
+/// Submits jobs from either the network thread or the executing thread.
 #[derive(Clone)]
 pub(super) struct SnapshotStoreHandle {
     jobs: Sender<Job>,
@@ -70,15 +69,14 @@ enum Job {
     Work(SnapshotStoreWork),
     Take(SnapshotWanted, Box<Frozen>),
     Save(SnapshotWanted, Box<Frozen>),
-    /// Opens a snapshot and passes it to a function that reads it.
+    /// Opens a snapshot and passes it to the callback.
     Open(SnapshotInfo, Box<dyn FnOnce(Opened) + Send>),
-    /// Ends the thread.
     End,
 }
 
 #[derive(Default)]
 struct Shared {
-    /// Set when the node stops. It cancels the current job.
+    /// Cancels the current job when the node stops.
     stop: AtomicBool,
     failure: Failure,
     pushed: AtomicU64,
@@ -90,16 +88,38 @@ struct Shared {
     refused: AtomicU64,
 }
 
+impl Shared {
+    fn count(&self, event: &SnapshotStoreEvent) {
+        let counter = match event {
+            SnapshotStoreEvent::Saved { info, .. } | SnapshotStoreEvent::Exported(info)
+                if !info.is_checkpoint() =>
+            {
+                &self.taken
+            }
+            SnapshotStoreEvent::Read { .. } => &self.read,
+            SnapshotStoreEvent::Received {
+                received: Received::Refused(_),
+                ..
+            } => &self.refused,
+            SnapshotStoreEvent::Received { .. } => &self.received,
+            _ => return,
+        };
+        counter.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
 impl SnapshotThread {
     pub(super) fn spawn(
         snapshot_store: Box<dyn SnapshotStore>,
-        durable: Option<(DiskJournal, Tables)>,
+        durable: Option<Durable>,
         waker: Waker,
         node: NodeId,
     ) -> io::Result<Self> {
         let (jobs, to_do) = unbounded();
         let (to_network, events) = unbounded();
-        let (journal, tables) = durable.unzip();
+        let (journal, tables) = durable
+            .map(|durable| (durable.journal, durable.tables))
+            .unzip();
         let (checkpoints, to_save) = unbounded();
         let handle = SnapshotStoreHandle {
             jobs,
@@ -109,6 +129,7 @@ impl SnapshotThread {
             waker,
             shared: Arc::new(Shared::default()),
         };
+
         let thread = handle.spawn(
             format!("{node}-snapshots"),
             snapshot_store,
@@ -123,16 +144,16 @@ impl SnapshotThread {
             reader: None,
             saver: None,
         };
+
         if let Some(journal) = journal {
             let (jobs, to_do) = unbounded();
             let name = format!("{node}-reader");
             let no_snapshot_store = Box::new(MemorySnapshotStore::new());
-            spawned.reader = Some((
-                spawned
-                    .handle
-                    .spawn(name, no_snapshot_store, journal, to_do)?,
-                jobs,
-            ));
+            let thread = spawned
+                .handle
+                .spawn(name, no_snapshot_store, journal, to_do)?;
+            spawned.reader = Some(WalReader { thread, jobs });
+
             let name = format!("{node}-checkpoint");
             let no_snapshot_store = Box::new(MemorySnapshotStore::new());
             spawned.saver = Some(spawned.handle.spawn(
@@ -145,43 +166,42 @@ impl SnapshotThread {
         Ok(spawned)
     }
 
-    /// Returns a handle to this snapshot thread, for use by the code that executes requests.
     pub(super) fn handle(&self) -> SnapshotStoreHandle {
         self.handle.clone()
     }
 
-    /// Queues `work`, such as reading or writing a snapshot, for a background thread.
     pub(super) fn push(&self, work: SnapshotStoreWork) {
-        match (&work, &self.reader) {
-            (
-                SnapshotStoreWork::ReadJournal { .. } | SnapshotStoreWork::ScrubJournal,
-                Some((_, jobs)),
-            ) => {
-                self.handle.push_to(jobs, Job::Work(work));
-            }
+        let reads_wal = matches!(
+            work,
+            SnapshotStoreWork::ReadJournal { .. } | SnapshotStoreWork::ScrubJournal
+        );
+        match &self.reader {
+            Some(reader) if reads_wal => self.handle.push_to(&reader.jobs, Job::Work(work)),
             _ => self.handle.push(Job::Work(work)),
         }
     }
 
-    /// Returns the next result of the background threads, if one is waiting.
-    ///
-    /// # Errors
-    /// One of these threads has failed, or a read of a table has failed.
+    /// Returns the next result, if any. Fails if one of the threads or a table read has failed.
     pub(super) fn next_event(&mut self) -> Result<Option<SnapshotStoreEvent>, StorageError> {
         self.handle.check_tables()?;
         self.handle.shared.failure.check("snapshot")?;
         Ok(self.events.try_recv().ok())
     }
 
-    /// Cancels the current jobs and all waiting ones, and waits for the background threads to end.
+    /// Cancels all jobs and joins the threads.
     pub(super) fn finish(&mut self) -> Result<(), RunError> {
         self.handle.shared.stop.store(true, Ordering::Relaxed);
         self.handle.push(Job::End);
         self.handle.push_to(&self.handle.checkpoints, Job::End);
-        // The reader ends when its channel is closed.
-        let reader = self.reader.take().map(|(thread, _)| thread);
+
+        // The reader exits when its channel closes, which happens here.
+        let reader = self
+            .reader
+            .take()
+            .map(|WalReader { thread, jobs: _ }| thread);
         let joined = [self.thread.take(), reader, self.saver.take()]
             .map(|thread| thread.is_none_or(|thread| thread.join().is_ok()));
+
         if joined.contains(&false) {
             Err(RunError::Panicked {
                 node: self.node,
@@ -211,6 +231,7 @@ impl SnapshotThread {
             .as_ref()
             .map(Tables::counters)
             .unwrap_or_default();
+
         of_part("snapshot_store", counters.iter().chain(gauges.iter()))
             .chain(of_part("tables", tables.iter()))
             .collect()
@@ -218,20 +239,17 @@ impl SnapshotThread {
 }
 
 impl Drop for SnapshotThread {
-    /// Joins the thread if [`SnapshotThread::finish`] was not called, because the network thread
-    /// panicked or never started.
+    /// Joins the threads if the network thread panicked or never started, and so skipped `finish`.
     fn drop(&mut self) {
         let _ = self.finish();
     }
 }
 
 impl SnapshotStoreHandle {
-    /// Queues a job that writes the `frozen` state, as a checkpoint or as a snapshot file.
+    /// Queues `frozen` to be written as a checkpoint or a snapshot file.
     pub(super) fn save(&self, wanted: SnapshotWanted, frozen: Frozen) {
-        if self
-            .tables
-            .as_ref()
-            .is_some_and(|tables| frozen.belongs_in(tables.store()))
+        if let Some(tables) = &self.tables
+            && frozen.belongs_in(tables.store())
         {
             self.push_to(&self.checkpoints, Job::Save(wanted, Box::new(frozen)));
         } else {
@@ -239,21 +257,20 @@ impl SnapshotStoreHandle {
         }
     }
 
-    /// Reports that the state is not saved, because the service has panicked.
+    /// Reports that nothing was saved, because the service has panicked.
     pub(super) fn skip_save(&self) {
         self.report(SnapshotStoreEvent::NotSaved(None));
     }
 
-    /// Returns an error if a read of a table has failed. After such an error, the node must send no
-    /// further reply.
+    /// Fails if a table read has failed, after which the node must not send any more replies.
     pub(super) fn check_tables(&self) -> Result<(), StorageError> {
         self.tables
             .as_ref()
             .map_or(Ok(()), |tables| tables.store().check())
     }
 
-    /// Opens a snapshot. The channel stays empty if the snapshot store fails or the node stops; the
-    /// network thread notices both.
+    /// The channel stays empty if the store fails or the node stops. The network thread notices
+    /// both.
     pub(super) fn open(&self, info: SnapshotInfo) -> Receiver<Opened> {
         let (give, opened) = bounded(1);
         self.push(Job::Open(
@@ -263,8 +280,8 @@ impl SnapshotStoreHandle {
         opened
     }
 
-    /// Restores an applier from a snapshot on the snapshot thread and returns it through the
-    /// channel. The channel stays empty if the snapshot store fails or the node stops.
+    /// Restores `applier` on the snapshot thread and sends it back. The channel stays empty if the
+    /// store fails or the node stops.
     pub(super) fn install(
         &self,
         info: SnapshotInfo,
@@ -273,19 +290,24 @@ impl SnapshotStoreHandle {
         let (give, installed) = bounded(1);
         let handle = self.clone();
         let restore = move |opened| {
-            let restored = handle.restore(opened, &mut applier);
-            if let Some(result) = restored.map(|there| there.then_some(applier)).transpose() {
-                _ = give.send(result);
-                handle.waker.wake();
-            }
+            let result = match handle.restore(opened, &mut applier) {
+                Ok(true) => Ok(applier),
+                Ok(false) => return,
+                Err(error) => {
+                    drop(applier);
+                    Err(error)
+                }
+            };
+            _ = give.send(result);
+            handle.waker.wake();
         };
         self.push(Job::Open(info, Box::new(restore)));
         installed
     }
 
-    /// Loads the snapshot `opened` into `applier`, which executes the log on the service's state,
-    /// and notifies the node's protocol logic. Returns false if the node begins to shut down
-    /// meanwhile. In that case `applier` must not be used again.
+    /// Loads a snapshot into `applier` and notifies the node core.
+    ///
+    /// Returns `false` if the node starts shutting down meanwhile, which leaves `applier` unusable.
     pub(super) fn restore(
         &self,
         opened: Opened,
@@ -301,32 +323,32 @@ impl SnapshotStoreHandle {
         } else {
             applier.restore(&mut state)
         };
+
         if self.is_stopping() {
             return Ok(false);
         }
-        // A failed read of a table unwinds through the service, and so looks like an error of it.
+
+        // Check the tables first: a failed read unwinds through the service and looks like its
+        // error.
         self.check_tables()?;
         restored?;
+
         self.shared.installed.fetch_add(1, Ordering::Relaxed);
         self.report(SnapshotStoreEvent::Installed(opened.info));
         Ok(true)
     }
 
-    /// Whether the node's tables on disk already contain the state of this snapshot, so that the
-    /// applier need not read a snapshot file.
+    /// Whether the on-disk tables already hold this state, so that there is no file to read.
     fn is_in_store(&self, info: &SnapshotInfo) -> bool {
         self.tables
             .as_ref()
             .is_some_and(|tables| tables.store().has(info))
     }
 
-    /// Whether the node is stopping, so that jobs are cancelled.
     pub(super) fn is_stopping(&self) -> bool {
         self.shared.stop.load(Ordering::Relaxed)
     }
 
-    /// Starts a thread that carries out `jobs` on snapshots, the journal or checkpoints. It reports
-    /// the results through this handle.
     fn spawn(
         &self,
         name: String,
@@ -334,10 +356,10 @@ impl SnapshotStoreHandle {
         mut journal: impl Journal + 'static,
         jobs: Receiver<Job>,
     ) -> io::Result<JoinHandle<()>> {
-        let own = self.clone();
+        let handle = self.clone();
         let work = move || {
-            own.shared.failure.watch(&own.waker, || {
-                run_jobs(snapshot_store, &mut journal, &jobs, &own)
+            handle.shared.failure.watch(&handle.waker, || {
+                run_jobs(snapshot_store, &mut journal, &jobs, &handle)
             })
         };
         crate::node::service_thread(name).spawn(work)
@@ -349,7 +371,7 @@ impl SnapshotStoreHandle {
 
     fn push_to(&self, jobs: &Sender<Job>, job: Job) {
         self.shared.pushed.fetch_add(1, Ordering::Relaxed);
-        // The send fails only if the thread has ended, which `next_event` reports.
+        // Fails only if the thread has exited, which `next_event` reports.
         _ = jobs.send(job);
     }
 
@@ -369,6 +391,7 @@ fn run_jobs(
         if handle.is_stopping() {
             break;
         }
+
         let store = handle.tables.as_ref().map(|tables| &**tables.store());
         let durable = || store.expect("only a durable node has checkpoints");
         let event = match job {
@@ -406,37 +429,26 @@ fn run_jobs(
             }
             Job::End => break,
         };
+
         if handle.is_stopping() {
             break;
         }
+
         let shared = &handle.shared;
         shared.done.fetch_add(1, Ordering::Relaxed);
         if let Some(event) = event? {
-            let counter = match &event {
-                SnapshotStoreEvent::Saved { info, .. } | SnapshotStoreEvent::Exported(info)
-                    if !info.is_checkpoint() =>
-                {
-                    Some(&shared.taken)
-                }
-                SnapshotStoreEvent::Read { .. } => Some(&shared.read),
-                SnapshotStoreEvent::Received {
-                    received: Received::Refused(_),
-                    ..
-                } => Some(&shared.refused),
-                SnapshotStoreEvent::Received { .. } => Some(&shared.received),
-                _ => None,
-            };
-            counter.map(|counter| counter.fetch_add(1, Ordering::Relaxed));
+            shared.count(&event);
             handle.report(event);
         }
     }
-    // A partly received snapshot is useless after the node has stopped.
+
+    // A partially received snapshot is useless once the node stops.
     snapshot_store.abandon()
 }
 
-/// Runs `job` on a temporary low-priority thread, and returns its result.
+/// Runs `job` on a temporary low-priority thread.
 ///
-/// The snapshot thread does not lower its own priority, because it could never raise it again. A
+/// The snapshot thread can't lower its own priority, because it could never raise it again. A
 /// permanent low-priority thread would delay the exit of a killed process, which holds its ports
 /// and connections until every thread has been scheduled.
 fn with_low_priority<T: Send>(job: impl FnOnce() -> T + Send) -> T {
@@ -444,23 +456,20 @@ fn with_low_priority<T: Send>(job: impl FnOnce() -> T + Send) -> T {
     let mut run = || job.take().expect("the job runs once")();
     let done = thread::scope(|scope| {
         let thread = crate::node::service_thread("snapshot".to_owned()).spawn_scoped(scope, || {
-            // The threads that serve requests run first.
             set_priority(Priority::Low);
             run()
         });
-        Some(
-            thread
-                .ok()?
-                .join()
-                .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
-        )
+        match thread.ok()?.join() {
+            Ok(result) => Some(result),
+            Err(panic) => std::panic::resume_unwind(panic),
+        }
     });
-    // The system may have no further thread.
+
+    // If no thread could be spawned, run the job here.
     done.unwrap_or_else(run)
 }
 
-/// Wraps the service state that is being written to a snapshot, so that the write is cancelled when
-/// the node stops.
+/// Aborts writing the view when the node stops.
 struct Interruptible {
     view: Box<dyn SnapshotView>,
     handle: SnapshotStoreHandle,
@@ -476,11 +485,10 @@ impl SnapshotView for Interruptible {
     }
 }
 
-/// A reader or writer that fails once the node stops. A writer reports its progress.
+/// A reader or writer that fails once the node stops. As a writer, it also reports progress.
 struct Interrupted<'a, T> {
     inner: T,
     handle: &'a SnapshotStoreHandle,
-    /// Number of bytes written.
     len: u64,
 }
 
@@ -548,8 +556,6 @@ mod tests {
         }
     }
 
-    /// Restores twice from an unreadable snapshot. While the node runs, that is reported as an
-    /// error of the snapshot. Once the node is stopping, the restore counts as cancelled instead.
     #[test]
     fn a_restore_cancelled_by_a_stopping_node_is_not_an_error() {
         let datapath = loopback_datapath(Clock::new());

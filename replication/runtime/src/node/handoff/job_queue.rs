@@ -1,18 +1,18 @@
-//! The queue between a thread that hands out jobs and its workers.
+//! The queue between a dispatching thread and its workers.
 
 use std::collections::VecDeque;
 
 use super::sync::{AtomicU64, Condvar, Mutex, Ordering};
 
-/// Jobs that wait for a worker, and finished jobs. A free worker takes the oldest waiting job.
+/// A FIFO queue of jobs for workers, and a list of finished ones.
 ///
-/// One queue for all workers keeps a job from waiting behind a long one while a worker is free. Its
+/// All workers share one queue, so that no job waits behind a long one while a worker is free. The
 /// owner limits the number of jobs. No lock is held while a job runs.
 #[derive(Debug)]
 pub struct JobQueue<T> {
     waiting: Mutex<Waiting<T>>,
     has_job: Condvar,
-    /// Number of waiting jobs, as a hint for workers that poll without the lock.
+    /// Number of waiting jobs, as a lock-free hint for polling workers.
     len: AtomicU64,
     finished: Mutex<Vec<T>>,
 }
@@ -45,21 +45,24 @@ impl<T> Default for JobQueue<T> {
 }
 
 impl<T> JobQueue<T> {
-    /// Adds a job. This makes a system call only if a worker has to wake up.
+    /// Adds a job, making a system call only if a worker must be woken.
     pub fn push(&self, job: T) {
         let mut waiting = self.waiting.lock().expect(UNPOISONED);
         waiting.jobs.push_back(job);
         self.len.store(waiting.jobs.len() as u64, Ordering::Relaxed);
-        // Polling workers take the first jobs. Each further job wakes one sleeper.
-        let wakes =
-            (1..=waiting.sleepers).contains(&waiting.jobs.len().saturating_sub(waiting.pollers));
+
+        // Pollers take the first jobs, and each one beyond that wakes a sleeper.
+        let unclaimed = waiting.jobs.len().saturating_sub(waiting.pollers);
+        let wakes = (1..=waiting.sleepers).contains(&unclaimed);
         drop(waiting);
+
         if wakes {
             self.has_job.notify_one();
         }
     }
 
-    /// Waits for a job, without sleeping as long as `may_poll` returns true.
+    /// Waits for a job, polling for as long as `may_poll` returns `true` and then sleeping.
+    ///
     /// Returns `None` once the queue is closed.
     pub fn take(&self, mut may_poll: impl FnMut() -> bool) -> Option<T> {
         let mut polls = true;
@@ -69,6 +72,7 @@ impl<T> JobQueue<T> {
                 self.len.store(waiting.jobs.len() as u64, Ordering::Relaxed);
                 return Some(job);
             }
+
             if polls {
                 waiting.pollers += 1;
                 drop(waiting);
@@ -79,6 +83,7 @@ impl<T> JobQueue<T> {
                 waiting.pollers -= 1;
                 continue;
             }
+
             waiting.sleepers += 1;
             waiting = self.has_job.wait(waiting).expect(UNPOISONED);
             waiting.sleepers -= 1;
@@ -86,8 +91,7 @@ impl<T> JobQueue<T> {
         None
     }
 
-    /// Hands back a finished job. Returns whether the worker must wake the thread that collects
-    /// finished jobs.
+    /// Hands back a finished job, and returns whether the collector must be woken.
     #[must_use = "without a wake-up the owner may never collect the job"]
     pub fn finish(&self, job: T) -> bool {
         let mut finished = self.finished.lock().expect(UNPOISONED);
@@ -95,12 +99,12 @@ impl<T> JobQueue<T> {
         finished.len() == 1
     }
 
-    /// Moves all jobs that the worker threads have finished into `to`.
+    /// Moves all finished jobs into `to`.
     pub fn collect(&self, to: &mut Vec<T>) {
         to.append(&mut self.finished.lock().expect(UNPOISONED));
     }
 
-    /// Makes the workers end after their present jobs.
+    /// Makes the workers exit after their current jobs.
     pub fn close(&self) {
         self.waiting.lock().expect(UNPOISONED).is_closed = true;
         self.has_job.notify_all();
@@ -116,7 +120,7 @@ mod loom_tests {
 
     use super::*;
 
-    /// Two workers each take up to `share` jobs. If a wake-up is lost, loom reports a deadlock.
+    /// Two workers each take up to `share` jobs. A lost wakeup shows up as a deadlock.
     fn all_jobs_return(share: usize) {
         let mut model = loom::model::Builder::new();
         model.preemption_bound = Some(2);

@@ -1,10 +1,10 @@
-//! Data that the network thread and the apply thread share besides their channels: a sleep flag
-//! ([`WakeFlag`]) and a ring that returns buffers ([`return_ring`]). Workers share only a
-//! [`JobQueue`].
+//! Synchronization between threads, other than channels.
 //!
-//! Only that queue blocks, and nothing uses `unsafe`. Each file is model-checked: with
-//! `--cfg loom`, its atomics are those of loom. Its `loom_tests` run through the interleavings and
-//! values that the memory model permits, for the queue with at most two preemptions.
+//! The network and apply threads share a [`WakeFlag`] and a [`return_ring`] for buffers. Workers
+//! share only a [`JobQueue`].
+//!
+//! Only the queue blocks, and none of them uses `unsafe`. All are model-checked with `--cfg loom`,
+//! exhaustively except for the queue, which is limited to two preemptions.
 
 mod job_queue;
 mod return_ring;
@@ -14,7 +14,6 @@ pub use job_queue::JobQueue;
 pub use return_ring::{Returner, Returns, return_ring};
 pub use wake_flag::WakeFlag;
 
-/// Selects between the real primitives and those of loom.
 mod sync {
     #[cfg(loom)]
     pub(super) use loom::sync::{

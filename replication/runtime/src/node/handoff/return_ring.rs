@@ -6,18 +6,18 @@ use super::sync::Mutex;
 
 /// Creates a bounded ring from a [`Returner`] to a [`Returns`].
 ///
-/// The apply thread returns used buffers through it. So the network thread need not allocate new
-/// ones, and buffers are freed on the thread that allocated them.
+/// The apply thread returns used buffers through it, so that the network thread can reuse them and
+/// they are freed where they were allocated.
 ///
-/// This is only an optimisation, so neither side ever waits. If the ring is full, or the other side
-/// is using the same slot, the caller keeps the buffer and drops it.
+/// This is only an optimization, so neither side ever blocks. If the ring is full or the slot is
+/// contended, the buffer is dropped instead.
 ///
-/// The slots are mutexes, one per buffer, and both sides only try to lock them. The sides meet at a
-/// slot only when the ring is full or empty. Each side keeps its own position. So there is no
-/// shared index whose ordering could be wrong, and no `unsafe`.
+/// Each slot is a mutex that is only ever try-locked, and the two sides meet only when the ring is
+/// full or empty. Each side keeps its own position, so there is no shared index to order and no
+/// `unsafe`.
 ///
 /// # Panics
-/// If `slots` is 0.
+/// Panics if `slots` is 0.
 #[must_use]
 pub fn return_ring<T: Send>(slots: usize) -> (Returner<T>, Returns<T>) {
     assert!(slots > 0, "a ring needs at least one slot");
@@ -25,24 +25,23 @@ pub fn return_ring<T: Send>(slots: usize) -> (Returner<T>, Returns<T>) {
         .map(|_| Mutex::new(None))
         .collect::<Vec<_>>()
         .into();
-    (
-        Returner {
-            slots: Arc::clone(&slots),
-            next: 0,
-        },
-        Returns { slots, next: 0 },
-    )
+
+    let returner = Returner {
+        slots: Arc::clone(&slots),
+        next: 0,
+    };
+    let returns = Returns { slots, next: 0 };
+    (returner, returns)
 }
 
-/// The end of the ring through which a thread hands used buffers back to the thread that allocates
-/// them.
+/// The sending end of a [`return_ring`].
 #[derive(Debug)]
 pub struct Returner<T> {
     slots: Arc<[Mutex<Option<T>>]>,
     next: usize,
 }
 
-/// The receiving end of a ring through which used buffers return to the thread that allocated them.
+/// The receiving end of a [`return_ring`].
 #[derive(Debug)]
 pub struct Returns<T> {
     slots: Arc<[Mutex<Option<T>>]>,
@@ -53,16 +52,16 @@ impl<T: Send> Returner<T> {
     /// Returns a buffer to the other side.
     ///
     /// # Errors
-    /// The buffer itself if the ring has no room; drop it.
+    /// Hands the buffer back if the ring is full.
     pub fn give(&mut self, buffer: T) -> Result<(), T> {
-        // A locked slot is being emptied, and a poisoned one is never used again. Both count as
-        // full.
+        // A locked slot is being emptied and a poisoned one is never reused, so both count as full.
         let Ok(mut slot) = self.slots[self.next].try_lock() else {
             return Err(buffer);
         };
         if slot.is_some() {
             return Err(buffer);
         }
+
         *slot = Some(buffer);
         drop(slot);
         self.next = (self.next + 1) % self.slots.len();
@@ -71,7 +70,7 @@ impl<T: Send> Returner<T> {
 }
 
 impl<T: Send> Returns<T> {
-    /// Takes the buffer that was returned first, if there is one.
+    /// Takes the oldest returned buffer, if any.
     pub fn take(&mut self) -> Option<T> {
         // A locked slot is being filled, so it counts as empty.
         let buffer = self.slots[self.next].try_lock().ok()?.take()?;
@@ -124,8 +123,7 @@ mod loom_tests {
 
     use super::*;
 
-    /// Tests a ring of size `slots`: one thread pushes `buffers` numbered buffers while another
-    /// thread takes them. Every buffer that the ring accepts must arrive exactly once and in order.
+    /// Every buffer that the ring accepts must arrive exactly once and in order.
     fn check_every_buffer_returns_once(slots: usize, buffers: u32) {
         let (mut returner, mut returns) = return_ring(slots);
         let giver = thread::spawn(move || {

@@ -1,12 +1,11 @@
-//! A flag that prevents missed wake-ups.
+//! A flag that prevents lost wakeups.
 
 use super::sync::{AtomicU8, Ordering};
 
-/// Lets one thread sleep in the kernel, while other threads make a system call to wake it only when
-/// it really sleeps.
+/// Lets a thread sleep in the kernel, while wakers make a system call only if it's really asleep.
 ///
-/// This is the loop of the sleeping thread. In `process_queues`, it takes everything from all
-/// queues that the waking threads fill.
+/// The sleeping thread runs this loop, where `process_queues` drains every queue that the wakers
+/// fill:
 ///
 /// ```
 /// # use hovercraft_runtime::node::handoff::WakeFlag;
@@ -21,29 +20,27 @@ use super::sync::{AtomicU8, Ordering};
 /// # }
 /// ```
 ///
-/// A waking thread first adds its item to a queue and then calls [`wake`](Self::wake). If that
-/// returns `true`, the thread writes to the eventfd. An eventfd remembers a write that comes before
-/// the wait, which is necessary here.
+/// A waker queues its item, calls [`wake`](Self::wake), and writes to the eventfd if that returns
+/// `true`. This relies on the eventfd remembering a write that precedes the wait.
 ///
-/// No wake-up is lost, because all calls are read-modify-write operations on one byte and therefore
-/// have a total order. If `wake` comes first, `prepare_sleep` returns `false`, and the thread
-/// processes its queues again and finds the item. If `prepare_sleep` comes first, `wake` returns
-/// `true`. If the sleeping thread has meanwhile woken for another reason, its next sleep ends
-/// early, which is harmless.
+/// No wakeup is lost, because all calls are read-modify-writes on one byte and so are totally
+/// ordered. If `wake` comes first, `prepare_sleep` returns `false` and the thread finds the item on
+/// its next pass. If `prepare_sleep` comes first, `wake` returns `true`. If the thread has woken
+/// for another reason by then, its next sleep ends early, which is harmless.
 #[derive(Debug)]
 pub struct WakeFlag(AtomicU8);
 
-/// Flag bit: the thread sleeps or is about to.
+/// The thread is asleep or about to be.
 const ASLEEP: u8 = 1;
-/// Flag bit: the sleeping thread wants to be woken when another thread calls `note_progress`.
+/// The sleeper wants `signal_progress` to wake it.
 const AWAITS_PROGRESS: u8 = 2;
 /// `wake` was called since the thread last processed its queues.
 const WOKEN: u8 = 4;
-/// Flag bit: `note_progress` was called since the thread last processed its queues.
+/// `signal_progress` was called since the thread last processed its queues.
 const PROGRESS: u8 = 8;
 
 impl WakeFlag {
-    /// Creates the flag of a thread that is awake.
+    /// Creates a flag in the awake state.
     #[must_use]
     #[expect(
         clippy::new_without_default,
@@ -53,9 +50,10 @@ impl WakeFlag {
         Self(AtomicU8::new(0))
     }
 
-    /// Returns whether the thread may sleep now. After `false`, it must process its queues again,
-    /// because a wake-up was requested since it last did. With `awaits_progress`, a call of
-    /// `note_progress` also counts as a wake-up. Only the sleeping thread may call this.
+    /// Returns whether the thread may sleep now, or must process its queues again first.
+    ///
+    /// With `awaits_progress`, `signal_progress` also counts as a wakeup. Only the sleeping thread
+    /// may call this.
     #[must_use = "sleeping after `false` misses a wake-up"]
     pub fn prepare_sleep(&self, awaits_progress: bool) -> bool {
         let (sleep, ends) = if awaits_progress {
@@ -63,39 +61,39 @@ impl WakeFlag {
         } else {
             (ASLEEP, WOKEN)
         };
-        // Relaxed is sufficient, because `awake` makes the items visible.
+
+        // Relaxed suffices, because `awake` makes the items visible.
         let before = self.0.fetch_or(sleep, Ordering::Relaxed);
         debug_assert_eq!(
             before & ASLEEP,
             0,
             "`awake` must be called after each sleep"
         );
+
         if before & ends != 0 {
             self.awake();
         }
         before & ends == 0
     }
 
-    /// Notes that the thread has woken for any reason and will process its queues next. Only the
-    /// sleeping thread may call this.
+    /// Records that the thread is awake and about to process its queues. Only the sleeping thread
+    /// may call this.
     pub fn awake(&self) {
-        // Acquire makes the items visible that belong to the erased calls.
+        // Acquire makes the items of the wakeups that we clear visible.
         self.0.swap(0, Ordering::Acquire);
     }
 
-    /// Requests a wake-up. Returns `true` if the thread sleeps and the caller must write to the
-    /// eventfd. Only one caller per sleep gets that answer.
+    /// Requests a wakeup, and returns whether the caller must write to the eventfd. At most one
+    /// caller per sleep gets `true`.
     #[must_use = "if this returns `true`, the thread sleeps on without a write to the eventfd"]
     pub fn wake(&self) -> bool {
-        // Release makes the item visible that was queued before this call.
+        // Release publishes the item queued before this call.
         self.0.fetch_or(WOKEN, Ordering::Release) & (ASLEEP | WOKEN) == ASLEEP
     }
 
-    /// Signals progress to a thread that may be asleep. This wakes it only if it has passed
-    /// `awaits_progress` to `prepare_sleep`. Returns `true` if the caller must write to the eventfd
-    /// to wake it.
+    /// Like [`wake`](Self::wake), but only wakes a thread that is awaiting progress.
     #[must_use = "if this returns `true`, the thread sleeps on without a write to the eventfd"]
-    pub fn note_progress(&self) -> bool {
+    pub fn signal_progress(&self) -> bool {
         self.0.fetch_or(PROGRESS, Ordering::Release) == ASLEEP | AWAITS_PROGRESS
     }
 }
@@ -132,14 +130,14 @@ mod tests {
     #[test]
     fn progress_wakes_only_a_thread_that_awaits_it() {
         let flag = WakeFlag::new();
-        assert!(!flag.note_progress() && flag.prepare_sleep(false) && !flag.note_progress());
+        assert!(!flag.signal_progress() && flag.prepare_sleep(false) && !flag.signal_progress());
         assert!(flag.wake(), "progress hides no wake-up");
         flag.awake();
         assert!(
-            !flag.note_progress() && !flag.prepare_sleep(true),
+            !flag.signal_progress() && !flag.prepare_sleep(true),
             "the awaited progress has come already"
         );
-        assert!(flag.prepare_sleep(true) && flag.note_progress() && !flag.note_progress());
+        assert!(flag.prepare_sleep(true) && flag.signal_progress() && !flag.signal_progress());
     }
 
     #[test]
@@ -163,16 +161,14 @@ mod loom_tests {
 
     struct Shared {
         flag: WakeFlag,
-        /// The event on which the test's sleeping thread blocks. Like an eventfd, it remembers a
-        /// notification. Like a wait with a deadline, it may also return without one.
+        /// Like an eventfd, this remembers a notification. Like a timed wait, it may return without
+        /// one.
         event: Notify,
-        // One queue per waking thread, with the weakest ordering. Without the ordering of the flag,
-        // the sleeping thread might not see the item for which it was woken.
+        // One per waker. They're relaxed, so only the flag's ordering makes the items visible.
         queues: [AtomicU64; 2],
     }
 
-    /// Checks that the sleeping thread receives all items. If it misses a wake-up, loom reports a
-    /// deadlock.
+    /// A lost wakeup shows up as a deadlock.
     fn all_items_arrive(items_per_waker: [u64; 2]) {
         let shared = Arc::new(Shared {
             flag: WakeFlag::new(),
@@ -187,11 +183,11 @@ mod loom_tests {
             let shared = Arc::clone(&shared);
             wakers.push(thread::spawn(move || {
                 for _ in 0..items {
-                    // Each queue has one writer, so load and store need not be atomic together.
+                    // Each queue has a single writer, so a separate load and store is fine.
                     let before = shared.queues[waker].load(Ordering::Relaxed);
                     shared.queues[waker].store(before + 1, Ordering::Relaxed);
                     let must_write = if waker == 0 {
-                        shared.flag.note_progress()
+                        shared.flag.signal_progress()
                     } else {
                         shared.flag.wake()
                     };

@@ -1,10 +1,8 @@
-//! The disk thread, which writes the log of a durable node so that the network thread never waits
-//! for the disk (docs/internals/protocol/normal-case.md#acknowledgement,
-//! docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body).
+//! The disk thread, which writes the WAL so that the network thread never waits for the disk.
 //!
-//! One sync makes all batches safe that were waiting when it began (group commit), so a slower disk
-//! leads to larger groups. The node core limits the number of waiting batches: while its data is
-//! not safe, it accepts nothing beyond its window.
+//! One sync covers all batches that were waiting when it began (group commit), so a slower disk
+//! just means larger groups. The queue is bounded by the node core, which accepts nothing beyond
+//! its window until data is persisted. See docs/internals/protocol/normal-case.md#acknowledgement.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,22 +21,21 @@ use crate::metrics::{DiskCounters, DiskGauges, of_part};
 use crate::node::RunError;
 use crate::node::failure::Failure;
 
-/// The handle through which the network thread passes log writes to the disk thread, and learns
-/// when they are persisted.
+/// The network thread's handle to the disk thread.
 pub(super) struct Disk {
-    /// Number of the last batch of log writes that the node has handed over to be persisted.
+    /// The last batch queued.
     pushed: u64,
-    /// Number of the last batch that was reported to the node core as persisted.
+    /// The last batch reported to the core as persisted.
     reported: u64,
     shared: Arc<Shared>,
     node: NodeId,
-    /// The thread, until it has been joined.
+    /// `None` once joined.
     thread: Option<JoinHandle<()>>,
 }
 
 struct Shared {
     queue: Queue,
-    /// Number of the last batch that the disk thread has persisted.
+    /// The last batch persisted.
     safe: AtomicU64,
     failure: Failure,
     batches: AtomicU64,
@@ -61,17 +58,19 @@ impl Disk {
             syncs: AtomicU64::new(0),
             sync_durations: Mutex::new(Histogram::new("disk.sync_duration")),
         });
+
         let thread_shared = Arc::clone(&shared);
         let write = move || {
             if realtime {
-                // The network thread then runs before all ordinary threads and may wait for this
-                // thread's lock.
+                // Avoid priority inversion, since the real-time network thread may wait for our
+                // lock.
                 run_soon(realtime);
             }
             thread_shared
                 .failure
                 .watch(&waker, || write_all(store, &thread_shared, &waker));
         };
+
         let thread = thread::Builder::new()
             .name(format!("{node}-disk"))
             .spawn(write)?;
@@ -84,22 +83,19 @@ impl Disk {
         })
     }
 
-    /// Queues the next batch for the WAL. [`Disk::progress`] reports when it is persisted.
     pub(super) fn push(&mut self, batch: Persist) {
         self.pushed = batch.number;
         self.shared.queue.push(batch);
     }
 
-    /// Returns the number of the last persisted batch if it has changed since the last call.
-    ///
-    /// # Errors
-    /// A write has failed, or the disk thread has panicked.
+    /// Returns the last persisted batch number, if it changed. Fails if a write failed or the
+    /// thread panicked.
     pub(super) fn progress(&mut self) -> Result<Option<u64>, StorageError> {
         self.shared.failure.check("disk")?;
+
         let safe = self.shared.safe.load(Ordering::Acquire);
-        let is_new = safe > self.reported;
-        self.reported = safe;
-        Ok(is_new.then_some(safe))
+        let previous = std::mem::replace(&mut self.reported, safe);
+        Ok(if safe > previous { Some(safe) } else { None })
     }
 
     pub(super) fn sync_durations(&self) -> Histogram {
@@ -121,7 +117,7 @@ impl Disk {
         of_part("disk", counters.iter().chain(gauges.iter())).collect()
     }
 
-    /// Waits until all batches are written and the thread has ended.
+    /// Writes all remaining batches and joins the thread.
     pub(super) fn finish(&mut self) -> Result<(), RunError> {
         self.shared.queue.close();
         let Some(thread) = self.thread.take() else {
@@ -135,16 +131,14 @@ impl Disk {
 }
 
 impl Drop for Disk {
-    /// Joins the thread if [`Disk::finish`] was not called, because the network thread panicked or
-    /// never started.
+    /// Joins the thread if the network thread panicked or never started, and so skipped `finish`.
     fn drop(&mut self) {
         _ = self.finish();
     }
 }
 
-/// Batches that wait to be written. This is not a channel, because a channel's receiver spins and
-/// yields before it sleeps. That takes processor time from the threads that produce the next
-/// batches.
+/// Batches waiting to be written. Not a channel, because a channel's receiver spins and yields
+/// before sleeping, taking CPU from the threads that produce the next batches.
 #[derive(Default)]
 struct Queue {
     waiting: Mutex<Waiting>,
@@ -154,10 +148,8 @@ struct Queue {
 #[derive(Default)]
 struct Waiting {
     batches: Vec<Persist>,
-    /// Whether the disk thread needs a wake-up. A notification is a system call even if nobody
-    /// waits.
+    /// Lets `push` skip the notification, which is a system call even without a waiter.
     is_asleep: bool,
-    /// Whether the network thread has added its last batch.
     is_closed: bool,
 }
 
@@ -185,12 +177,13 @@ impl Queue {
         self.lock().batches.is_empty()
     }
 
-    /// Waits for batches, and swaps them into `batches`, which must be empty. If `timeout` passes
-    /// first, `batches` stays empty. Returns false if no further batches will follow.
+    /// Waits up to `timeout` for batches and swaps them into `batches`, which must be empty.
+    /// Returns `false` once the queue is closed.
     fn take(&self, batches: &mut Vec<Persist>, timeout: Duration) -> bool {
         let is_idle = |waiting: &mut Waiting| waiting.batches.is_empty() && !waiting.is_closed;
         let mut waiting = self.lock();
         waiting.is_asleep = true;
+
         waiting = self
             .changed
             .wait_timeout_while(waiting, timeout, is_idle)
@@ -233,7 +226,8 @@ fn write_all(mut store: impl Storage, shared: &Shared, waker: &Waker) -> Result<
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .record(nanos);
-        // A waiting batch would overwrite the marker immediately, and states the same.
+
+        // If a batch is waiting, it would overwrite the marker right away and implies the same.
         if shared.queue.is_empty() {
             store.mark_safe()?;
         }
@@ -248,10 +242,10 @@ mod tests {
     use crate::node::loopback_datapath;
     use hovercraft_core::storage::Stored;
 
-    /// Limit after which a test fails instead of hanging. No test comes close to it.
+    /// Turns a hang into a failure. No passing test comes close to it.
     const GUARD: Duration = Duration::from_secs(60);
 
-    /// A store that records its batches, and fails at a given batch.
+    /// Records the batches written, and fails at batch `fails_at`.
     struct TestStore {
         seen: Arc<Mutex<Vec<u64>>>,
         fails_at: u64,
@@ -285,7 +279,6 @@ mod tests {
         }
     }
 
-    /// The numbers of the batches that a store has written.
     type Seen = Arc<Mutex<Vec<u64>>>;
 
     fn spawn(clock: Clock, fails_at: u64) -> (Box<dyn Datapath>, Disk, Seen) {
@@ -307,9 +300,9 @@ mod tests {
         let total = 3000;
         let mut next = 1;
         let mut safe = 0;
+
         while safe < total {
-            // Bursts of different lengths, so that the disk thread falls asleep in some of the
-            // pauses.
+            // Vary the burst size, so that the disk thread falls asleep in some of the pauses.
             let burst = next % 7 + 1;
             for _ in 0..burst.min(total + 1 - next) {
                 disk.push(batch(next));
@@ -327,6 +320,7 @@ mod tests {
                 assert!(clock.now() < end, "no progress beyond batch {safe}");
             }
         }
+
         disk.finish().unwrap();
         assert_eq!(*seen.lock().unwrap(), (1..=total).collect::<Vec<_>>());
     }
@@ -339,6 +333,7 @@ mod tests {
             let end = clock.now() + GUARD;
             let mut safe = 0;
             let mut next = 1;
+
             let error = loop {
                 if next == safe + 1 {
                     disk.push(batch(next));
@@ -351,6 +346,7 @@ mod tests {
                 }
                 assert!(clock.now() < end, "no progress beyond batch {safe}");
             };
+
             assert_eq!(
                 (error, safe),
                 (StorageError::Io("full".into()), fails_at - 1)

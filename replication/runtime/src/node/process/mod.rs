@@ -1,7 +1,6 @@
-//! All that a node has once for each process, however many groups the process hosts: keys, sockets,
-//! addresses, the journal, and the threads that serve them.
+//! The per-process parts of a node: keys, sockets, addresses, the WAL and their threads.
 //!
-//! Nothing here calls a group or its core. A group borrows the [`Process`] to send and to persist.
+//! Nothing here calls into a group. Groups borrow the [`Process`] to send and persist.
 
 mod arrivals;
 mod disk;
@@ -31,6 +30,7 @@ pub(super) use network_changes::NetworkChange;
 pub(super) use sockets::{REQUESTS, ReplySender};
 pub use sockets::{Sockets, open as open_sockets, protectors};
 pub use waiting::WaitingSockets;
+pub(super) use watch::PeerProcess;
 
 use arrivals::Arrivals;
 use disk::Disk;
@@ -43,32 +43,30 @@ use super::error::{RunError, StartError};
 use crate::metrics::{LoopCounters, of_part};
 use crate::storage::{Activity, DiskStorage};
 
-/// Maximum number of datagrams read from one client socket before the node reads its other sockets.
-/// It exceeds [`PEER_BUDGET`] because the node must read request bodies before it reports them as
-/// missing (docs/internals/protocol/normal-case.md#acknowledgement).
+/// Datagrams read from a client socket per turn. Larger than [`PEER_BUDGET`], so that bodies are
+/// read before they would be reported missing. See
+/// docs/internals/protocol/normal-case.md#acknowledgement.
 const CLIENT_BUDGET: usize = 512;
-/// Maximum number of datagrams read from one peer socket before the other sockets have their turn.
+/// Datagrams read from a peer socket per turn.
 const PEER_BUDGET: usize = 256;
 
-/// Returns the names and values of counters that a node adds to each of its status reports.
+/// Supplies extra counters for a node's status reports.
 pub type ExtraCounters = Box<dyn Fn() -> Vec<(String, u64)> + Send>;
 
-/// The keys and the open sockets of a process that is starting.
+/// The keys and open sockets of a starting process.
 pub struct Endpoint {
     entry: NodeEntry,
-    /// The keys from the cluster's key file. `None` if the configuration is insecure.
+    /// `None` with `insecure = true`.
     keys: Option<Keys>,
     sockets: Sockets,
-    /// The multicast sockets, which must be attached to their groups again when their network
-    /// interface changes.
+    /// Multicast sockets, which must rejoin their groups when the interface changes.
     attached: Vec<Attachment>,
-    /// Configuration for encrypting the replies that the apply thread sends to clients. It is kept
-    /// here until it is handed to that thread.
+    /// Held until it's handed to the apply thread.
     replies_protector: Option<ProtectorConfig>,
 }
 
 impl Endpoint {
-    /// Loads the keys, and opens the sockets at the addresses of `entry`.
+    /// Loads the keys and binds the addresses of `entry`.
     pub fn open(
         config: &ClusterConfig,
         entry: NodeEntry,
@@ -79,10 +77,11 @@ impl Endpoint {
         if keys.is_none() {
             tracing::warn!(
                 node = %entry.node(),
-                "insecure = true: nothing is authenticated or encrypted, so every process that can \
+                "insecure = true: nothing is authenticated or encrypted, so any process that can \
                  reach this node can read and change everything"
             );
         }
+
         let [protector, replies_protector] = match &keys {
             Some(keys) => protectors(config, &entry, keys)?.map(Some),
             None => [None, None],
@@ -97,22 +96,22 @@ impl Endpoint {
         })
     }
 
-    /// The clock of the process. All its threads measure time from the same start.
+    /// Returns the clock that all threads of the process share.
     pub fn clock(&self) -> Clock {
         self.sockets.clock()
     }
 
-    /// Name of the datapath in use.
+    /// Returns the name of the datapath in use.
     pub fn datapath(&self) -> &'static str {
         self.sockets.name()
     }
 
-    /// Returns a handle with which another thread ends a wait of the network thread.
+    /// Returns a handle that wakes the network thread.
     pub fn waker(&self) -> Waker {
         self.sockets.waker()
     }
 
-    /// The secrets with which members prove their membership on TCP connections.
+    /// The secrets that authenticate TCP connections between members.
     fn secrets(&self) -> Vec<Secret> {
         self.keys
             .as_ref()
@@ -120,34 +119,31 @@ impl Endpoint {
             .unwrap_or_default()
     }
 
-    /// The key of the digests that identify requests.
     pub(super) fn digest_key(&self) -> DigestKey {
         self.keys.as_ref().map(Keys::digest_key).unwrap_or_default()
     }
 
-    /// Returns the sender through which the thread that executes requests replies to clients. The
-    /// encryption state for replies moves into it, so there can be only one such sender.
+    /// Creates the apply thread's reply sender. There can be only one, since it takes the
+    /// protector.
     pub(super) fn take_replies(&mut self, config: &ClusterConfig) -> ReplySender {
         self.sockets
             .answers(config, &self.entry, self.replies_protector.take())
     }
 }
 
-/// Which sockets may still have unread datagrams, because [`Process::receive`] has reached its
-/// limit for one call.
+/// Which sockets exhausted their budget in [`Process::receive`], and may have more to read.
 #[derive(Clone, Copy)]
 pub(super) struct Unread {
     pub(super) from_clients: bool,
     pub(super) from_peers: bool,
 }
 
-/// The sockets, the journal and the helper threads of a running process.
+/// The sockets, WAL and helper threads of a running process.
 pub(super) struct Process {
-    /// Detects when the processes of other members end. It is declared before the sockets, because
-    /// its thread uses their wake-up descriptor until it is dropped.
+    /// Declared before `sockets`, because its thread uses their wakeup descriptor until dropped.
     watch: Watch,
     sockets: Sockets,
-    /// Writes the journal of a durable node.
+    /// The WAL writer of a durable node.
     disk: Option<Disk>,
     network_changes: NetworkChanges,
     vitals: Vitals,
@@ -155,19 +151,17 @@ pub(super) struct Process {
     clock: Clock,
     from_clients: ReceiveBatch,
     from_peers: ReceiveBatch,
-    /// Queued heartbeats and votes, which are sent before the datagrams in `to_peers`.
+    /// Heartbeats and votes, sent ahead of `to_peers`.
     urgent: TransmitBatch,
     to_peers: TransmitBatch,
     to_clients: TransmitBatch,
-    has_news: bool,
+    has_events: bool,
     counters: LoopCounters,
     process_counters: ExtraCounters,
 }
 
 impl Process {
-    /// Starts the helper threads of a node's process. The process introduces itself to the other
-    /// members with its member id `me` and with `boot_id`, the random id of its copy of the data.
-    /// Only a durable node has a `journal` (its WAL) and `tables`.
+    /// Starts the helper threads. Only a durable node has a `journal` and `tables`.
     pub(super) fn start(
         endpoint: Endpoint,
         config: &ClusterConfig,
@@ -186,16 +180,22 @@ impl Process {
             attached,
             ..
         } = endpoint;
-        let directory = journal
-            .is_some()
-            .then(|| config.node_dir(node))
-            .transpose()?;
+        let directory = match &journal {
+            Some(_) => Some(config.node_dir(node)?),
+            None => None,
+        };
+
         let network_changes =
             NetworkChanges::spawn(config, entry, attached).map_err(StartError::Thread)?;
-        let disk =
-            journal.map(|journal| Disk::spawn(journal, sockets.waker(), node, config.realtime));
-        let disk = disk.transpose().map_err(StartError::Thread)?;
+        let disk = match journal {
+            Some(journal) => Some(
+                Disk::spawn(journal, sockets.waker(), node, config.realtime)
+                    .map_err(StartError::Thread)?,
+            ),
+            None => None,
+        };
         let vitals = Vitals::spawn(directory.zip(tables)).map_err(StartError::Thread)?;
+
         let hello = Hello {
             group: GroupId(config.group),
             member: me,
@@ -211,6 +211,7 @@ impl Process {
             sockets.waker(),
             config.realtime,
         );
+
         Ok(Self {
             watch: watch.map_err(StartError::Thread)?,
             sockets,
@@ -224,18 +225,17 @@ impl Process {
             urgent: TransmitBatch::new(),
             to_peers: TransmitBatch::new(),
             to_clients: TransmitBatch::new(),
-            has_news: true,
+            has_events: true,
             counters: LoopCounters::default(),
             process_counters,
         })
     }
 
-    /// Reads the clock of the process.
     pub(super) fn now(&self) -> Instant {
         self.clock.now()
     }
 
-    /// Returns the time at which the last [`Process::receive`] read its datagrams.
+    /// When the last [`Process::receive`] read its datagrams.
     pub(super) fn received_at(&self) -> Instant {
         self.from_clients
             .read_at()
@@ -243,29 +243,25 @@ impl Process {
             .unwrap_or_else(|| self.now())
     }
 
-    /// Whether other threads may have queued events for the network thread. Those threads wake the
-    /// network thread for each event, so the result is `false` if it was last woken by a datagram.
-    pub(super) fn has_news(&self) -> bool {
-        self.has_news
+    /// Whether other threads may have queued events. They wake us for each one, so this is `false`
+    /// after being woken by a datagram.
+    pub(super) fn has_events(&self) -> bool {
+        self.has_events
     }
 
-    /// Returns the members whose processes have ended since the last call, each with its boot id,
-    /// the random id of its copy of the data.
-    pub(super) fn ended_peers(&self) -> Vec<(MemberId, u64)> {
-        if self.has_news {
+    /// Returns the members, with their boot ids, whose processes have exited since the last call.
+    pub(super) fn ended_peers(&self) -> Vec<PeerProcess> {
+        if self.has_events {
             self.watch.ended().collect()
         } else {
             Vec::new()
         }
     }
 
-    /// Reads datagrams at the start of an event loop iteration. The sockets for other nodes are
-    /// read before those for clients. So a client request that arrived before an Append is read in
-    /// the same call as that Append.
+    /// Reads the readable sockets, or all of them if `everything` is set.
     ///
-    /// Reads only the sockets that the last wait reported as readable, or all of them if
-    /// `everything` is set. With `expects_appends`, a message from another node also makes it read
-    /// the socket for multicast requests.
+    /// Peer sockets are read first, so a request that arrived before an Append is read in the same
+    /// call. With `expects_appends`, any peer message also triggers a read of multicast requests.
     pub(super) fn receive(
         &mut self,
         everything: bool,
@@ -277,44 +273,41 @@ impl Process {
             [PEERS, PEER_GROUP, GROUP_REQUESTS, REQUESTS].map(|socket| {
                 sockets.has(socket) && (everything || sockets.datapath().readable(socket))
             });
+
         let mut has_more = |is_read: bool, socket, budget, batch: &mut ReceiveBatch| {
-            Ok::<_, RunError>(
-                is_read
-                    && sockets
-                        .receive(socket, budget, batch)
-                        .map_err(RunError::Sockets)?
-                        >= budget,
-            )
+            if !is_read {
+                return Ok(false);
+            }
+            let count = sockets
+                .receive(socket, budget, batch)
+                .map_err(RunError::Sockets)?;
+            Ok::<_, RunError>(count >= budget)
         };
-        let from_peers = has_more(peers, PEERS, PEER_BUDGET, &mut self.from_peers)?
-            | has_more(peer_group, PEER_GROUP, PEER_BUDGET, &mut self.from_peers)?;
-        // An Append may refer to a body that has arrived only after the wait.
-        let group_requests = group_requests || expects_appends && !self.from_peers.is_empty();
-        let from_clients =
-            has_more(
-                group_requests,
-                GROUP_REQUESTS,
-                CLIENT_BUDGET,
-                &mut self.from_clients,
-            )? | has_more(requests, REQUESTS, CLIENT_BUDGET, &mut self.from_clients)?;
+
+        let batch = &mut self.from_peers;
+        let mut from_peers = has_more(peers, PEERS, PEER_BUDGET, batch)?;
+        from_peers |= has_more(peer_group, PEER_GROUP, PEER_BUDGET, batch)?;
+
+        // An Append may refer to a body that arrived only after the wait.
+        let group_requests = group_requests || (expects_appends && !self.from_peers.is_empty());
+        let batch = &mut self.from_clients;
+        let mut from_clients = has_more(group_requests, GROUP_REQUESTS, CLIENT_BUDGET, batch)?;
+        from_clients |= has_more(requests, REQUESTS, CLIENT_BUDGET, batch)?;
         Ok(Unread {
             from_clients,
             from_peers,
         })
     }
 
-    /// The datagrams of clients that the last [`Process::receive`] has read.
     pub(super) fn client_datagrams(&self) -> &ReceiveBatch {
         &self.from_clients
     }
 
-    /// The datagrams of other nodes that the last [`Process::receive`] has read.
     pub(super) fn peer_datagrams(&self) -> &ReceiveBatch {
         &self.from_peers
     }
 
-    /// Queues a datagram for another node or the aggregator; [`Process::transmit`] sends it. Urgent
-    /// datagrams, such as heartbeats and votes, are sent before the others.
+    /// Queues a datagram for a peer or the aggregator until [`Process::transmit`].
     pub(super) fn send_to_peer(&mut self, to: Address, packet: Bytes, is_urgent: bool) {
         let batch = if is_urgent {
             &mut self.urgent
@@ -324,7 +317,7 @@ impl Process {
         batch.push(PEERS, to, packet);
     }
 
-    /// Queues one copy of a datagram for each address, until [`Process::transmit`].
+    /// Like [`Process::send_to_peer`], with a copy for each address.
     pub(super) fn send_to_peers(&mut self, to: &[Address], packet: Bytes, is_urgent: bool) {
         let batch = if is_urgent {
             &mut self.urgent
@@ -334,13 +327,12 @@ impl Process {
         batch.push_many(PEERS, to, packet);
     }
 
-    /// The queue of datagrams for clients. They leave through the socket [`REQUESTS`].
+    /// Datagrams queued for clients, which leave through [`REQUESTS`].
     pub(super) fn answers(&mut self) -> &mut TransmitBatch {
         &mut self.to_clients
     }
 
-    /// Sends the queued datagrams: first the urgent ones, then the others for nodes, then those for
-    /// clients. Replies to clients carry `load`, the node's congestion signal.
+    /// Sends urgent datagrams, then other peer traffic, then replies marked with `load`.
     pub(super) fn transmit(&mut self, load: Mark) -> Result<(), RunError> {
         for (batch, is_urgent) in [(&mut self.urgent, true), (&mut self.to_peers, false)] {
             if !batch.is_empty() {
@@ -349,6 +341,7 @@ impl Process {
                     .map_err(RunError::Sockets)?;
             }
         }
+
         if !self.to_clients.is_empty() {
             self.to_clients.stamp(self.clock.now(), load);
             self.sockets
@@ -358,75 +351,71 @@ impl Process {
         Ok(())
     }
 
-    /// Ends a loop iteration, and discards the datagrams that were read in it.
+    /// Ends a turn, and blocks until a datagram, a wakeup or `deadline`.
     ///
-    /// Blocks until a datagram arrives, another thread wakes this one, or `deadline` has come.
-    /// Without a deadline, only finds out which sockets are readable.
-    ///
-    /// With `can_bodies_wait`, client requests sent to all nodes do not end the wait.
+    /// Without a deadline, this only polls for readable sockets. With `can_bodies_wait`, multicast
+    /// requests don't end the wait.
     pub(super) fn wait(
         &mut self,
         deadline: Option<Instant>,
         can_bodies_wait: bool,
     ) -> Result<(), RunError> {
-        self.counters.sleeps += u64::from(deadline.is_some());
-        // The datapath may have lent their memory, and needs it for the next datagrams.
+        if deadline.is_some() {
+            self.counters.sleeps += 1;
+        }
+
+        // The batches may borrow memory that the datapath needs for the next datagrams.
         self.from_peers.clear();
         self.from_clients.clear();
         self.sockets.defer(GROUP_REQUESTS, can_bodies_wait);
+
         let wake = self
             .sockets
             .wait(Some(deadline.unwrap_or(Instant::ZERO)))
             .map_err(RunError::Sockets)?;
-        self.has_news = deadline.is_none() || wake != Wake::Readable;
+        self.has_events = deadline.is_none() || wake != Wake::Readable;
         Ok(())
     }
 
-    /// Hands a batch to the journal, if the node has one.
     pub(super) fn persist(&mut self, batch: Persist) {
         if let Some(disk) = &mut self.disk {
             disk.push(batch);
         }
     }
 
-    /// Returns the free space and the size of the disk, if they were measured since the last call.
+    /// Returns the disk space, if it was measured since the last call.
     pub(super) fn take_disk_space(&mut self) -> Option<hovercraft_core::storage::DiskSpace> {
         self.vitals.take_disk_space()
     }
 
-    /// Returns the number of the last batch that the journal has persisted, if it has changed since
-    /// the last call.
+    /// Returns the last persisted batch number, if it changed since the last call.
     pub(super) fn take_persisted(&mut self) -> Result<Option<u64>, StorageError> {
         self.disk.as_mut().map_or(Ok(None), Disk::progress)
     }
 
-    /// Sets the group's members. This node watches their processes for exits, and tells its packet
-    /// protector how many nodes receive the multicast.
+    /// Watches these members for exits, and tells the protector how many receive our multicast.
     pub(super) fn set_members(&mut self, members: &Membership) {
         self.watch.set_members(members);
         self.sockets.set_members(members.members.len());
     }
 
-    /// Whether it is time to call [`Process::take_network_changes`].
     pub(super) fn is_network_check_due(&self, now: Instant) -> bool {
         self.network_changes.is_due(now)
     }
 
-    /// Returns the changes of host names and routes since the last call. From now on, the names and
-    /// routes of `members` are watched. While the node `misses_a_member`, names are looked up more
-    /// often.
+    /// See [`NetworkChanges::take`].
     pub(super) fn take_network_changes(
         &mut self,
         now: Instant,
-        (me, members): (MemberId, &Membership),
+        me: MemberId,
+        members: &Membership,
         misses_a_member: bool,
     ) -> Vec<NetworkChange> {
         self.network_changes
-            .take(now, (me, members), misses_a_member, &mut self.sockets)
+            .take(now, me, members, misses_a_member, &mut self.sockets)
     }
 
-    /// Warns about addresses at which nothing arrives. `bodies_fetched` is the number of requests
-    /// that the node had to fetch from other nodes so far, or `None` while it knows no leader.
+    /// See [`Arrivals::report`].
     pub(super) fn report_silent_addresses(
         &mut self,
         now: Instant,
@@ -437,7 +426,6 @@ impl Process {
             .report(now, &self.sockets, bodies_fetched, is_leader);
     }
 
-    /// Returns the names and values of the counters of the process, for a status report.
     pub(super) fn counters(&mut self, now: Instant) -> Vec<(String, u64)> {
         let mut counters: Vec<_> = of_part("runtime", self.counters.iter()).collect();
         counters.extend(self.sockets.counters());
@@ -448,12 +436,11 @@ impl Process {
         counters
     }
 
-    /// Returns the durations of the journal's syncs, if the node has a journal.
     pub(super) fn sync_durations(&self) -> Option<Histogram> {
         self.disk.as_ref().map(Disk::sync_durations)
     }
 
-    /// Waits until the journal has written all batches.
+    /// Waits until all batches are written to the WAL.
     pub(super) fn finish(&mut self) -> Result<(), RunError> {
         self.disk.as_mut().map_or(Ok(()), Disk::finish)
     }

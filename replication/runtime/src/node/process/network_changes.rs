@@ -1,7 +1,7 @@
-//! Tracks changes of host names, interfaces and routes for the process of a node.
+//! Tracks changes to host names, interfaces and routes.
 //!
-//! One thread looks up names. A name server can take seconds, so a separate thread watches this
-//! machine's interfaces and routes. A cluster on loopback without names has neither thread.
+//! DNS can take seconds, so name lookups and interface scans run on separate threads. A loopback
+//! cluster without host names needs neither.
 
 use std::io;
 use std::net::IpAddr;
@@ -19,67 +19,59 @@ use r2p2::{Address, Instant};
 use super::sockets::Sockets;
 use crate::periodic::Periodic;
 
-/// Number of periodic checks between two look-ups of names, while the node hears from all members.
+/// Periods between name lookups while no member is missing.
 const LOOK_UP_EVERY: u32 = 8;
 
-/// Number of periodic checks between two scans of this machine's interfaces and routes, while the
-/// system announces no change. The scans are needed because the system does not announce a path MTU
-/// that a router has reported.
-const LOOK_AGAIN_EVERY: u32 = 16;
+/// Periods between scans while the OS announces no change. We must still scan, because a path MTU
+/// learned from a router isn't announced.
+const SCAN_EVERY: u32 = 16;
 
-/// State that the network thread shares with two helper threads. One resolves host names, and the
-/// other watches the network interfaces. No thread holds the lock on this state during a system
-/// call.
+/// State shared with the helper threads. The lock is never held across a system call.
 #[derive(Debug, Default)]
 struct Shared {
     peers: Vec<Address>,
-    /// The hosts of the other processes that may receive the multicast of this node.
+    /// Hosts of other processes that may receive our multicast.
     listeners: Vec<IpAddr>,
-    /// Host names from the configuration and from the membership.
+    /// Host names from the configuration and the membership.
     names: Names,
     misses_a_member: bool,
     found: Option<Found>,
     machine: Option<Machine>,
 }
 
-/// The addresses and routes of this machine.
+/// The result of scanning this machine's interfaces and routes.
 #[derive(Debug)]
 struct Machine {
-    /// The addresses of this machine, first those from which it sends to other nodes.
+    /// Local addresses, starting with those used to reach peers.
     ips: Vec<IpAddr>,
-    /// Longest UDP payload on the routes to all nodes.
+    /// The largest UDP payload that fits the routes to all peers.
     packet_max: usize,
 }
 
-/// A change in the network that the node core has to know about.
+/// A network change that the node core must know about.
 #[derive(Debug)]
 pub(crate) enum NetworkChange {
-    /// The routes to the other nodes carry UDP payloads of up to `packet_max` bytes. Encryption and
-    /// authentication take `seal_len` of these bytes.
+    /// Routes carry UDP payloads up to `packet_max` bytes, of which the seal takes `seal_len`.
     PacketLimit { packet_max: usize, seal_len: usize },
-    /// The host name of a node has these addresses, the preferred ones first.
+    /// A node's host name resolved to these addresses, in order of preference.
     Node {
         id: NodeId,
         addresses: Vec<Addresses>,
     },
-    /// The current addresses of the helper processes. `aggregator` merges the followers'
-    /// acknowledgements. `forwarders` are the gateway or router, which forward the requests of
-    /// clients.
+    /// The current addresses of the aggregator, and of the gateway or router.
     Roles {
         aggregator: Option<Address>,
         forwarders: Vec<Address>,
     },
 }
 
-/// The network thread's handle on the background threads that watch for changes of host name
-/// resolution and of this machine's network interfaces.
+/// The network thread's handle to the helper threads.
 #[derive(Debug)]
 pub(super) struct NetworkChanges {
-    /// The configuration, updated with the current addresses of aggregator, gateway and router.
+    /// Kept up to date with the addresses of the aggregator, gateway and router.
     config: Box<ClusterConfig>,
     entry: NodeEntry,
-    /// The addresses to which this node's host name resolves. The first element is the one that the
-    /// node advertises.
+    /// What this node's host name resolves to. The first entry is the advertised one.
     own: Vec<Addresses>,
     ips: Vec<IpAddr>,
     shared: Arc<Mutex<Shared>>,
@@ -91,70 +83,25 @@ impl NetworkChanges {
     pub(super) fn spawn(
         config: &ClusterConfig,
         entry: NodeEntry,
-        mut attached: Vec<Attachment>,
+        attached: Vec<Attachment>,
     ) -> io::Result<Self> {
-        let peers = config.nodes.iter().map(|entry| entry.peers).collect();
-        let names = config.names.clone();
-        let shared = Shared {
-            peers,
+        let shared = Arc::new(Mutex::new(Shared {
+            peers: config.nodes.iter().map(|entry| entry.peers).collect(),
+            names: config.names.clone(),
             listeners: listeners(config, &entry, &[]),
-            names,
             ..Shared::default()
-        };
-        let shared = Arc::new(Mutex::new(shared));
+        }));
+
         let mut threads = Vec::new();
         if !config.names.is_empty() || config.leaves_this_machine() {
-            let shared = Arc::clone(&shared);
-            let mut turns = (0..LOOK_UP_EVERY).cycle();
-            let look = move || {
-                if turns.next() == Some(0) || lock(&shared).misses_a_member {
-                    let names = lock(&shared).names.clone();
-                    let found = names.look_up();
-                    lock(&shared).found = Some(found);
-                }
-            };
-            threads.push(Periodic::spawn(format!("{}-names", entry.node()), look)?.detached());
+            let task = name_lookup(Arc::clone(&shared));
+            threads.push(Periodic::spawn(format!("{}-names", entry.node()), task)?.detached());
         }
         if config.leaves_this_machine() {
-            let shared = Arc::clone(&shared);
-            let mut turns = (0..LOOK_AGAIN_EVERY).cycle();
-            let mut watch = InterfaceWatch::start();
-            let mut before = None;
+            let task = interface_scan(Arc::clone(&shared), entry.peers.ip(), attached);
             threads.push(Periodic::spawn(
                 format!("{}-interfaces", entry.node()),
-                move || {
-                    let (others, is_urgent) = {
-                        let shared = lock(&shared);
-                        (
-                            (shared.peers.clone(), shared.listeners.clone()),
-                            shared.misses_a_member,
-                        )
-                    };
-                    let has_changed = watch.has_changed(&mut |index| {
-                        attached.iter_mut().for_each(|of| of.note_removed(index))
-                    });
-                    if turns.next() == Some(0)
-                        || has_changed
-                        || is_urgent
-                        || before.as_ref() != Some(&others)
-                    {
-                        let (peers, listeners) = before.insert(others);
-                        let Some(machine) = Machine::toward(peers) else {
-                            // Keeps the known addresses, and makes the next check scan again.
-                            before = None;
-                            return;
-                        };
-                        attached.iter_mut().for_each(Attachment::renew);
-                        // Behind a NAT, nodes of one host advertise an address that no interface
-                        // has.
-                        let is_here =
-                            |ip: &IpAddr| machine.may_have(*ip) || *ip == entry.peers.ip();
-                        attached.iter().for_each(|attachment| {
-                            attachment.set_loopback(listeners.iter().any(is_here))
-                        });
-                        lock(&shared).machine = Some(machine);
-                    }
-                },
+                task,
             )?);
         }
         let next = if threads.is_empty() {
@@ -162,12 +109,10 @@ impl NetworkChanges {
         } else {
             Instant::ZERO
         };
-        let config = Box::new(config.clone());
-        let own = vec![entry.addresses()];
         Ok(Self {
-            config,
+            config: Box::new(config.clone()),
             entry,
-            own,
+            own: vec![entry.addresses()],
             ips: Vec::new(),
             shared,
             next,
@@ -180,13 +125,14 @@ impl NetworkChanges {
         now >= self.next
     }
 
-    /// Returns the network changes that the helper threads have seen since the last call, and gives
-    /// `sockets` this node's current addresses. From now on, the threads watch the names and routes
-    /// of `members`.
+    /// Returns the changes since the last call, and updates this node's addresses in `sockets`.
+    ///
+    /// From now on the threads watch `members`, and check more often if `misses_a_member`.
     pub(super) fn take(
         &mut self,
         now: Instant,
-        (me, members): (MemberId, &Membership),
+        me: MemberId,
+        members: &Membership,
         misses_a_member: bool,
         sockets: &mut Sockets,
     ) -> Vec<NetworkChange> {
@@ -200,6 +146,7 @@ impl NetworkChanges {
             shared.misses_a_member = misses_a_member;
             (shared.found.take(), shared.machine.take())
         };
+
         let mut changes = Vec::new();
         if let Some(machine) = machine {
             let packet_max = machine.packet_max.min(self.config.packet_max());
@@ -221,34 +168,44 @@ impl NetworkChanges {
     fn follow_names(&mut self, found: Found, changes: &mut Vec<NetworkChange>) {
         for (id, mut all) in found.nodes {
             if id == self.entry.node() {
-                // A name that gains an address is no reason to move.
-                all.sort_by_key(|of| (!self.ips.contains(&of.peers.ip()), *of != self.own[0]));
+                // Stay put if the name merely gained an address.
+                all.sort_by_key(|addresses| {
+                    (
+                        !self.ips.contains(&addresses.peers.ip()),
+                        *addresses != self.own[0],
+                    )
+                });
                 let before = std::mem::replace(&mut self.own, all.clone());
                 if self.entry.listen.is_none() {
                     if before != all && !all.contains(&self.entry.addresses()) {
                         tracing::warn!(
                             node = %id,
                             address = %all[0].peers,
-                            "the name of this node has another address than its sockets; restart \
-                             the node, and set listen = \"0.0.0.0\" so that it can move while it \
-                             runs"
+                            "this node's name resolves to another address than its sockets use; \
+                             restart the node, and set listen = \"0.0.0.0\" so that it can move \
+                             while running"
                         );
                     }
                     continue;
                 }
             } else if self.config.names.of_node(id).is_none() {
-                // Only the membership has this name. The node may still be at its configured
-                // address.
+                // The name comes only from the membership, so the node may still be at its
+                // configured address.
                 all.extend(self.config.entry(id).map(NodeEntry::addresses));
             }
             changes.push(NetworkChange::Node { id, addresses: all });
         }
+
         let config = &mut *self.config;
         config.aggregator.address = found.aggregator.unwrap_or(config.aggregator.address);
-        if let Some((gateway, address)) = config.gateway.as_mut().zip(found.gateway) {
+        if let Some(gateway) = &mut config.gateway
+            && let Some(address) = found.gateway
+        {
             gateway.address = address;
         }
-        if let Some((router, address)) = config.router.as_mut().zip(found.router) {
+        if let Some(router) = &mut config.router
+            && let Some(address) = found.router
+        {
             router.address = address;
         }
         changes.push(NetworkChange::Roles {
@@ -258,7 +215,63 @@ impl NetworkChanges {
     }
 }
 
-/// Returns the hosts of the other `members`, of the other configured nodes, and of the aggregator.
+/// Returns the periodic task that resolves host names.
+fn name_lookup(shared: Arc<Mutex<Shared>>) -> impl FnMut() {
+    let mut turns = (0..LOOK_UP_EVERY).cycle();
+    move || {
+        if turns.next() == Some(0) || lock(&shared).misses_a_member {
+            let names = lock(&shared).names.clone();
+            let found = names.look_up();
+            lock(&shared).found = Some(found);
+        }
+    }
+}
+
+/// Returns the periodic task that scans interfaces and routes, and renews multicast attachments.
+fn interface_scan(
+    shared: Arc<Mutex<Shared>>,
+    advertised: IpAddr,
+    mut attached: Vec<Attachment>,
+) -> impl FnMut() {
+    let mut turns = (0..SCAN_EVERY).cycle();
+    let mut watch = InterfaceWatch::start();
+    let mut last_scanned = None;
+    move || {
+        let state = lock(&shared);
+        let others = (state.peers.clone(), state.listeners.clone());
+        let is_urgent = state.misses_a_member;
+        drop(state);
+
+        let has_changed = watch.has_changed(&mut |index| {
+            for attachment in &mut attached {
+                attachment.note_removed(index);
+            }
+        });
+        let is_due = turns.next() == Some(0) || has_changed || is_urgent;
+        if !is_due && last_scanned.as_ref() == Some(&others) {
+            return;
+        }
+
+        let (peers, listeners) = last_scanned.insert(others);
+        let Some(machine) = Machine::toward(peers) else {
+            // Keep the known addresses, and retry in the next period.
+            last_scanned = None;
+            return;
+        };
+        for attachment in &mut attached {
+            attachment.renew();
+        }
+
+        // Behind a NAT, nodes on this host advertise an address that no interface has.
+        let is_local = |ip: &IpAddr| machine.may_have(*ip) || *ip == advertised;
+        for attachment in &attached {
+            attachment.set_loopback(listeners.iter().any(is_local));
+        }
+        lock(&shared).machine = Some(machine);
+    }
+}
+
+/// Returns the hosts of `members`, the other configured nodes and the aggregator.
 fn listeners(config: &ClusterConfig, me: &NodeEntry, members: &[Address]) -> Vec<IpAddr> {
     let configured = config
         .nodes
@@ -275,13 +288,12 @@ fn listeners(config: &ClusterConfig, me: &NodeEntry, members: &[Address]) -> Vec
 }
 
 impl Machine {
-    /// Whether `ip` may be an address of this machine. It is true for any `ip` if the system has
-    /// listed no addresses.
+    /// Whether `ip` may be local. Always `true` if the OS listed no addresses.
     fn may_have(&self, ip: IpAddr) -> bool {
         ip.is_loopback() || ip.is_unspecified() || self.ips.is_empty() || self.ips.contains(&ip)
     }
 
-    /// Scans the interfaces and routes. Returns `None` if the process is out of file descriptors.
+    /// Returns `None` if the process is out of file descriptors.
     fn toward(peers: &[Address]) -> Option<Self> {
         let interfaces = match hovercraft_multicast::fan_out::interfaces() {
             Err(error) if is_out_of_descriptors(&error) => return None,
@@ -291,18 +303,16 @@ impl Machine {
             .iter()
             .filter_map(|peer| Route::to(*peer).ok())
             .collect();
-        let all = interfaces
+
+        let mut ips: Vec<IpAddr> = interfaces
             .into_iter()
-            .flat_map(|interface| interface.addresses);
-        let mut ips: Vec<IpAddr> = all.collect();
+            .flat_map(|interface| interface.addresses)
+            .collect();
         ips.sort_by_key(|ip| (routes.iter().all(|route| route.source != *ip), *ip));
+        let packet_max = routes.iter().map(|route| route.packet_max).min();
         Some(Self {
             ips,
-            packet_max: routes
-                .iter()
-                .map(|route| route.packet_max)
-                .min()
-                .unwrap_or(usize::MAX),
+            packet_max: packet_max.unwrap_or(usize::MAX),
         })
     }
 }

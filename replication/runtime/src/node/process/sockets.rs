@@ -1,4 +1,4 @@
-//! The sockets of a node.
+//! A node's sockets.
 
 use std::io;
 use std::net::IpAddr;
@@ -21,48 +21,43 @@ use socket2::{Domain, Socket, Type};
 use crate::metrics::of_part;
 use crate::node::error::StartError;
 
-/// Receives client requests for this node alone, and sends all replies to clients.
+/// Receives unicast requests and sends all replies.
 pub(crate) const REQUESTS: SocketId = SocketId(0);
-/// Receives client requests for all nodes.
+/// Receives requests sent to the whole group.
 pub(super) const GROUP_REQUESTS: SocketId = SocketId(1);
-/// The socket that receives unicast messages from other nodes, and sends all messages to other
-/// nodes.
+/// Receives unicast peer messages and sends all peer messages.
 pub(super) const PEERS: SocketId = SocketId(2);
-/// The socket that receives the multicast messages of other nodes. It exists only with multicast.
+/// Receives multicast peer messages. Absent with unicast fan-out.
 pub(super) const PEER_GROUP: SocketId = SocketId(3);
 
-/// DSCP of heartbeats and votes: AF42. Linux puts it into the first band of its priority queues.
-/// Some networks drop the classes CS6 and EF at their edge, or above a rate.
+/// AF42, for heartbeats and votes. Linux puts it in the first band of its priority queues, whereas
+/// some networks drop or rate-limit CS6 and EF.
 const URGENT_DSCP: u8 = 36;
 
-/// Names of the sockets in counters.
+/// Socket names used in counters.
 const NAMES: [&str; 4] = ["requests", "group_requests", "peers", "peer_group"];
 
-/// The sockets of a node. They decrypt and encrypt all datagrams, unless the configuration is
-/// insecure.
+/// A node's sockets, which seal and open all datagrams unless `insecure` is set.
 #[derive(Debug)]
 pub struct Sockets {
     queues: Protected<Network<Box<dyn Datapath>>>,
     sender: Arc<dyn Sender>,
-    /// Name of the datapath.
+    /// The datapath's name.
     name: &'static str,
     clock: Clock,
-    /// Number of sockets.
     count: usize,
-    /// Whether the socket for traffic between nodes, [`PEERS`], currently marks its IP packets as
-    /// high priority with [`URGENT_DSCP`].
+    /// Whether [`PEERS`] is currently set to [`URGENT_DSCP`].
     is_marked: bool,
 }
 
-/// A datapath, with injected faults if the configuration has any.
+/// A datapath, with fault injection if configured.
 #[derive(Debug)]
 enum Network<D> {
     Plain(D),
     Faulty(Box<Faulty<D>>),
 }
 
-/// Returns the configurations of a node's two packet protectors, which encrypt and authenticate
-/// datagrams: for the network thread, and for the apply thread.
+/// Returns the packet protector configurations for the network thread and the apply thread.
 pub fn protectors(
     config: &ClusterConfig,
     entry: &NodeEntry,
@@ -90,12 +85,13 @@ pub fn protectors(
             answers: PEERS.0,
         },
     ];
+
     let protector = || keys.node(sockets.to_vec(), config.sessionless_clients);
     Ok([protector()?, protector()?])
 }
 
-/// Opens all sockets of a node. Also returns handles of the sockets that have joined or send to a
-/// multicast group. These must be set up again when their network interface changes.
+/// Opens a node's sockets, and returns the multicast attachments to renew when an interface
+/// changes.
 pub fn open(
     config: &ClusterConfig,
     entry: &NodeEntry,
@@ -103,47 +99,46 @@ pub fn open(
     clock: Clock,
     protector: Option<ProtectorConfig>,
 ) -> Result<(Sockets, Vec<Attachment>), StartError> {
-    let in_field = |field| move |error| StartError::Join { field, error };
-    let sender = |field| move |error: SenderError| StartError::Sender { field, error };
+    let join_error = |field| move |error| StartError::Join { field, error };
+    let sender_error = |field| move |error: SenderError| StartError::Sender { field, error };
     let system = |source| {
         StartError::Setup(SetupError::System {
             what: "open a socket",
             source,
         })
     };
+
     let request_group = config.request_fan_out();
     let peer_group = config.peer_fan_out();
 
-    // A port in `listen` moves all sockets, so errors have to name that key.
+    // A port in `listen` moves all sockets, so errors must point to that key.
     let has_own_ports = entry.listen.is_some_and(|listen| listen.port() != 0);
     let bind_local = |field, address| {
-        bind(
-            if has_own_ports { "listen" } else { field },
-            entry.local(address),
-        )
+        let field = if has_own_ports { "listen" } else { field };
+        bind(field, entry.local(address))
     };
 
     let requests = bind_local("requests", entry.requests)?;
     let group_requests = match (config.fan_out, entry.group_requests) {
         (FanOut::Unicast, Some(address)) => bind_local("group_requests", address)?,
-        // Requests for all nodes arrive at `requests`. A socket without a port keeps the numbers of
-        // the others.
+        // Group requests arrive at `requests`. An unbound placeholder keeps the socket ids stable.
         (FanOut::Unicast, None) => Socket::new(Domain::IPV4, Type::DGRAM, None)
             .map_err(system)?
             .into(),
         (FanOut::Auto, _) => request_group
             .join(entry.requests)
-            .map_err(in_field("request_group"))?,
+            .map_err(join_error("request_group"))?,
     };
+
     let peers = bind_local("peers", entry.peers)?;
     peer_group
         .configure_sender(&peers, config.ttl)
-        .map_err(sender("peer_group"))?;
+        .map_err(sender_error("peer_group"))?;
     let joined = match config.fan_out {
         FanOut::Auto => Some(
             peer_group
                 .join(entry.peers)
-                .map_err(in_field("peer_group"))?,
+                .map_err(join_error("peer_group"))?,
         ),
         FanOut::Unicast => None,
     };
@@ -176,6 +171,7 @@ pub fn open(
     if let Some(joined) = joined {
         assert_eq!(setup.add_socket(joined, internal), PEER_GROUP);
     }
+
     let datapath = provider.open(setup)?;
     if let Some(advice) = datapath.advice() {
         tracing::warn!(node = entry.id, "{advice}");
@@ -185,27 +181,26 @@ pub fn open(
         Network::new(datapath, config, u64::from(entry.id)),
         protector.map(PacketProtector::new),
     );
-    Ok((
-        Sockets {
-            queues,
-            sender,
-            name: provider.name(),
-            clock,
-            count,
-            is_marked: false,
-        },
-        attached,
-    ))
+    let sockets = Sockets {
+        queues,
+        sender,
+        name: provider.name(),
+        clock,
+        count,
+        is_marked: false,
+    };
+    Ok((sockets, attached))
 }
 
 impl<D> Network<D> {
-    /// Wraps `inner` to inject the configured packet loss and duplication into all received
-    /// datagrams, and into replies to clients. Messages between nodes are affected only at the
-    /// receiver, so no datagram is exposed twice. `stream` seeds the random faults.
+    /// Injects the configured loss and duplication, seeded by `stream`, into received datagrams and
+    /// client replies. Peer messages are affected only at the receiver, so that they aren't exposed
+    /// twice.
     fn new(inner: D, config: &ClusterConfig, stream: u64) -> Self {
         if !config.faults.any() {
             return Self::Plain(inner);
         }
+
         let loss = config.faults.loss;
         let duplicate = config.faults.duplicate;
         let receiving = Faults {
@@ -242,8 +237,6 @@ impl<D> Network<D> {
 }
 
 impl Sockets {
-    /// Creates a set with a single socket for tests, without fault injection and without packet
-    /// encryption.
     #[cfg(test)]
     pub(crate) fn plain(datapath: Box<dyn Datapath>, clock: Clock) -> Self {
         let sender = datapath.sender();
@@ -283,11 +276,10 @@ impl Sockets {
         self.queues.inner_mut().inner_mut().wait(deadline)
     }
 
-    /// Tells the packet authentication layer at which addresses other processes reach this node.
-    /// These are the `advertised` addresses and, for sockets bound to a wildcard address, all of
-    /// `ips`. Also chooses the source address from which those wildcard sockets send.
+    /// Tells the protector where this node can be reached: at `advertised` and, for wildcard
+    /// sockets, at all `ips`. Also picks the source address of wildcard sockets.
     pub(super) fn set_addresses(&mut self, advertised: &[Addresses], ips: &[IpAddr]) {
-        // A NAT drops replies from another address than the one to which its client has sent.
+        // A NAT drops replies that don't come from the address the client sent to.
         let is_wildcard = self
             .datapath()
             .local_address(REQUESTS)
@@ -295,13 +287,15 @@ impl Sockets {
             .is_unspecified();
         let source = advertised
             .first()
-            .map(|of| of.requests.ip())
+            .map(|addresses| addresses.requests.ip())
             .filter(|ip| is_wildcard && ips.contains(ip));
         self.sender.set_source(REQUESTS, source);
+
         // Nodes that have never met know each other only by their advertised addresses.
-        let source = advertised.first().map(|of| of.peers.ip());
+        let source = advertised.first().map(|addresses| addresses.peers.ip());
         let is_other = |ip: &IpAddr| is_wildcard && ips.iter().skip(1).any(|other| other == ip);
         self.sender.set_source(PEERS, source.filter(is_other));
+
         for socket in [REQUESTS, GROUP_REQUESTS, PEERS] {
             let local = self.datapath().local_address(socket);
             let bound = [local.ip()];
@@ -310,14 +304,19 @@ impl Sockets {
             } else {
                 &bound
             };
-            let stated = advertised
-                .iter()
-                .filter_map(|of| [Some(of.requests), of.group_requests, Some(of.peers)][socket.0]);
-            // Every host has the loopback addresses, so a packet for them could be replayed to
-            // another node.
+            let stated = advertised.iter().filter_map(|addresses| {
+                [
+                    Some(addresses.requests),
+                    addresses.group_requests,
+                    Some(addresses.peers),
+                ][socket.0]
+            });
+
+            // Every host has the loopback addresses, so a packet sealed for one could be replayed
+            // to another node.
             let own = ips.iter().filter(|ip| !ip.is_loopback() || socket != PEERS);
             let mut all: Vec<_> = own.map(|ip| Address::new(*ip, local.port())).collect();
-            // The protector takes the first one for the source.
+            // The protector treats the first address as the source.
             all.sort_by_key(|at| Some(at.ip()) != source);
             all.extend(stated);
             if let Some(protector) = self.queues.protector_mut() {
@@ -326,39 +325,36 @@ impl Sockets {
         }
     }
 
-    /// Tells the packet protector (which encrypts and authenticates packets) how many members
-    /// receive this group's multicast.
+    /// Tells the protector how many members receive the group's multicast.
     pub(super) fn set_members(&mut self, count: usize) {
-        let has_multicast = self.has(PEER_GROUP);
-        if let Some(protector) = self.queues.protector_mut().filter(|_| has_multicast) {
+        if self.has(PEER_GROUP)
+            && let Some(protector) = self.queues.protector_mut()
+        {
             protector.set_audience(GROUP_REQUESTS.0, count);
             // An aggregator may listen too.
             protector.set_audience(PEER_GROUP.0, count + 1);
         }
     }
 
-    /// Sets whether datagrams at `socket` may wait without waking the thread. See
-    /// [`Datapath::defer`].
+    /// See [`Datapath::defer`].
     pub(super) fn defer(&mut self, socket: SocketId, deferred: bool) {
         self.queues.inner_mut().inner_mut().defer(socket, deferred);
     }
 
-    /// Sends datagrams from the socket [`PEERS`]. Urgent ones get a DSCP value that asks the
-    /// network for priority. Others get none, because snapshots would otherwise displace the
-    /// traffic of clients.
+    /// Only urgent batches get a priority DSCP, or snapshots would displace client traffic.
     ///
-    /// The socket keeps its DSCP value until a batch needs the other one, so an idle node never
-    /// changes it.
+    /// The socket keeps its DSCP until a batch needs the other one, so an idle node never changes
+    /// it.
     pub(super) fn transmit_to_peers(
         &mut self,
         batch: &mut TransmitBatch,
         is_urgent: bool,
     ) -> io::Result<()> {
-        if std::mem::replace(&mut self.is_marked, is_urgent) != is_urgent {
-            // If the system refuses the mark, the datagrams are still worth sending.
-            _ = self
-                .sender
-                .set_dscp(PEERS, if is_urgent { URGENT_DSCP } else { 0 });
+        if self.is_marked != is_urgent {
+            self.is_marked = is_urgent;
+            let dscp = if is_urgent { URGENT_DSCP } else { 0 };
+            // Send anyway if the OS rejects it.
+            _ = self.sender.set_dscp(PEERS, dscp);
         }
         self.transmit(batch)
     }
@@ -371,14 +367,11 @@ impl Sockets {
         self.datapath().waker()
     }
 
-    /// Whether the node has this socket.
     pub(super) fn has(&self, socket: SocketId) -> bool {
         socket.0 < self.count
     }
 
-    /// Returns a second sender of replies, for the thread that executes log entries. It uses the
-    /// same socket and the same settings for fault injection, but has its own packet encryption
-    /// state.
+    /// Creates the apply thread's sender, which shares the socket but has its own protector.
     pub(crate) fn answers(
         &self,
         config: &ClusterConfig,
@@ -395,8 +388,6 @@ impl Sockets {
         }
     }
 
-    /// Returns the names and values of all counters of the sockets, and of the layer that encrypts
-    /// and authenticates their packets.
     pub(super) fn counters(&self) -> Vec<(String, u64)> {
         let mut all = Vec::new();
         for (index, name) in NAMES.into_iter().enumerate().take(self.count) {
@@ -410,17 +401,15 @@ impl Sockets {
                 ));
             }
         }
-        all.extend(
-            self.queues
-                .protector()
-                .into_iter()
-                .flat_map(|protector| of_part("protector", protector.counters().iter())),
-        );
+
+        if let Some(protector) = self.queues.protector() {
+            all.extend(of_part("protector", protector.counters().iter()));
+        }
         all
     }
 }
 
-/// Expands the name of each counter to `part.name.socket`.
+/// Names each counter `part.name.socket`.
 fn of_socket(
     part: &'static str,
     socket: &'static str,
@@ -450,7 +439,7 @@ impl<D: Queues> Queues for Network<D> {
     }
 }
 
-/// The sender of replies that the apply thread uses.
+/// Sends replies from the apply thread.
 #[derive(Debug)]
 pub(crate) struct ReplySender {
     datapath: Protected<Network<Arc<dyn Sender>>>,
@@ -461,7 +450,6 @@ impl ReplySender {
         self.datapath.transmit(batch)
     }
 
-    /// Returns the counters of injected faults.
     pub(crate) fn counters(&self) -> Vec<(String, u64)> {
         match self.datapath.inner() {
             Network::Plain(_) => Vec::new(),

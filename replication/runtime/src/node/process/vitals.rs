@@ -1,4 +1,4 @@
-//! Measures CPU time, memory and free disk space, for status reports and for the node core.
+//! Measures CPU time, memory and free disk space.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,33 +14,31 @@ use r2p2_udp::wall_time;
 use crate::metrics::{ProcessCounters, ProcessGauges, SpaceGauges, of_part};
 use crate::storage::{Activity, files};
 
-/// Interval between two measurements of the free disk space.
+/// How often free disk space is measured.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// The interval within `NEAR_FLOOR_BYTES` of the floor. Otherwise the WAL that a node holds for
-/// others could cross the whole reserve of a small disk between two measurements.
+/// Used within `NEAR_FLOOR_BYTES` of the floor. Otherwise the WAL retained for peers could consume
+/// a small disk's whole reserve between measurements.
 const INTERVAL_NEAR_FLOOR: Duration = Duration::from_millis(10);
 const NEAR_FLOOR_BYTES: u64 = 128 << 20;
 
-/// Measures processor time, memory and free disk space for status reports. A separate thread asks
-/// for the free space, because a failing disk may block that call.
+/// Disk space is queried on a separate thread, because a failing disk can block the call.
 pub(super) struct Vitals {
-    /// Delivers the newest measurement of the disk space, once.
+    /// Holds only the newest measurement.
     measurements: Receiver<Measurement>,
-    /// The last measurement of the file system, for the gauges.
+    /// The last measurement, for the gauges.
     raw: Option<DiskSpace>,
-    /// The channel whose closing ends the thread.
+    /// Dropping this stops the thread.
     _stop: Sender<()>,
 }
 
 struct Measurement {
     raw: DiskSpace,
-    /// Counts the working space of the tables as available, because its use must cause no exit.
+    /// Counts the tables' working space as available, because using it must not stop the node.
     for_core: DiskSpace,
 }
 
 impl Vitals {
-    /// Starts to measure the disk of a durable node, given its data directory and the activity of
-    /// its tables. Without a disk, starts no thread.
+    /// Starts measuring a durable node's data directory. Without one, no thread is started.
     pub(super) fn spawn(disk: Option<(PathBuf, Arc<Activity>)>) -> io::Result<Self> {
         let (newest, measurements) = bounded(1);
         let (stop, stopped) = bounded(0);
@@ -62,6 +60,7 @@ impl Vitals {
             });
             Some(raw)
         };
+
         let raw = measure();
         thread::Builder::new()
             .name("disk-space".to_owned())
@@ -74,7 +73,7 @@ impl Vitals {
         Ok(Self { raw, ..vitals })
     }
 
-    /// Returns the disk space for the node core, if it was measured since the last call.
+    /// Returns the disk space for the core, if it was measured since the last call.
     pub(super) fn take_disk_space(&mut self) -> Option<DiskSpace> {
         let measurement = self.measurements.try_recv().ok()?;
         self.raw = Some(measurement.raw);
@@ -94,6 +93,7 @@ impl Vitals {
             available_bytes: raw.available,
             size_bytes: raw.size,
         });
+
         let space = of_part("disk", space.into_iter().flat_map(|space| space.iter()));
         of_part("process", counters.iter().chain(gauges.iter())).chain(space)
     }

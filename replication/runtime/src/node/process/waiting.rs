@@ -1,4 +1,4 @@
-//! The sockets of a starting node that waits to become a member of a cluster.
+//! Socket I/O for a node that is waiting to become a member.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,23 +14,21 @@ use super::network_changes::{NetworkChange, NetworkChanges};
 use super::sockets::{GROUP_REQUESTS, PEER_GROUP, PEERS, REQUESTS};
 use super::{Endpoint, PEER_BUDGET};
 
-/// Reads and writes the sockets of an [`Endpoint`] while the node runs its
-/// [start](hovercraft_admin::start) protocol. Meanwhile it tracks changes of the machine's
-/// addresses.
+/// Drives an [`Endpoint`]'s sockets during [startup](hovercraft_admin::start), and tracks changes
+/// to the machine's addresses.
 pub struct WaitingSockets<'a> {
     endpoint: &'a mut Endpoint,
     network_changes: NetworkChanges,
-    /// The nodes listed in the configuration. The IP routes to them determine this node's source
-    /// address.
+    /// The configured nodes, whose routes determine our source address.
     configured: Membership,
     addresses: Addresses,
     batch: ReceiveBatch,
-    /// The datagrams of the last [`read`](Self::read), at most [`PEER_BUDGET`] of each socket.
+    /// Up to [`PEER_BUDGET`] datagrams per socket from the last [`read`](Self::read).
     received: VecDeque<(Socket, Address, Bytes)>,
 }
 
 impl<'a> WaitingSockets<'a> {
-    /// Borrows the sockets of `endpoint`, and begins to track the addresses of the machine.
+    /// Borrows the sockets of `endpoint` and starts tracking addresses.
     pub fn new(config: &ClusterConfig, endpoint: &'a mut Endpoint) -> io::Result<Self> {
         Ok(Self {
             network_changes: NetworkChanges::spawn(config, endpoint.entry, Vec::new())?,
@@ -47,22 +45,21 @@ impl<'a> WaitingSockets<'a> {
         })
     }
 
-    /// The present addresses of the node.
+    /// Returns the node's current addresses.
     pub fn addresses(&self) -> Addresses {
         self.addresses
     }
 
-    /// Reads the datagrams that have arrived, without blocking. Client requests that were multicast
-    /// to the whole group are dropped.
+    /// Buffers the datagrams that have arrived, without blocking. Group requests are dropped.
     pub fn read(&mut self) -> io::Result<()> {
         let sockets = &mut self.endpoint.sockets;
         let me = self.endpoint.entry.member();
         let now = sockets.clock().now();
         if self.network_changes.is_due(now) {
-            for change in self
+            let changes = self
                 .network_changes
-                .take(now, (me, &self.configured), false, sockets)
-            {
+                .take(now, me, &self.configured, false, sockets);
+            for change in changes {
                 if let NetworkChange::Node { id, addresses } = change
                     && id == me.node()
                 {
@@ -70,6 +67,7 @@ impl<'a> WaitingSockets<'a> {
                 }
             }
         }
+
         sockets.wait(Some(Instant::ZERO))?;
         let requests = Some(Socket::Requests);
         let peers = Some(Socket::Peers);
@@ -92,24 +90,19 @@ impl<'a> WaitingSockets<'a> {
         Ok(())
     }
 
-    /// Takes the next datagram that `read` has buffered: the socket, the sender's address and the
-    /// payload.
+    /// Takes the next buffered datagram, with its socket and source.
     pub fn take(&mut self) -> Option<(Socket, Address, Bytes)> {
         self.received.pop_front()
     }
 
-    /// Sends a datagram. A failure counts as its loss.
+    /// Sends a datagram, treating failure as packet loss.
     pub fn send(&mut self, socket: Socket, to: Address, packet: Bytes) {
+        let socket = match socket {
+            Socket::Peers => PEERS,
+            Socket::Requests => REQUESTS,
+        };
         let mut batch = TransmitBatch::new();
-        batch.push(
-            if socket == Socket::Peers {
-                PEERS
-            } else {
-                REQUESTS
-            },
-            to,
-            packet,
-        );
+        batch.push(socket, to, packet);
         _ = self.endpoint.sockets.transmit(&mut batch);
     }
 }

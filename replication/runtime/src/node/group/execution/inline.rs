@@ -1,4 +1,4 @@
-//! Execution of requests on the network thread.
+//! Executes requests on the network thread.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,48 +21,42 @@ use crate::node::group::snapshot_store::SnapshotStoreHandle;
 use crate::node::local::LocalReplica;
 use crate::node::process::REQUESTS;
 
-/// Maximum time for which the network thread executes operations before it returns to network I/O.
-/// A single operation may take longer. A log entry with several writes may also overrun, until the
-/// next tick of a low-resolution clock.
+/// Limits how long the network thread executes before returning to I/O. A single operation may
+/// overrun it, as may a bundle of writes until the coarse clock ticks.
 ///
-/// Execution normally runs for one time [slice](Work::slice). If work is left over, the next run
-/// lasts at least as long as the network I/O between the two runs took, up to this limit. Without
-/// this rule, a node that is catching up would receive entries faster than it executes them.
+/// A run normally lasts one [slice](Work::slice). If work is left over, the next run lasts as long
+/// as the I/O in between, up to this limit. Otherwise a node that is catching up would receive
+/// entries faster than it executes them.
 const TURN_MAX: Duration = Duration::from_millis(2);
 
-/// Executes requests on the network thread, between two iterations of its loop.
+/// Executes requests between turns of the network loop.
 pub(in crate::node::group) struct Inline {
     applier: Slot,
-    /// The applier's progress after its latest run, kept until the network loop takes it.
     progress: Option<Progress>,
     snapshot_store: SnapshotStoreHandle,
     local: LocalReplica,
     clock: Clock,
     on_panic: OnPanic,
     backlog: Backlog,
-    /// Time at which execution has paused, if work was left over.
+    /// When execution last paused with work left over.
     paused_at: Option<Instant>,
     recorder: Recorder,
     is_report_requested: bool,
     workers: Workers,
-    /// Whether execution can make no progress until new work arrives, or until a worker thread
-    /// finishes the requests that it was given.
+    /// Nothing can progress until new work arrives or a worker finishes.
     is_waiting: bool,
 }
 
-/// Holds the applier, the component that executes committed entries. While another thread is
-/// restoring the applier from a snapshot, it holds the channel on which that thread will return the
-/// applier.
 enum Slot {
     Ready(Box<Applier>),
-    /// The snapshot thread has the applier and restores it from a snapshot. The network thread must
-    /// not wait for that.
+    /// The snapshot thread is restoring the applier and will send it back. The network thread must
+    /// not block on that.
     Restoring(Receiver<Result<Applier, RestoreError>>),
 }
 
 impl Inline {
-    pub(in crate::node::group) fn new(
-        Setup {
+    pub(in crate::node::group) fn new(setup: Setup) -> Self {
+        let Setup {
             applier,
             snapshot_store,
             local,
@@ -71,11 +65,11 @@ impl Inline {
             node,
             on_panic,
             recorder,
-        }: Setup,
-    ) -> Self {
+        } = setup;
         Self {
             workers: Workers::new(
-                (node, on_panic),
+                node,
+                on_panic,
                 clock,
                 applier.workers(),
                 Arc::new(move || waker.wake()),
@@ -94,18 +88,20 @@ impl Inline {
         }
     }
 
-    /// Takes back the applier, which executes log entries, once the snapshot thread has finished
-    /// loading a snapshot into it. Does not wait.
+    /// Takes back the applier if its restore has finished, without blocking.
     fn take_restored(&mut self) -> Result<(), RunError> {
-        if let Slot::Restoring(restored) = &self.applier {
-            match restored.try_recv() {
-                Ok(applier) => {
-                    (self.applier, self.is_waiting) = (Slot::Ready(Box::new(applier?)), false);
-                }
-                // If the snapshot store has failed, the applier never returns. The snapshot thread
-                // reports that error.
-                Err(TryRecvError::Empty | TryRecvError::Disconnected) => {}
+        let Slot::Restoring(restored) = &self.applier else {
+            return Ok(());
+        };
+
+        match restored.try_recv() {
+            Ok(applier) => {
+                self.applier = Slot::Ready(Box::new(applier?));
+                self.is_waiting = false;
             }
+            // If the snapshot store failed, the applier never comes back and the snapshot thread
+            // reports the error.
+            Err(TryRecvError::Empty | TryRecvError::Disconnected) => {}
         }
         Ok(())
     }
@@ -122,22 +118,25 @@ impl Execution for Inline {
         let Slot::Ready(applier) = &mut self.applier else {
             return Ok(false);
         };
-        self.is_waiting &= !self.workers.collect(applier, replies, &mut self.recorder);
+        if self.workers.collect(applier, replies, &mut self.recorder) {
+            self.is_waiting = false;
+        }
         if self.is_waiting {
             return Ok(false);
         }
+
         let begun = self.clock.now();
-        let end_min = begun
-            + self
-                .paused_at
-                .map_or(Duration::ZERO, |at| begun.since(at).min(TURN_MAX));
+        let io_time = self
+            .paused_at
+            .map_or(Duration::ZERO, |at| begun.since(at).min(TURN_MAX));
+        let end_min = begun + io_time;
         let mut now = begun;
         let mut end = end_min.max(begun + SLICE);
         while now < end
             && let Slot::Ready(applier) = &mut self.applier
         {
             let jobs = self.backlog.jobs_mut();
-            match applier.route(jobs.iter().map(|(work, _)| work)) {
+            match applier.route(jobs.iter().map(|job| &job.work)) {
                 Route::Now => {}
                 Route::Schedule(plan) => {
                     self.workers.schedule_first(applier, jobs, plan);
@@ -158,7 +157,7 @@ impl Execution for Inline {
                 }
             }
 
-            let (work, _) = &jobs[0];
+            let work = &jobs[0].work;
             end = end_min.max(begun + work.slice());
             let mut stage_times = None;
             match work {
@@ -179,17 +178,23 @@ impl Execution for Inline {
                     }
                 }
                 _ => {
-                    applier.look_ahead(jobs.iter().map(|(work, _)| work));
-                    match execute_first(applier, jobs, (self.clock, begun), replies) {
+                    applier.look_ahead(jobs.iter().map(|job| &job.work));
+                    match execute_first(applier, jobs, self.clock, begun, replies) {
                         Ok(times) => stage_times = times,
                         Err(panic) => self.on_panic.handle(panic)?,
                     }
                 }
             }
+
             now = self.clock.now();
             self.recorder.executed(now, stage_times);
         }
-        self.paused_at = (now >= end && !self.backlog.is_empty()).then_some(now);
+
+        self.paused_at = if now >= end && !self.backlog.is_empty() {
+            Some(now)
+        } else {
+            None
+        };
         if let Slot::Ready(applier) = &mut self.applier {
             applier.flush(&mut |to, packet| replies.push(REQUESTS, to, packet));
             let mut progress = Progress::of(applier, now);
@@ -199,6 +204,7 @@ impl Execution for Inline {
             self.progress = Some(progress);
             self.is_waiting |= self.backlog.is_empty() && applier.is_idle();
         }
+
         if let Err(error) = self.snapshot_store.check_tables() {
             replies.clear();
             return Err(StopReason::from(error).into());
@@ -232,11 +238,15 @@ impl Execution for Inline {
     }
 
     fn take_report(&mut self) -> Option<Report> {
-        match &self.applier {
-            Slot::Ready(applier) => std::mem::take(&mut self.is_report_requested)
-                .then(|| Report::of(applier, &self.recorder)),
-            Slot::Restoring(_) => None,
+        let Slot::Ready(applier) = &self.applier else {
+            return None;
+        };
+        if !self.is_report_requested {
+            return None;
         }
+
+        self.is_report_requested = false;
+        Some(Report::of(applier, &self.recorder))
     }
 
     fn counters(&self) -> Vec<(String, u64)> {

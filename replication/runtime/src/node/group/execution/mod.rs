@@ -1,5 +1,4 @@
-//! Interface between the network thread and the code that executes requests, either on the same
-//! thread or on another one.
+//! Request execution, either on the network thread or on a separate one.
 
 mod inline;
 mod threaded;
@@ -29,44 +28,57 @@ use crate::node::RunError;
 use crate::node::local::LocalReplica;
 use crate::node::process::REQUESTS;
 
-/// A piece of work for the applier, which executes committed entries. The second element is present
-/// if this node measures the operation's latency. It holds the times at which the operation was
-/// received, ordered and committed.
-pub(super) type Job = (Work, Option<StageTimes>);
+/// Work for the applier.
+#[derive(Debug)]
+pub(super) struct Job {
+    pub(super) work: Work,
+    /// Present if this node measures the operation's latency.
+    pub(super) stage_times: Option<StageTimes>,
+}
 
-/// Replaces the first job, which must be a bundle (a log entry with several operations), by one job
-/// for each operation.
+/// Replaces the first job, which must be a bundle, with one job per operation.
 fn split_first(jobs: &mut VecDeque<Job>) {
-    let Some((Work::Apply(bundle), stage_times)) = jobs.pop_front() else {
+    let Some(Job {
+        work: Work::Apply(bundle),
+        stage_times,
+    }) = jobs.pop_front()
+    else {
         unreachable!("only bundles are split")
     };
+
     let operations: Vec<_> = bundle.split().collect();
     for operation in operations.into_iter().rev() {
         let stage_times = stage_times.map(|whole| whole.of_operation(operation.part.is_last));
-        jobs.push_front((Work::Apply(operation), stage_times));
+        jobs.push_front(Job {
+            work: Work::Apply(operation),
+            stage_times,
+        });
     }
 }
 
-/// Executes the first job, which must not need the snapshot store, and removes it from `jobs`. A
-/// log entry is executed in place, because moving it would copy about 200 bytes each time.
+/// Executes and removes the first job, which must not need the snapshot store.
 ///
-/// An entry with several operations is interrupted when the time [slice](Work::slice) that started
-/// at `begun` is over. Its remaining operations then stay at the front of `jobs`.
+/// Entries are executed in place, because moving one copies about 200 bytes. A bundle is
+/// interrupted when the [slice](Work::slice) that started at `begun` runs out, and its remaining
+/// operations stay at the front of `jobs`.
 ///
-/// Returns the stage times to record. `None` if the job is not measured or was interrupted, or if
-/// the applier has halted and ignores it.
+/// Returns the stage times to record, unless the job was interrupted or the applier is halted.
 fn execute_first(
     applier: &mut Applier,
     jobs: &mut VecDeque<Job>,
-    (clock, begun): (Clock, Instant),
+    clock: Clock,
+    begun: Instant,
     replies: &mut TransmitBatch,
 ) -> Result<Option<StageTimes>, ApplyPanic> {
     let send = &mut |to, packet| replies.push(REQUESTS, to, packet);
-    let (work, stage_times) = &mut jobs[0];
-    let stage_times = stage_times.filter(|_| applier.halted().is_none());
+    let Job { work, stage_times } = &mut jobs[0];
+    let stage_times = match stage_times {
+        Some(times) if applier.halted().is_none() => Some(*times),
+        _ => None,
+    };
     let Work::Apply(committed) = work else {
-        let (work, _) = jobs.pop_front().expect("the queue has a first job");
-        applier.handle(work, send)?;
+        let job = jobs.pop_front().expect("the queue has a first job");
+        applier.handle(job.work, send)?;
         return Ok(stage_times);
     };
 
@@ -75,14 +87,16 @@ fn execute_first(
     } else {
         0
     };
-    let mut goes_on = |_: &mut Applier, operation: &Committed, effect| {
-        // The precise clock would cost a short write a tenth of its time. Slow reads must be
-        // answered in parts, because their client then spreads them over the nodes.
+    let mut should_continue = |_: &mut Applier, operation: &Committed, effect| {
+        // Reading the precise clock would add a tenth to a small write, so writes check it only
+        // when the coarse clock ticks. Reads always check, because slow ones must be answered in
+        // parts so that the client spreads them over the nodes.
         let mut has_ticked = || std::mem::replace(&mut tick, coarse_ticks()) != tick;
-        let looks = !operation.part.is_last && (effect == Effect::Queried || has_ticked());
-        !looks || clock.now() < begun + operation.slice()
+        let checks_clock = !operation.part.is_last && (effect == Effect::Queried || has_ticked());
+        !checks_clock || clock.now() < begun + operation.slice()
     };
-    match applier.apply(committed, send, &mut goes_on) {
+
+    match applier.apply(committed, send, &mut should_continue) {
         Ok(false) => Ok(None),
         Ok(true) => {
             jobs.pop_front();
@@ -95,8 +109,7 @@ fn execute_first(
     }
 }
 
-/// Hands a copy of the state to the snapshot store. A halted applier has no valid state, so the
-/// snapshot is skipped.
+/// Hands a frozen state to the snapshot store, unless the applier is halted and has no valid one.
 fn save_snapshot(applier: &Applier, wanted: &SnapshotWanted, snapshot_store: &SnapshotStoreHandle) {
     if applier.halted().is_some() {
         snapshot_store.skip_save();
@@ -105,11 +118,11 @@ fn save_snapshot(applier: &Applier, wanted: &SnapshotWanted, snapshot_store: &Sn
     }
 }
 
-/// The applier, which executes committed entries, and everything that its thread needs to run it.
+/// The applier and everything needed to run it.
 pub(super) struct Setup {
     pub(super) applier: Applier,
     pub(super) snapshot_store: SnapshotStoreHandle,
-    /// Gets the results of local reads.
+    /// Receives the results of local reads.
     pub(super) local: LocalReplica,
     pub(super) clock: Clock,
     /// Wakes the network thread.
@@ -119,70 +132,61 @@ pub(super) struct Setup {
     pub(super) recorder: Recorder,
 }
 
-/// Executes committed entries and other work of the node core.
+/// Executes the work that the node core produces.
 pub(super) trait Execution: Send {
-    /// Queues work. It is executed in the order in which it was queued.
+    /// Queues a job. Jobs execute in order.
     fn push(&mut self, job: Job);
 
-    /// Executes queued work, or hands it to the apply thread. That thread puts `load`, the node's
-    /// congestion signal, into its replies.
+    /// Executes queued work, or hands it to the apply thread, which marks its replies with `load`.
     ///
-    /// Returns whether the calling thread has executed any work. It must then send the replies in
-    /// `replies`, and call [`Execution::answered`].
+    /// Returns `true` if work ran on the calling thread, which must then send `replies` and call
+    /// [`Execution::answered`].
     fn advance(&mut self, replies: &mut TransmitBatch, load: Mark) -> Result<bool, RunError>;
 
-    /// Notes that the network thread has sent the replies to clients that [`Execution::advance`]
-    /// produced.
+    /// Records that the replies from [`Execution::advance`] were sent.
     fn answered(&mut self, now: Instant);
 
-    /// Takes the progress of the applier, or returns `None` if it has done nothing since the last
-    /// call.
+    /// Takes the applier's progress since the last call, if any.
     fn take_progress(&mut self) -> Option<Progress>;
 
-    /// Whether another call of [`Execution::advance`] would make progress now.
+    /// Whether [`Execution::advance`] would make progress now.
     fn has_work(&self) -> bool;
 
-    /// Returns whether the network thread may block. If so, it must call [`Execution::resume`] when
-    /// it wakes up. The thread that executes requests wakes it only for urgent results, or if
-    /// `awaits` says that the node is waiting for execution to progress.
+    /// Whether the network thread may block, in which case it must call [`Execution::resume`]
+    /// afterwards.
+    ///
+    /// The apply thread wakes it only for urgent results, or for any progress if `awaits` returns
+    /// `true`.
     fn may_sleep(&self, awaits: &dyn Fn() -> bool) -> bool;
 
-    /// Tells the executor that the network thread has woken up from its wait, and so need not be
-    /// woken for new results.
+    /// Records that the network thread is awake again and needs no wakeups.
     fn resume(&self);
 
-    /// Asks the applier for its part of a status report, which [`Execution::take_report`] returns.
+    /// Asks the applier for a [`Report`], to be collected with [`Execution::take_report`].
     fn request_report(&mut self);
 
-    /// Returns the applier's part of the node's status report, once it is available after a request
-    /// for it.
     fn take_report(&mut self) -> Option<Report>;
 
-    /// Returns the counters of the work queue of the applier, which executes committed log entries.
-    /// The applier's own counters are not included; they are in its status report.
+    /// Returns the work queue's counters. The applier's own are in its [`Report`].
     fn counters(&self) -> Vec<(String, u64)>;
 
-    /// Stops the execution. Queued work is discarded.
+    /// Stops execution, discarding queued work.
     fn finish(&mut self) -> Result<(), RunError>;
 }
 
-/// The progress of executing committed entries, as the applier reports it to the node core.
 #[derive(Debug)]
 pub(super) struct Progress {
-    /// Highest log index up to which every entry has been executed and its reply sent
-    /// (docs/internals/protocol/invariants.md#bounded-queues). The one exception is a read that
-    /// runs on a frozen copy of the state: it may still be in progress.
+    /// Every entry up to here has been executed and answered, except that a read on a frozen state
+    /// may still be running. See docs/internals/protocol/invariants.md#bounded-queues.
     pub(super) applied: LogIndex,
-    /// Time at which the replies were sent.
+    /// When the replies were sent.
     pub(super) at: Instant,
     pub(super) apply_report: ApplyReport,
-    /// The direct reads that have been executed since the previous `Progress`.
+    /// Direct reads executed since the previous `Progress`.
     pub(super) reads: Option<ExecutedReads>,
-    /// The newest hash of the replicated state. `None` if there is none, or if an earlier
-    /// `Progress` has already carried it.
+    /// The newest state hash, unless already reported.
     pub(super) digest: Option<StateDigest>,
-    /// The entry on which the service has panicked, if any. It stays set until the service's state
-    /// is restored.
+    /// The entry that the service panicked on. Stays set until the state is restored.
     pub(super) halt: Option<Halt>,
 }
 
@@ -201,9 +205,9 @@ impl Progress {
         }
     }
 
-    /// Takes over the results of an `earlier` report that the node has not seen.
+    /// Merges in an `earlier` report that the node hasn't seen.
     fn absorb(&mut self, earlier: Self) {
-        // While the state before a panic is restored, the index is lower than before.
+        // The index moves backwards while the state from before a panic is being restored.
         self.applied = self.applied.max(earlier.applied);
         self.digest = self.digest.or(earlier.digest);
         if let Some(mut reads) = earlier.reads {
@@ -213,16 +217,14 @@ impl Progress {
     }
 }
 
-/// The part of a node's status report that comes from executing the log, such as the applied index
-/// and the state hash.
+/// The applier's part of a status report.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Report {
     pub(super) applied: LogIndex,
-    /// Hash of the replicated state at `applied`.
+    /// The state hash at `applied`.
     pub(super) state_hash: Option<u64>,
-    /// Names a key-value pair in the service's tables that would make a rollback unsafe, if there
-    /// is one. The cluster still runs the old service version, but the old executable could not
-    /// decode this pair. See [`Applier::premature_pair`].
+    /// A table row that the previous build couldn't decode, which makes a rollback unsafe. See
+    /// [`Applier::premature_pair`].
     pub(super) premature_pair: Option<String>,
     pub(super) counters: Vec<(String, u64)>,
     pub(super) histograms: Vec<Histogram>,
@@ -230,8 +232,7 @@ pub(super) struct Report {
 
 impl Report {
     pub(super) fn of(applier: &Applier, recorder: &Recorder) -> Self {
-        let counters = of_part("applier", applier.counters().iter());
-        let counters = counters
+        let counters = of_part("applier", applier.counters().iter())
             .chain(of_part("operation", recorder.counters.iter()))
             .collect();
         Self {
@@ -244,21 +245,20 @@ impl Report {
     }
 }
 
-/// The node's reaction when the service panics on an entry.
+/// What to do when the service panics on an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum OnPanic {
-    /// The node stops.
+    /// Stop the node.
     Stop,
-    /// The node executes nothing more, until the group decides to skip the log entry on which the
-    /// service has panicked.
+    /// Execute nothing more until the group decides to skip the entry.
     Halt,
 }
 
 impl OnPanic {
-    /// Reports a panic. Returns an error if the node must stop.
+    /// Returns an error if the node must stop.
     pub(super) fn handle(self, panic: ApplyPanic) -> Result<(), RunError> {
         if panic.is_failed_read() {
-            // The next check of the tables stops the node with the cause.
+            // The next table check stops the node with the root cause.
             return Ok(());
         }
         if self == Self::Stop || panic.is_local() {
@@ -269,13 +269,12 @@ impl OnPanic {
     }
 }
 
-/// Length of the execution queue at which it stops accepting optional work: replies to
-/// retransmitted requests. Such work is then dropped, and the client has to send the request again.
+/// Queue length at which optional work, such as replies to retransmissions, is dropped. The client
+/// then has to retransmit again.
 const QUEUE_FOR_REPLIES_MAX: usize = 16_384;
 
-/// Queue of work for the applier, which executes requests and sends the replies.
-///
-/// The queue limits only optional work, because the node already limits entries and direct reads.
+/// The applier's work queue. Only optional work is bounded here, because the node already limits
+/// entries and direct reads.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     work: VecDeque<Job>,
@@ -286,7 +285,7 @@ pub(super) struct Backlog {
 impl Backlog {
     #[inline]
     pub(super) fn push(&mut self, job: Job) {
-        if job.0.is_optional() && self.work.len() >= QUEUE_FOR_REPLIES_MAX {
+        if job.work.is_optional() && self.work.len() >= QUEUE_FOR_REPLIES_MAX {
             self.replies_dropped += 1;
             return;
         }
@@ -298,15 +297,15 @@ impl Backlog {
         self.work.pop_front()
     }
 
-    /// Returns the queued jobs, oldest first, so that they can be executed in place.
+    /// Exposes the jobs, oldest first, for execution in place.
     pub(super) fn jobs_mut(&mut self) -> &mut VecDeque<Job> {
         &mut self.work
     }
 
-    /// Returns work to the front of the queue, in its original order.
-    pub(super) fn put_back(&mut self, work: &mut Vec<Job>) {
-        for work in work.drain(..).rev() {
-            self.work.push_front(work);
+    /// Returns jobs to the front of the queue, in their original order.
+    pub(super) fn put_back(&mut self, jobs: &mut Vec<Job>) {
+        for job in jobs.drain(..).rev() {
+            self.work.push_front(job);
         }
     }
 
@@ -347,12 +346,16 @@ mod tests {
         };
         let mut backlog = Backlog::default();
         for _ in 0..=QUEUE_FOR_REPLIES_MAX {
-            backlog.push((Work::RetransmitReply { request }, None));
+            backlog.push(Job {
+                work: Work::RetransmitReply { request },
+                stage_times: None,
+            });
         }
         assert_eq!(
             (backlog.work.len(), backlog.replies_dropped),
             (QUEUE_FOR_REPLIES_MAX, 1)
         );
+
         let committed = Committed {
             part: hovercraft_core::applier::Part::WHOLE,
             index: 1,
@@ -361,7 +364,10 @@ mod tests {
             received: Instant::ZERO,
             replayed: false,
         };
-        backlog.push((Work::Apply(committed), None));
+        backlog.push(Job {
+            work: Work::Apply(committed),
+            stage_times: None,
+        });
         assert_eq!(
             (backlog.work.len(), backlog.replies_dropped),
             (QUEUE_FOR_REPLIES_MAX + 1, 1)

@@ -1,5 +1,6 @@
-//! The threads that execute long requests. The applier decides which ones
-//! (docs/internals/protocol/services.md#parallel-execution).
+//! Worker threads for long requests, which the applier selects.
+//!
+//! See docs/internals/protocol/services.md#parallel-execution.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -16,33 +17,32 @@ use crate::node::RunError;
 use crate::node::handoff::JobQueue;
 use crate::node::process::REQUESTS;
 
-/// Returns the default for the maximum number of worker threads on a machine with `cores` cores.
+/// Returns the default limit on worker threads.
 ///
-/// A single core gets one worker too, because the kernel preempts that worker for short requests.
-/// With four or more cores, two are left to the network thread and the apply thread.
+/// With four or more cores, two are left for the network and apply threads. Even a single core gets
+/// a worker, because the kernel preempts it for short requests.
 pub(in crate::node::group) fn default_count(cores: usize) -> usize {
     cores.saturating_sub(2).max(2).min(cores)
 }
 
-/// Returns the function that a polling thread calls between two attempts. The function yields the
-/// core, and returns whether the thread should go on polling.
+/// Returns a closure to call between polls. It yields the CPU and says whether to keep polling.
 pub(super) fn polling(clock: Clock, workers: usize) -> impl FnMut() -> bool {
     let mut end = None;
     move || {
         let now = clock.now();
-        let goes_on = now < *end.get_or_insert(now + poll_time(workers));
-        if goes_on {
+        let keep_polling = now < *end.get_or_insert(now + poll_time(workers));
+        if keep_polling {
             thread::yield_now();
         }
-        goes_on
+        keep_polling
     }
 }
 
-/// The pool of worker threads. It starts a thread only when all existing ones have a job, so short
-/// requests never start one.
+/// The worker pool. Threads start only when all existing ones are busy, so short requests never
+/// start one.
 ///
-/// If reads on views (frozen copies of the state) occupy all workers, one more thread starts,
-/// because a write must not wait for these reads.
+/// If reads on views (frozen copies of the state) occupy every worker, one extra thread starts so
+/// that writes don't wait for them.
 pub(super) struct Workers {
     node: NodeId,
     on_panic: OnPanic,
@@ -53,65 +53,61 @@ pub(super) struct Workers {
     queue: Arc<JobQueue<Box<Job>>>,
     /// Wakes the thread that owns the applier.
     wake: Arc<dyn Fn() + Send + Sync>,
-    /// Number of jobs that were dispatched to the workers, and whose results the applier has not
-    /// collected yet.
+    /// Jobs dispatched but not yet collected.
     outstanding: usize,
-    /// Number of outstanding jobs that are reads on a view (a frozen copy of the state).
+    /// How many of those are reads on a view.
     views: usize,
-    /// Reads on views (frozen copies of the state) that wait because the maximum number of such
-    /// reads is already running.
+    /// Reads on views that exceed the limit of `count_max`.
     parked: VecDeque<Box<Job>>,
     #[expect(
         clippy::vec_box,
         reason = "a job stays in one box from its start to its retirement"
     )]
     finished: Vec<Box<Job>>,
-    /// For each scheduled operation that is not executed yet: when it was received, ordered and
-    /// committed.
     stage_times: BTreeMap<Ticket, StageTimes>,
 }
 
 impl Workers {
     pub(super) fn new(
-        (node, on_panic): (NodeId, OnPanic),
+        node: NodeId,
+        on_panic: OnPanic,
         clock: Clock,
         count_max: usize,
         wake: Arc<dyn Fn() + Send + Sync>,
     ) -> Self {
-        let (threads, queue, parked, finished, stage_times) = Default::default();
         Self {
             node,
             on_panic,
             clock,
             count_max,
             can_spawn: true,
-            threads,
-            queue,
+            threads: Vec::new(),
+            queue: Arc::default(),
             wake,
             outstanding: 0,
             views: 0,
-            parked,
-            finished,
-            stage_times,
+            parked: VecDeque::new(),
+            finished: Vec::new(),
+            stage_times: BTreeMap::new(),
         }
     }
 
-    /// Moves the first of `jobs` to the applier's scheduler, with the `plan` from its route.
+    /// Moves the first of `jobs` to the applier's scheduler.
     pub(super) fn schedule_first(
         &mut self,
         applier: &mut Applier,
         jobs: &mut VecDeque<super::Job>,
         plan: Plan,
     ) {
-        let (work, stage_times) = jobs.pop_front().expect("only work is scheduled");
-        let ticket = applier.schedule(work, plan);
-        self.stage_times
-            .extend(stage_times.map(|stage_times| (ticket, stage_times)));
+        let job = jobs.pop_front().expect("only work is scheduled");
+        let ticket = applier.schedule(job.work, plan);
+        if let Some(stage_times) = job.stage_times {
+            self.stage_times.insert(ticket, stage_times);
+        }
     }
 
-    /// Lets the applier take one step with its scheduled requests, or collects the jobs that worker
-    /// threads have finished. Returns false if neither was possible; the caller may then sleep
-    /// until the thread pool wakes it.
+    /// Steps the applier's scheduler, or collects finished jobs. Returns `false` if there was
+    /// nothing to do, in which case the caller may sleep until woken.
     pub(super) fn advance(
         &mut self,
         applier: &mut Applier,
@@ -131,8 +127,7 @@ impl Workers {
         Ok(true)
     }
 
-    /// Hands the requests that worker threads have finished back to the applier, which adds their
-    /// replies to `replies`. Returns whether there were any.
+    /// Returns finished jobs to the applier, and reports whether there were any.
     pub(super) fn collect(
         &mut self,
         applier: &mut Applier,
@@ -142,6 +137,7 @@ impl Workers {
         if self.outstanding == 0 {
             return false;
         }
+
         self.queue.collect(&mut self.finished);
         let count = self.finished.len();
         while let Some(job) = self.finished.pop() {
@@ -166,15 +162,20 @@ impl Workers {
 
     fn dispatch(&mut self, mut job: Box<Job>) {
         if job.is_on_view() && self.views >= self.count_max {
-            return self.parked.push_back(job);
+            self.parked.push_back(job);
+            return;
         }
-        self.views += usize::from(job.is_on_view());
+
+        if job.is_on_view() {
+            self.views += 1;
+        }
         self.outstanding += 1;
-        if self.can_spawn
-            && self.threads.len() < self.outstanding.min(self.count_max.max(self.views + 1))
-        {
+
+        let threads_max = self.count_max.max(self.views + 1);
+        if self.can_spawn && self.threads.len() < self.outstanding.min(threads_max) {
             self.spawn();
         }
+
         if self.threads.is_empty() {
             job.run();
             self.finished.push(job);
@@ -197,6 +198,7 @@ impl Workers {
                 }
             }
         };
+
         match crate::node::service_thread(format!("{}-worker", self.node)).spawn(work) {
             Ok(thread) => self.threads.push(thread),
             Err(error) => {
@@ -204,7 +206,7 @@ impl Workers {
                 tracing::warn!(
                     node = %self.node, %error, workers = self.threads.len(),
                     "cannot start another worker, so long requests may delay others; raise the \
-                     limit of threads"
+                     limit on threads"
                 );
             }
         }
@@ -214,8 +216,10 @@ impl Workers {
 impl Drop for Workers {
     fn drop(&mut self) {
         self.queue.close();
-        // A job catches the panics of the service.
-        self.threads.drain(..).for_each(|thread| _ = thread.join());
+        // Joining can't fail on a service panic, because jobs catch those.
+        for thread in self.threads.drain(..) {
+            _ = thread.join();
+        }
     }
 }
 

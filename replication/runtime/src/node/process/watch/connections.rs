@@ -1,10 +1,8 @@
-//! TCP connections to the other members, and what the end of a connection means.
+//! The watcher's TCP connections, and what it means when one ends.
 //!
-//! Each side of a connection identifies itself and sends nothing else. No member closes such a
-//! connection cleanly while its process runs. So a clean close means that the process has ended. If
-//! a connection breaks in any other way, this node connects to the member's address once more. If
-//! the connection is refused, the process has ended too; if the member answers, only the connection
-//! had failed.
+//! Each side identifies itself and then sends nothing. A running member never closes a connection
+//! cleanly, so a clean close means that its process exited. After any other failure we reconnect: a
+//! refusal also means an exit, while an answer means that only the connection failed.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
@@ -28,104 +26,91 @@ use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 
 use super::hello::{Exchange, Hello, Step};
 
-/// Maximum number of connections: two with each member, and some whose peers have not identified
-/// themselves.
+/// Two per member, plus room for peers that haven't identified themselves.
 const CONNECTIONS_MAX: usize = 4 * MEMBERS_MAX;
-/// Maximum number of accepted connections whose peers have not identified themselves. At this
-/// limit, a new connection replaces the oldest of them.
-const UNPROVED_MAX: usize = CONNECTIONS_MAX / 2;
-/// Time within which a peer has to accept a connection and identify itself.
+/// Limit on unidentified incoming connections, at which a new one evicts the oldest.
+const UNIDENTIFIED_MAX: usize = CONNECTIONS_MAX / 2;
+/// Time for a peer to accept a connection and identify itself.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
-/// Delay before the next attempt to reach a member that did not answer. It doubles up to the
-/// maximum.
+/// Bounds of the exponential backoff for unreachable members.
 const RETRY_MIN: Duration = Duration::from_millis(10);
 const RETRY_MAX: Duration = Duration::from_secs(1);
-/// Maximum number of immediate attempts to reconnect to a member that accepts connections and then
-/// closes them. One attempt is not enough, because an exiting process may close its connections
-/// before it closes its listening socket.
+/// Limit on immediate reconnects to a member that accepts and then closes. One isn't enough,
+/// because an exiting process may close its connections before its listener.
 const RECONNECTS_MAX: u32 = 10;
 
 const LISTENER: Token = Token(0);
 const WAKE_UP: Token = Token(1);
 
-/// Identifies a process of another member: the member's id, and the random id (boot id) that the
-/// process puts in its messages.
-pub(super) type PeerProcess = (MemberId, u64);
+/// One process of another member.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::node) struct PeerProcess {
+    pub(in crate::node) member: MemberId,
+    pub(in crate::node) boot_id: u64,
+}
 
-/// Counters of the thread that watches TCP connections to the other members, to detect when their
-/// processes end. The thread cannot write log lines, because it may have its own table of file
-/// descriptors.
+/// The source of `WatchCounters`. The thread can't log, because it may have its own descriptor
+/// table.
 #[derive(Debug, Default)]
 pub(super) struct Counters {
-    /// Number of TCP connections to other members on which the peer has identified itself.
     pub(super) connections: AtomicU64,
-    /// Connections that broke although the process at the other end still runs.
     pub(super) broken: AtomicU64,
-    /// Number of processes of other members that were detected to have ended.
     pub(super) ended: AtomicU64,
-    /// Connections refused because there were too many, or because the peer is not a member.
     pub(super) refused: AtomicU64,
 }
 
-/// The TCP connections by which this node detects that another member's process has ended. See the
-/// [module](self).
 pub(super) struct Connections<'a> {
     hello: Hello,
-    /// Secrets with which members prove their membership. Empty if the configuration is insecure.
+    /// Empty if `insecure` is set.
     secrets: Vec<Secret>,
-    /// Address to which other members connect.
+    /// Where other members connect to us.
     address: Address,
     clock: Clock,
     wake_up: &'a UnixStream,
     counters: &'a Counters,
     poll: Poll,
     listener: io::Result<TcpListener>,
-    /// Source address of outgoing connections. The other members accept connections from it,
-    /// because it is the address of a member.
+    /// Source of outgoing connections. Peers only accept connections from members' addresses.
     source: IpAddr,
     members: BTreeMap<MemberId, Target>,
     connections: BTreeMap<Token, Connection>,
     last_token: Token,
 }
 
-/// A member to which this node keeps a connection.
 struct Target {
     address: Address,
     retry_at: Instant,
     retry_delay: Duration,
-    /// Number of immediate reconnections since a connection with this member last proved stable.
+    /// Immediate reconnects since the last stable connection.
     reconnects: u32,
 }
 
 struct Connection {
     stream: TcpStream,
-    /// The member that this node has dialled, for an outgoing connection; `None` for an incoming
-    /// one.
+    /// The member that we dialed, or `None` if the connection is incoming.
     to: Option<MemberId>,
-    /// Configured address of the side that accepts the connection.
+    /// The configured address of the accepting side.
     address: Address,
     is_connected: bool,
     exchange: Exchange,
-    /// The process at the other end, once it has identified itself.
+    /// Set once the peer has identified itself.
     peer: Option<PeerProcess>,
-    /// Time by which the peer must have identified itself. A connection that is still open at that
-    /// time counts as stable.
+    /// Handshake deadline. A connection that outlives it counts as stable.
     deadline: Instant,
-    /// The process whose earlier connection broke, if this connection was opened to find out
-    /// whether that process has ended.
+    /// The process that this connection is probing, after an earlier one to it broke.
     suspect: Option<PeerProcess>,
-    /// Whether the connection is closed because this process ends.
+    /// Close cleanly, because this process is exiting.
     ends_with_process: bool,
 }
 
 enum Status {
     Open,
-    /// The peer has closed the connection cleanly.
+    /// The peer closed the connection cleanly.
     Closed,
-    /// No process listens at the address.
+    /// Nothing listens at the address.
     Refused,
     Broken,
-    /// The peer has sent something that no member sends.
+    /// The peer violated the protocol.
     Invalid,
 }
 
@@ -145,11 +130,13 @@ impl<'a> Connections<'a> {
             WAKE_UP,
             Interest::READABLE,
         )?;
+
         let mut listener = TcpListener::bind(address.into());
         if let Ok(listener) = &mut listener {
             poll.registry()
                 .register(listener, LISTENER, Interest::READABLE)?;
         }
+
         Ok(Self {
             hello,
             secrets,
@@ -166,14 +153,12 @@ impl<'a> Connections<'a> {
         })
     }
 
-    /// Returns why other members cannot connect to this node, if they cannot. The node then still
-    /// watches the members to which it can connect.
+    /// Returns why we can't accept connections, if so. Outgoing ones still work.
     pub(super) fn listen_error(&self) -> Option<String> {
         self.listener.as_ref().err().map(ToString::to_string)
     }
 
-    /// Watches the members that arrive through `members`, until that channel is closed. Passes each
-    /// process that has ended to `report`.
+    /// Calls `report` for each peer that exits, until the `members` channel closes.
     pub(super) fn watch(
         mut self,
         members: &Receiver<Vec<(MemberId, Address)>>,
@@ -186,21 +171,24 @@ impl<'a> Connections<'a> {
                     Ok(members) => self.set_members(members),
                     Err(TryRecvError::Empty) => break,
                     Err(TryRecvError::Disconnected) => {
-                        self.connections
-                            .values_mut()
-                            .for_each(|connection| connection.ends_with_process = true);
+                        for connection in self.connections.values_mut() {
+                            connection.ends_with_process = true;
+                        }
                         return;
                     }
                 }
             }
+
             self.connect_missing(&mut report);
             let timeout = self
                 .next_due()
                 .map(|at| at.since(self.clock.now()) + Duration::from_millis(1));
-            match self.poll.poll(&mut events, timeout) {
-                Err(error) if error.kind() != ErrorKind::Interrupted => return,
-                _ => {}
+            if let Err(error) = self.poll.poll(&mut events, timeout)
+                && error.kind() != ErrorKind::Interrupted
+            {
+                return;
             }
+
             for event in &events {
                 match event.token() {
                     LISTENER => self.accept(&mut report),
@@ -213,10 +201,11 @@ impl<'a> Connections<'a> {
     }
 
     fn set_members(&mut self, mut members: Vec<(MemberId, Address)>) {
-        // Proofs cover the address of the side that accepts, and this node may have moved.
+        // Proofs cover the accepting side's address, and we may have moved.
         if let Some(own) = members.iter().position(|(id, _)| *id == self.hello.member) {
             self.address = members.remove(own).1;
         }
+
         let now = self.clock.now();
         self.members
             .retain(|id, target| members.contains(&(*id, target.address)));
@@ -229,19 +218,20 @@ impl<'a> Connections<'a> {
             };
             self.members.entry(id).or_insert(new);
         }
+
         let members = &self.members;
         self.connections.retain(|_, connection| {
             connection
                 .peer
-                .is_none_or(|(id, _)| members.contains_key(&id))
+                .is_none_or(|peer| members.contains_key(&peer.member))
         });
     }
 
-    /// Members with which there is neither a connection nor an attempt to make one.
+    /// Members with no connection, established or in progress.
     fn unconnected(&self) -> impl Iterator<Item = (MemberId, &Target)> {
         let is_connected = |id: MemberId| {
             self.connections.values().any(|connection| {
-                connection.to == Some(id) || connection.peer.is_some_and(|(peer, _)| peer == id)
+                connection.to == Some(id) || connection.peer.is_some_and(|peer| peer.member == id)
             })
         };
         self.members
@@ -285,67 +275,68 @@ impl<'a> Connections<'a> {
         };
         target.retry_at = now + target.retry_delay;
         target.retry_delay = (target.retry_delay * 2).min(RETRY_MAX);
-        let Ok(stream) = start_connecting(
-            if self.source.is_unspecified() {
-                self.address.ip()
-            } else {
-                self.source
-            },
-            target.address,
-        ) else {
+
+        let source = if self.source.is_unspecified() {
+            self.address.ip()
+        } else {
+            self.source
+        };
+        let Ok(stream) = start_connecting(source, target.address) else {
             return;
         };
         if let Some(token) = self.add(stream, Some(id), suspect) {
-            // On the same machine, the connection is already accepted or refused.
+            // A local connection has already been accepted or refused.
             self.advance(token, report);
         }
     }
 
-    /// Connects at once to a member whose connection has broken. The number of such attempts is
-    /// limited, since the member may close the connection because it does not know this node as a
-    /// member.
+    /// Reconnects immediately after a break. Attempts are limited, because a peer that doesn't know
+    /// us as a member keeps closing the connection.
     fn reconnect(
         &mut self,
         process: PeerProcess,
         was_stable: bool,
         report: &mut impl FnMut(PeerProcess),
     ) {
-        let Some(target) = self.members.get_mut(&process.0) else {
+        let Some(target) = self.members.get_mut(&process.member) else {
             return;
         };
+
         if was_stable {
-            (target.reconnects, target.retry_delay) = (0, RETRY_MIN);
+            target.reconnects = 0;
+            target.retry_delay = RETRY_MIN;
         }
         if target.reconnects < RECONNECTS_MAX {
             target.reconnects += 1;
-            self.connect(process.0, Some(process), report);
+            self.connect(process.member, Some(process), report);
         }
     }
 
     fn accept(&mut self, report: &mut impl FnMut(PeerProcess)) {
         while let Some(Ok((stream, from))) = self.listener.as_ref().ok().map(TcpListener::accept) {
+            self.evict_unidentified();
+
             let is_source = |target: &Target| target.address.ip() == from.ip().to_canonical();
-            // Many connections of strangers must not keep members out, who identify themselves at
-            // once.
-            let unproved =
-                |connection: &Connection| connection.to.is_none() && connection.peer.is_none();
-            let mut unproved = self
-                .connections
-                .iter()
-                .filter(|(_, connection)| unproved(connection));
-            if let Some(oldest) = unproved
-                .next()
-                .map(|(token, _)| *token)
-                .filter(|_| unproved.count() + 1 >= UNPROVED_MAX)
-            {
-                self.counters.refused.fetch_add(1, Ordering::Relaxed);
-                self.connections.remove(&oldest);
-            }
             if self.connections.len() >= CONNECTIONS_MAX || !self.members.values().any(is_source) {
                 self.counters.refused.fetch_add(1, Ordering::Relaxed);
             } else if let Some(token) = self.add(stream, None, None) {
                 self.advance(token, report);
             }
+        }
+    }
+
+    /// Makes room at the limit, so that a flood of unauthenticated connections can't lock out
+    /// members, which identify themselves immediately.
+    fn evict_unidentified(&mut self) {
+        let mut unidentified = self
+            .connections
+            .iter()
+            .filter(|(_, connection)| connection.to.is_none() && connection.peer.is_none());
+        if let Some((&oldest, _)) = unidentified.next()
+            && unidentified.count() + 1 >= UNIDENTIFIED_MAX
+        {
+            self.counters.refused.fetch_add(1, Ordering::Relaxed);
+            self.connections.remove(&oldest);
         }
     }
 
@@ -355,18 +346,20 @@ impl<'a> Connections<'a> {
         to: Option<MemberId>,
         suspect: Option<PeerProcess>,
     ) -> Option<Token> {
-        // Without keep-alive, connections to machines that have vanished would remain for ever.
+        // Without keep-alive, connections to vanished machines would linger forever.
         let keepalive = TcpKeepalive::new()
             .with_time(RETRY_MAX * 10)
             .with_interval(RETRY_MAX)
             .with_retries(5);
         _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
+
         self.last_token.0 += 1;
         let interest = Interest::READABLE | Interest::WRITABLE;
         self.poll
             .registry()
             .register(&mut stream, self.last_token, interest)
             .ok()?;
+
         let target = to
             .and_then(|id| self.members.get(&id))
             .map(|target| target.address);
@@ -385,16 +378,17 @@ impl<'a> Connections<'a> {
         Some(self.last_token)
     }
 
-    /// Handles a poll event on the connection `token`. Calls `report` if the event shows that a
-    /// peer's process has ended.
+    /// Handles a poll event, calling `report` if it shows that the peer has exited.
     fn advance(&mut self, token: Token, report: &mut impl FnMut(PeerProcess)) {
         let Some(connection) = self.connections.get_mut(&token) else {
             return;
         };
+
         let was_identified = connection.peer.is_some();
         let status = connection.advance(&self.hello, &self.secrets);
-        if let (Status::Open, false, Some((id, boot_id))) =
-            (&status, was_identified, connection.peer)
+        if matches!(status, Status::Open)
+            && !was_identified
+            && let Some(peer) = connection.peer
         {
             let from = connection
                 .stream
@@ -403,20 +397,26 @@ impl<'a> Connections<'a> {
                 .ok();
             let suspect = connection.suspect.take();
             self.counters.connections.fetch_add(1, Ordering::Relaxed);
-            let address = self.members.get(&id).map(|target| target.address.ip());
+
+            let address = self
+                .members
+                .get(&peer.member)
+                .map(|target| target.address.ip());
             if address.is_none() || from != address {
                 self.counters.refused.fetch_add(1, Ordering::Relaxed);
                 self.connections.remove(&token);
             }
+
             match suspect {
-                Some(suspect) if suspect == (id, boot_id) => {
-                    _ = self.counters.broken.fetch_add(1, Ordering::Relaxed)
+                Some(suspect) if suspect == peer => {
+                    self.counters.broken.fetch_add(1, Ordering::Relaxed);
                 }
                 Some(suspect) => self.report_end(suspect, report),
                 None => {}
             }
             return;
         }
+
         let peer = connection.peer;
         let suspect = connection.suspect;
         let was_stable = peer.is_some() && self.clock.now() >= connection.deadline;
@@ -426,8 +426,12 @@ impl<'a> Connections<'a> {
             Status::Closed | Status::Refused | Status::Broken => {}
         }
         self.connections.remove(&token);
-        if let (Status::Closed, Some(process)) = (&status, peer) {
-            return self.report_end(process, report);
+
+        if matches!(status, Status::Closed)
+            && let Some(process) = peer
+        {
+            self.report_end(process, report);
+            return;
         }
         let Some(process) = peer.or(suspect) else {
             return;
@@ -457,8 +461,7 @@ impl<'a> Connections<'a> {
     }
 }
 
-/// Starts to connect from `source`. Without the explicit source address, the system would choose
-/// any address of this machine.
+/// Binds to `source` first, because the OS might otherwise pick any local address.
 fn start_connecting(source: IpAddr, to: Address) -> io::Result<TcpStream> {
     let socket = Socket::new(
         Domain::for_address(to.into()),
@@ -466,7 +469,7 @@ fn start_connecting(source: IpAddr, to: Address) -> io::Result<TcpStream> {
         Some(Protocol::TCP),
     )?;
     socket.set_nonblocking(true)?;
-    // The system chooses if this node has no such address, as behind NAT or with the other family.
+    // If that fails, as behind a NAT or with the wrong address family, let the OS choose.
     _ = socket.bind(&SocketAddr::new(source, 0).into());
     match socket.connect(&SocketAddr::from(to).into()) {
         Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => Err(error),
@@ -475,8 +478,7 @@ fn start_connecting(source: IpAddr, to: Address) -> io::Result<TcpStream> {
 }
 
 impl Drop for Connection {
-    /// Aborts the connection with a TCP reset, unless this process is exiting. The peer would take
-    /// a clean close as a sign that this process has ended.
+    /// Resets the connection unless this process is exiting, which is what a clean close signals.
     fn drop(&mut self) {
         if !self.ends_with_process {
             _ = SockRef::from(&self.stream).set_linger(Some(Duration::ZERO));
@@ -485,8 +487,7 @@ impl Drop for Connection {
 }
 
 impl Connection {
-    /// Continues the handshake: sends this node's identity once the TCP connection is established,
-    /// and reads the identity of the peer.
+    /// Drives the handshake, and detects the end of the connection.
     fn advance(&mut self, hello: &Hello, secrets: &[Secret]) -> Status {
         if !self.is_connected {
             match self.stream.take_error() {
@@ -501,13 +502,13 @@ impl Connection {
                 Err(_) => return Status::Broken,
                 Ok(_) => self.is_connected = true,
             }
-            if !send(
-                &mut self.stream,
-                self.exchange.begin(hello, secrets, &entropy::secret()),
-            ) {
+
+            let greeting = self.exchange.begin(hello, secrets, &entropy::secret());
+            if !send(&mut self.stream, greeting) {
                 return Status::Broken;
             }
         }
+
         let mut bytes = [0; 128];
         loop {
             let read = match self.stream.read(&mut bytes) {
@@ -520,18 +521,22 @@ impl Connection {
             if self.peer.is_some() {
                 return Status::Invalid;
             }
-            let reply =
-                match self
-                    .exchange
-                    .take(&bytes[..read], secrets, self.address, self.to.is_some())
-                {
-                    Step::Send(reply) => reply,
-                    Step::Identified(peer, reply) if peer.group == hello.group => {
-                        self.peer = Some((peer.member, peer.boot_id));
-                        reply
-                    }
-                    Step::Identified(..) | Step::Invalid => return Status::Invalid,
-                };
+
+            let opened = self.to.is_some();
+            let reply = match self
+                .exchange
+                .receive(&bytes[..read], secrets, self.address, opened)
+            {
+                Step::Send(reply) => reply,
+                Step::Identified(peer, reply) if peer.group == hello.group => {
+                    self.peer = Some(PeerProcess {
+                        member: peer.member,
+                        boot_id: peer.boot_id,
+                    });
+                    reply
+                }
+                Step::Identified(..) | Step::Invalid => return Status::Invalid,
+            };
             if !send(&mut self.stream, &reply) {
                 return Status::Broken;
             }
@@ -539,8 +544,7 @@ impl Connection {
     }
 }
 
-/// Writes a few bytes, and returns whether all were written. The send buffer of a new connection
-/// has room for them.
+/// Returns whether all bytes were written. A new connection's send buffer has room for them.
 fn send(stream: &mut TcpStream, bytes: &[u8]) -> bool {
     bytes.is_empty() || matches!(stream.write(bytes), Ok(written) if written == bytes.len())
 }

@@ -1,49 +1,40 @@
-//! The messages with which each side of a connection identifies itself. Members send nothing else
-//! over these connections.
+//! The handshake, which is the only traffic on the watcher's connections.
 //!
-//! Each side sends its [`Hello`]. In a cluster with a key, a random number follows, and then a tag
-//! over both messages and the address to which the connection was made. So a process without the
-//! key can neither pretend to be a member nor connect two members through itself.
+//! Each side sends its [`Hello`]. In a cluster with a key, a nonce follows, and then a tag over
+//! both messages and the address that was dialed. Without the key, a process can neither
+//! impersonate a member nor relay between two.
 
 use hovercraft_core::id::{GroupId, MemberId};
 use r2p2::Address;
 use r2p2_seal::{Secret, is_equal};
 
-/// Length of an encoded `Hello` in bytes.
 pub(super) const HELLO_LEN: usize = 24;
-/// Length in bytes of the random nonce that each side of a connection sends after its `Hello`
-/// message, for authentication.
 const NONCE_LEN: usize = 16;
-/// Length in bytes of the authentication tag with which a side proves that it has the cluster's
-/// key.
 const TAG_LEN: usize = Secret::LEN;
-/// First bytes of an encoded `Hello`. The last of them is the version of this format.
+/// The last byte is the format version.
 const MAGIC: [u8; 4] = *b"HCW\x01";
 
-/// State of one side of a connection until its peer has identified itself.
+/// One side of a handshake.
 #[derive(Debug, Default)]
 pub(super) struct Exchange {
-    /// The encoded `Hello` that this side has sent, with its random number.
+    /// Our encoded `Hello` and nonce.
     sent: Vec<u8>,
-    /// Whether this side has sent its authentication tag.
+    /// Whether we've sent our tag.
     has_proved: bool,
     received: Vec<u8>,
 }
 
-/// What this side of the connection does next in the handshake, after it has received bytes from
-/// the peer.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// The peer's handshake is not complete yet. Send it these bytes, if there are any.
+    /// The handshake is incomplete. Send these bytes, if any.
     Send(Vec<u8>),
-    /// The peer has identified itself. Send these bytes, if there are any.
+    /// The peer has identified itself. Send these bytes, if any.
     Identified(Hello, Vec<u8>),
     Invalid,
 }
 
 impl Exchange {
-    /// Begins the handshake in which two members identify themselves on a connection, and returns
-    /// the first bytes to send. `secrets` is empty if the cluster runs without keys.
+    /// Returns the first bytes to send. `secrets` is empty if the cluster has no key.
     pub(super) fn begin(&mut self, hello: &Hello, secrets: &[Secret], random: &[u8; 32]) -> &[u8] {
         self.sent = hello.emit().to_vec();
         if !secrets.is_empty() {
@@ -52,10 +43,9 @@ impl Exchange {
         &self.sent
     }
 
-    /// Processes `bytes` that the peer has sent in the handshake by which two members identify
-    /// themselves on a TCP connection. `to` is the configured address of the side that has accepted
-    /// the connection. `opened` is true on the side that has opened it.
-    pub(super) fn take(
+    /// Processes `bytes` from the peer. `to` is the accepting side's configured address, and
+    /// `opened` is `true` on the dialing side.
+    pub(super) fn receive(
         &mut self,
         bytes: &[u8],
         secrets: &[Secret],
@@ -77,18 +67,20 @@ impl Exchange {
         let Some(hello) = theirs.first_chunk().and_then(Hello::parse) else {
             return Step::Invalid;
         };
+
         let to = to.to_string();
         let proof = |secret: &Secret, by_opener: bool, of: &[u8], about: &[u8]| {
             secret.tag(&[&[u8::from(by_opener)], of, about, to.as_bytes()])
         };
-        let own = secrets.first().filter(|_| !self.has_proved);
-        let own = own
-            .map(|secret| proof(secret, opened, &self.sent, theirs).to_vec())
-            .unwrap_or_default();
+        let own = match secrets.first() {
+            Some(secret) if !self.has_proved => proof(secret, opened, &self.sent, theirs).to_vec(),
+            _ => Vec::new(),
+        };
         self.has_proved = true;
         if tag.len() < tag_len {
             return Step::Send(own);
         }
+
         let is_member = secrets
             .iter()
             .any(|secret| is_equal(&proof(secret, !opened, theirs, &self.sent), tag));
@@ -100,8 +92,7 @@ impl Exchange {
     }
 }
 
-/// The message with which a member's process identifies itself on a TCP connection to another
-/// member. Members keep these connections to notice when a process exits.
+/// Identifies a member's process to a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::node::process) struct Hello {
     pub(in crate::node::process) group: GroupId,
@@ -119,15 +110,19 @@ impl Hello {
         bytes
     }
 
-    /// Parses the message. Returns `None` if the bytes are not a `Hello`.
     pub(super) fn parse(bytes: &[u8; HELLO_LEN]) -> Option<Self> {
-        let [a, b, c, d, e, f, g, h, member @ .., _, _, _, _, _, _, _, _] = *bytes;
-        let boot_id = bytes.last_chunk().copied().map(u64::from_be_bytes)?;
-        let member = MemberId::from_raft(u64::from_be_bytes(member));
-        ([a, b, c, d] == MAGIC).then_some(Self {
-            group: GroupId(u32::from_be_bytes([e, f, g, h])),
-            member,
-            boot_id,
+        let (magic, rest) = bytes.split_first_chunk()?;
+        if *magic != MAGIC {
+            return None;
+        }
+
+        let (group, rest) = rest.split_first_chunk()?;
+        let (member, rest) = rest.split_first_chunk()?;
+        let boot_id = rest.first_chunk()?;
+        Some(Self {
+            group: GroupId(u32::from_be_bytes(*group)),
+            member: MemberId::from_raft(u64::from_be_bytes(*member)),
+            boot_id: u64::from_be_bytes(*boot_id),
         })
     }
 }
@@ -149,10 +144,10 @@ mod tests {
         Address::v4([127, 0, 0, 1].into(), port)
     }
 
-    /// The accepting side finds the proof invalid, so the other side waits in vain for a reply.
+    /// The acceptor rejects the proof, so the dialer never gets a reply.
     const REFUSED: [Step; 2] = [Step::Send(Vec::new()), Step::Invalid];
 
-    /// Runs both sides of a connection, with its address as each side knows it.
+    /// Runs both sides of a handshake, given the address that each one sees.
     fn meet(secrets: [&[Secret]; 2], seen: [Address; 2]) -> [Step; 2] {
         let mut sides = [Exchange::default(), Exchange::default()];
         let mut waiting = [0, 1].map(|side: usize| {
@@ -160,6 +155,7 @@ mod tests {
                 .begin(&hello(side as u16 + 1), secrets[side], &[side as u8; 32])
                 .to_vec()
         });
+
         let mut last = [Step::Invalid, Step::Invalid];
         for _ in 0..3 {
             for side in 0..2 {
@@ -167,7 +163,7 @@ mod tests {
                 if bytes.is_empty() {
                     continue;
                 }
-                last[side] = sides[side].take(&bytes, secrets[side], seen[side], side == 0);
+                last[side] = sides[side].receive(&bytes, secrets[side], seen[side], side == 0);
                 if let Step::Send(reply) | Step::Identified(_, reply) = &mut last[side] {
                     waiting[side].append(reply);
                 }
@@ -185,6 +181,7 @@ mod tests {
             Step::Identified(hello(1), Vec::new()),
         ];
         assert_eq!(meet([&[], &[]], [at(9); 2]), met, "without a key");
+
         let one = std::slice::from_ref(&old);
         let other = [new.clone(), old.clone()];
         assert_eq!(meet([one, one], [at(9); 2]), met);
@@ -196,9 +193,8 @@ mod tests {
         assert_eq!(meet([one, std::slice::from_ref(&new)], [at(9); 2]), REFUSED);
     }
 
-    /// A process without the key accepts a connection of a member, and passes everything on to
-    /// another member. If that worked, it could close both connections, and each member would
-    /// believe that the other has ended.
+    /// A relay without the key could otherwise close both connections, and make each member believe
+    /// that the other had exited.
     #[test]
     fn nobody_can_stand_between_two_members() {
         let secret = [Secret::new([1; 32])];

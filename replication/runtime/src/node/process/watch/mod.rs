@@ -1,17 +1,15 @@
-//! Detects immediately when the process of another member ends
-//! (docs/internals/protocol/elections.md#leader-dies).
+//! Detects immediately when another member's process exits.
 //!
-//! Members keep idle TCP connections to each other, at the addresses that they also use for UDP.
-//! When a process ends for any reason, its system closes these connections, and no process listens
-//! at its address any more. A connection that merely breaks is opened again. If a whole machine or
-//! link fails, nothing is closed; the node core detects that by the missing heartbeats.
+//! Members keep idle TCP connections to each other, on the same addresses as UDP. When a process
+//! exits for any reason, its OS closes them and nothing listens there any more. A connection that
+//! merely breaks is reopened. If a whole machine or link fails, nothing is closed, and the core has
+//! to rely on missing heartbeats. See docs/internals/protocol/elections.md#leader-dies.
 //!
 //! # A thread with its own file descriptors
-//! When a process is killed, Linux first frees its memory and then closes its files. With 150 MiB
-//! of memory, that delays the close by 17 ms. But the threads of the process end one by one, and
-//! only the last one frees the memory. So the connections belong to this thread alone, which has
-//! nothing else to do and ends quickly. That needs
-//! the datapath `linux`, whose waker uses one known descriptor.
+//! Linux frees a killed process's memory before closing its files, which takes 17 ms for 150 MiB.
+//! But threads exit one by one and only the last frees the memory, so the connections live in the
+//! private descriptor table of an idle thread that exits quickly. This requires the `linux`
+//! datapath, whose waker uses a single known descriptor.
 
 mod connections;
 mod hello;
@@ -23,7 +21,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 
-use connections::{Connections, Counters, PeerProcess};
+pub(in crate::node) use connections::PeerProcess;
+use connections::{Connections, Counters};
 pub(super) use hello::Hello;
 use r2p2::Address;
 
@@ -36,30 +35,26 @@ use hovercraft_platform::thread::{run_soon, unshare_descriptors};
 use r2p2_seal::Secret;
 use r2p2_udp::{Clock, Waker};
 
-/// Maximum number of reports of ended peer processes that wait for the network thread. Further
-/// reports are dropped, and the node detects those processes by their silence.
+/// Further exit reports are dropped, leaving those peers to be detected by their silence.
 const ENDED_QUEUE_MAX: usize = 64;
 
-/// The network thread's handle of the thread that detects when the processes of other members end.
+/// The network thread's handle to the watcher thread.
 pub(super) struct Watch {
-    /// Channel that tells the watcher thread which members to watch, and their addresses. Closing
-    /// it ends the thread.
+    /// Sends the members to watch. Closing it stops the thread.
     members: Option<Sender<Vec<(MemberId, Address)>>>,
-    /// Wakes the thread.
     wake_up: UnixStream,
-    /// The watcher thread's end of the `wake_up` socket pair. It is kept here so that its file
-    /// descriptor stays open, because the thread's separate descriptor table uses the same number.
+    /// The thread's end of `wake_up`. Kept open here because the thread's private descriptor table
+    /// uses the same number.
     _thread_wake_up: Arc<UnixStream>,
     ended: Receiver<PeerProcess>,
     counters: Arc<Counters>,
-    /// The thread, until it has been joined.
+    /// `None` once joined.
     thread: Option<JoinHandle<()>>,
 }
 
 impl Watch {
-    /// Starts the thread that detects, through idle TCP connections, when another member's process
-    /// exits. It listens on the local `address`, which the other members reach as `own`. Unless
-    /// `secrets` is empty, connecting peers must prove that they are members.
+    /// Starts the thread, listening on the local `address`, which peers reach as `own`. Peers must
+    /// prove their membership unless `secrets` is empty.
     pub(super) fn spawn(
         hello: Hello,
         secrets: Vec<Secret>,
@@ -72,10 +67,12 @@ impl Watch {
         let (wake_up, thread_wake_up) = UnixStream::pair()?;
         thread_wake_up.set_nonblocking(true)?;
         let thread_wake_up = Arc::new(thread_wake_up);
+
         let (members, to_watch) = unbounded();
-        let (tell, ended) = bounded(ENDED_QUEUE_MAX);
+        let (report_ended, ended) = bounded(ENDED_QUEUE_MAX);
         let (started, start_result) = bounded(1);
         let counters = Arc::new(Counters::default());
+
         let wake_up_there = Arc::clone(&thread_wake_up);
         let counts = Arc::clone(&counters);
         let work = move || {
@@ -85,21 +82,22 @@ impl Watch {
                 // never logs.
                 unsafe { unshare_descriptors(&[wake_up_there.as_fd(), event]) };
             }
-            let tell = |ended: PeerProcess| {
+
+            let report = |ended: PeerProcess| {
                 counts.ended.fetch_add(1, Ordering::Relaxed);
-                _ = tell.try_send(ended);
+                _ = report_ended.try_send(ended);
                 waker.wake();
             };
-            // If polling is not available, the node can detect ended processes only by their
-            // silence.
+            // Without polling, exits can be detected only by silence.
             match Connections::new(hello, secrets, own, address, clock, &wake_up_there, &counts) {
                 Ok(connections) => {
                     _ = started.send(connections.listen_error());
-                    connections.watch(&to_watch, tell);
+                    connections.watch(&to_watch, report);
                 }
                 Err(error) => _ = started.send(Some(error.to_string())),
             }
         };
+
         let thread = thread::Builder::new()
             .name(format!("{}-watch", hello.member.node()))
             .spawn(work)?;
@@ -107,12 +105,13 @@ impl Watch {
             tracing::warn!(
                 node = %hello.member.node(),
                 listen_error,
-                "cannot listen for TCP connections at {address}, so other nodes notice the end of \
-                 this process only by its silence; `ss -ltnp 'sport = :{}'` shows whether another \
-                 program uses the port",
+                "cannot listen for TCP connections at {address}, so other nodes can detect this \
+                 process's exit only by its silence; `ss -ltnp 'sport = :{}'` shows whether \
+                 another process uses the port",
                 address.port()
             );
         }
+
         Ok(Self {
             members: Some(members),
             wake_up,
@@ -123,7 +122,6 @@ impl Watch {
         })
     }
 
-    /// Updates the members to watch.
     pub(super) fn set_members(&mut self, members: &Membership) {
         let all = members
             .members
@@ -136,7 +134,6 @@ impl Watch {
         }
     }
 
-    /// Returns the processes that have ended since the last call.
     pub(super) fn ended(&self) -> impl Iterator<Item = PeerProcess> {
         self.ended.try_iter()
     }
@@ -159,7 +156,7 @@ impl Watch {
     }
 
     fn wake(&self) {
-        // If the buffer is full, the thread already has a wake-up pending.
+        // A full buffer means that a wakeup is already pending.
         _ = (&self.wake_up).write(&[0]);
     }
 }
@@ -170,7 +167,7 @@ impl Drop for Watch {
         self.members = None;
         self.wake();
         if let Some(thread) = self.thread.take() {
-            // A panic in this thread does not matter any more, because the node has stopped.
+            // A panic no longer matters, since the node has stopped.
             _ = thread.join();
         }
     }

@@ -10,7 +10,7 @@ use super::hello::HELLO_LEN;
 use super::*;
 use crate::node::loopback_datapath;
 
-/// Limit after which a test fails instead of hanging. No test comes close to it.
+/// Turns a hang into a failure. No passing test comes close to it.
 const GUARD: Duration = Duration::from_secs(60);
 const GROUP: GroupId = GroupId(7);
 
@@ -18,13 +18,20 @@ const fn member(id: u16) -> MemberId {
     MemberId::new(NodeId(id), Incarnation(1))
 }
 
-/// Returns an address at which no process listens.
+const fn process(id: u16, boot_id: u64) -> PeerProcess {
+    PeerProcess {
+        member: member(id),
+        boot_id,
+    }
+}
+
+/// Returns an address where nothing listens.
 fn free_address() -> Address {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     Address::v4(Ipv4Addr::LOCALHOST, listener.local_addr().unwrap().port())
 }
 
-/// Returns a membership of members 1, 2 and so on at these addresses.
+/// Returns members 1, 2, ... at these addresses.
 fn group(addresses: &[Address]) -> Membership {
     let at = |peers| Addresses {
         peers,
@@ -64,7 +71,6 @@ fn watch_with(id: u16, addresses: &[Address], secrets: Vec<Secret>) -> (Watch, B
     (watch, sockets)
 }
 
-/// Waits until a counter has reached this value.
 fn wait_for(watch: &Watch, counter: &AtomicU64, value: u64) {
     let end = Clock::new();
     while counter.load(Ordering::Relaxed) < value {
@@ -85,13 +91,14 @@ fn the_end_of_a_process_is_reported_with_its_boot_id() {
     wait_for(&one, &one.counters.connections, 1);
     wait_for(&two, &two.counters.connections, 1);
     drop(two);
-    assert_eq!(one.ended.recv_timeout(GUARD), Ok((member(2), 200)));
+    assert_eq!(one.ended.recv_timeout(GUARD), Ok(process(2, 200)));
+
     let (again, _again) = watch(2, &addresses);
     wait_for(&again, &again.counters.connections, 1);
     drop(again);
     assert_eq!(
         one.ended.recv_timeout(GUARD),
-        Ok((member(2), 200)),
+        Ok(process(2, 200)),
         "the second process must be reported too"
     );
     assert_eq!(
@@ -111,6 +118,7 @@ fn a_broken_connection_is_reopened_without_reporting_an_end() {
         boot_id: 9,
     };
     let (one, _one) = watch(1, &addresses);
+
     for calls in 1..=3 {
         let (mut stream, _) = other.accept().unwrap();
         let mut theirs = [0; HELLO_LEN];
@@ -125,14 +133,15 @@ fn a_broken_connection_is_reopened_without_reporting_an_end() {
         );
         stream.write_all(&hello.emit()).unwrap();
         wait_for(&one, &one.counters.connections, calls);
-        // Dropping the stream now resets the connection instead of closing it cleanly.
+        // Make the drop reset the connection instead of closing it cleanly.
         socket2::SockRef::from(&stream)
             .set_linger(Some(Duration::ZERO))
             .unwrap();
     }
+
     wait_for(&one, &one.counters.broken, 2);
     drop(other);
-    assert_eq!(one.ended.recv_timeout(GUARD), Ok((member(2), 9)));
+    assert_eq!(one.ended.recv_timeout(GUARD), Ok(process(2, 9)));
 }
 
 #[test]
@@ -165,9 +174,10 @@ fn invalid_messages_and_unknown_members_are_refused() {
         no_member.emit().to_vec(),
         too_long,
     ];
+
     for (refused, bytes) in (1..).zip(said) {
         let mut stream = loop {
-            // The thread may not listen yet.
+            // The thread may not be listening yet.
             if let Ok(stream) = TcpStream::connect(addresses[0]) {
                 break stream;
             }
@@ -179,12 +189,13 @@ fn invalid_messages_and_unknown_members_are_refused() {
     }
 }
 
-/// Strangers hold all connections that they can get, and some pretend to be a member.
+/// Unauthenticated peers hog every connection they can get, and some pose as a member.
 #[test]
 fn strangers_neither_pretend_to_be_members_nor_keep_them_out() {
     let addresses = [free_address(), free_address()];
     let secrets = || vec![Secret::new([1; 32])];
     let (one, _one) = watch_with(1, &addresses, secrets());
+
     let mut held = Vec::new();
     while held.len() < 200 {
         if let Ok(mut stream) = TcpStream::connect(addresses[0]) {
@@ -201,13 +212,14 @@ fn strangers_neither_pretend_to_be_members_nor_keep_them_out() {
             held.push(stream);
         }
     }
+
     let (two, _two) = watch_with(2, &addresses, secrets());
     wait_for(&one, &one.counters.connections, 1);
     drop(held);
     assert!(
         one.ended.try_recv().is_err(),
-        "the end of a stranger is not that of a member"
+        "an unauthenticated peer's exit must not be reported as a member's"
     );
     drop(two);
-    assert_eq!(one.ended.recv_timeout(GUARD), Ok((member(2), 200)));
+    assert_eq!(one.ended.recv_timeout(GUARD), Ok(process(2, 200)));
 }

@@ -1,4 +1,4 @@
-//! The apply thread. It executes work, sends the replies itself and then publishes its progress.
+//! The apply thread, which executes work, sends the replies and then publishes its progress.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,52 +23,51 @@ use crate::node::handoff::{Returner, WakeFlag};
 use crate::node::local::LocalReplica;
 use crate::node::process::{REQUESTS, ReplySender};
 
-/// Number of operations and other work items at which a batch for the apply thread is full. That
-/// thread prefetches the keys for one batch at a time.
+/// Operations per batch. The apply thread prefetches keys one batch at a time.
 pub(super) const BATCH_MAX: usize = 64;
 
-/// Maximum time for which the apply thread delays reporting a new applied index, if no reply is
-/// pending. It delays because a report may wake the network thread. The delay applies only to a
-/// service that pipelines its operations to another process.
+/// How long a pipelined service may delay publishing progress while no reply is pending. Publishing
+/// can wake the network thread.
 const PUBLISH_AFTER: Duration = Duration::from_millis(5);
-/// Number of times that the thread yields before it sleeps. Under load, that saves most wake-ups.
+/// Yields before sleeping, which avoids most wakeups under load.
 const YIELDS: usize = 6;
 
-/// A message from the network thread to the apply thread.
 pub(super) enum Item {
-    /// A batch of jobs to execute, and the congestion signal to put into their replies.
+    /// A batch of jobs, and the congestion mark for their replies.
     Work(Vec<Job>, Mark),
-    /// Asks the apply thread for its part of a status report.
+    /// A request for a [`Report`].
     Report,
 }
 
-/// State that the network thread and the apply thread share.
+/// State shared with the network thread.
 pub(super) struct Shared {
-    /// The apply thread's progress report that the network thread has not taken yet, and whether
-    /// the report is urgent. The network thread uses only `try_lock`, so it never waits. If locking
-    /// fails, the apply thread notifies the network thread again after releasing the lock.
-    pub(super) progress: Mutex<Option<(Progress, bool)>>,
-    /// Whether the network thread sleeps.
+    /// The network thread only uses `try_lock`, so it never blocks. If that fails, the apply thread
+    /// notifies it again after unlocking.
+    pub(super) progress: Mutex<Option<PendingProgress>>,
     pub(super) network: WakeFlag,
-    /// Asks the apply thread to stop.
     pub(super) stop: AtomicBool,
-    /// Set when the apply thread ends for any reason.
+    /// Set when the apply thread exits for any reason.
     pub(super) ended: AtomicBool,
+}
+
+/// Progress that the network thread hasn't taken yet.
+pub(super) struct PendingProgress {
+    pub(super) progress: Progress,
+    is_urgent: bool,
 }
 
 impl Shared {
     pub(super) fn new() -> Self {
-        let (progress, stop, ended) = Default::default();
         Self {
-            progress,
+            progress: Mutex::new(None),
             network: WakeFlag::new(),
-            stop,
-            ended,
+            stop: AtomicBool::new(false),
+            ended: AtomicBool::new(false),
         }
     }
 }
 
-/// Reports the end of the apply thread, whether it returns or panics.
+/// Signals the apply thread's exit, even on a panic.
 struct EndGuard {
     shared: Arc<Shared>,
     waker: Waker,
@@ -81,7 +80,6 @@ impl Drop for EndGuard {
     }
 }
 
-/// State of the apply thread.
 pub(super) struct ApplyThread {
     applier: Applier,
     snapshot_store: SnapshotStoreHandle,
@@ -93,21 +91,20 @@ pub(super) struct ApplyThread {
     on_panic: OnPanic,
     recorder: Recorder,
     workers: Workers,
-    /// Gets a message when a worker has finished a job.
+    /// Rings when a worker finishes a job.
     bell: Receiver<()>,
     batch: TransmitBatch,
     last_flush: Instant,
-    /// Whether work was executed since the thread last sent its replies and published its progress.
+    /// Work was executed since the last flush.
     is_unflushed: bool,
-    /// The status that this thread has last published to the network thread. It consists of the
-    /// applier's report and, if the service has panicked, the log entry that caused the panic.
-    published: (ApplyReport, Option<Halt>),
+    published_report: ApplyReport,
+    published_halt: Option<Halt>,
     load: Mark,
 }
 
 impl ApplyThread {
-    pub(super) fn new(
-        Setup {
+    pub(super) fn new(setup: Setup, answers: ReplySender, shared: Arc<Shared>) -> Self {
+        let Setup {
             applier,
             snapshot_store,
             local,
@@ -116,16 +113,15 @@ impl ApplyThread {
             node,
             on_panic,
             recorder,
-        }: Setup,
-        answers: ReplySender,
-        shared: Arc<Shared>,
-    ) -> Self {
+        } = setup;
         let batch = TransmitBatch::new();
         let last_flush = clock.now();
         let (ring, bell) = bounded(1);
+
         Self {
             workers: Workers::new(
-                (node, on_panic),
+                node,
+                on_panic,
                 clock,
                 applier.workers(),
                 Arc::new(move || _ = ring.try_send(())),
@@ -143,12 +139,12 @@ impl ApplyThread {
             batch,
             last_flush,
             is_unflushed: false,
-            published: Default::default(),
+            published_report: ApplyReport::default(),
+            published_halt: None,
             load: Mark::NONE,
         }
     }
 
-    /// Executes work until it is told to stop.
     pub(super) fn run(
         mut self,
         items: &Receiver<Item>,
@@ -159,9 +155,13 @@ impl ApplyThread {
             shared: Arc::clone(&self.shared),
             waker: self.waker.clone(),
         };
+
         let mut taken = None;
         loop {
-            let mut next = taken.take().map_or_else(|| items.try_recv(), Ok);
+            let mut next = match taken.take() {
+                Some(item) => Ok(item),
+                None => items.try_recv(),
+            };
             if matches!(next, Err(TryRecvError::Empty)) {
                 self.flush()?;
                 next = self.wait(items);
@@ -174,11 +174,12 @@ impl ApplyThread {
                 }
                 Err(TryRecvError::Disconnected) => return Ok(()),
             };
+
             match item {
                 Item::Work(batch, load) => {
                     self.load = load;
                     let mut batch = VecDeque::from(batch);
-                    // Only the keys of one batch are read from the disk at once.
+                    // Disk reads are only concurrent within a batch, so merge small batches.
                     while self.applier.is_cold() && batch.len() < BATCH_MAX {
                         taken = items.try_recv().ok();
                         let is_work = |item: &mut Item| matches!(item, Item::Work(..));
@@ -189,18 +190,18 @@ impl ApplyThread {
                         batch.extend(more.drain(..));
                         let _ = returner.give(more);
                     }
+
                     if !self.execute_batch(&mut batch)? {
                         return Ok(());
                     }
-                    // If the ring has no room, the buffer is dropped.
+                    // If the ring is full, the buffer is simply dropped.
                     let _ = returner.give(batch.into());
                 }
                 Item::Report => {
                     self.flush()?;
                     let mut report = Report::of(&self.applier, &self.recorder);
                     report.counters.extend(self.answers.counters());
-                    // The channel has room, because the network thread requests the next report
-                    // only after it has taken the last one.
+                    // Can't be full, since only one report is requested at a time.
                     let _ = reports.try_send(report);
                     self.wake();
                 }
@@ -208,15 +209,15 @@ impl ApplyThread {
         }
     }
 
-    /// Executes all work of a batch, or schedules it for the worker threads. Returns `false` if the
-    /// node is stopping.
+    /// Executes or schedules every job in `batch`. Returns `false` if the node is stopping.
     fn execute_batch(&mut self, batch: &mut VecDeque<Job>) -> Result<bool, RunError> {
-        self.applier.prefetch(batch.iter().map(|(work, _)| work));
+        self.applier.prefetch(batch.iter().map(|job| &job.work));
         while !batch.is_empty() {
             if self.shared.stop.load(Ordering::Relaxed) {
                 return Ok(false);
             }
-            let works = batch.iter().map(|(work, _)| work);
+
+            let works = batch.iter().map(|job| &job.work);
             self.applier.look_ahead(works.clone());
             match self.applier.route(works) {
                 Route::Now => {
@@ -236,35 +237,39 @@ impl ApplyThread {
                 }
             }
         }
+
         while self.advance_workers()? {}
         Ok(true)
     }
 
-    /// Waits for the next item from the network thread. Returns the error `Empty` if the wait ended
-    /// without an item, because a worker thread may have finished a job.
+    /// Blocks for the next item. Returns `Empty` if a worker rang the bell instead.
     fn wait(&self, items: &Receiver<Item>) -> Result<Item, TryRecvError> {
         let is_quiet = || self.bell.is_empty() && items.is_empty();
         if !self.applier.is_idle() {
             let mut may_poll = polling(self.clock, self.applier.workers());
             while is_quiet() && may_poll() {}
         }
-        // A service with a pipeline has a process of its own, which needs the core.
+
+        // A pipelined service runs in another process, which needs the CPU.
         let yields = if self.applier.has_pipeline() {
             0
         } else {
             YIELDS
         };
-        (0..yields)
-            .take_while(|_| is_quiet())
-            .for_each(|_| std::thread::yield_now());
+        for _ in 0..yields {
+            if !is_quiet() {
+                break;
+            }
+            std::thread::yield_now();
+        }
+
         select_biased! {
             recv(self.bell) -> _ => Err(TryRecvError::Empty),
             recv(items) -> item => item.map_err(TryRecvError::from),
         }
     }
 
-    /// Advances the requests that are scheduled for worker threads by one step. Returns whether any
-    /// progress was made.
+    /// Advances the scheduled requests by one step, and returns whether anything happened.
     fn advance_workers(&mut self) -> Result<bool, RunError> {
         if self.applier.is_idle()
             || !self
@@ -273,6 +278,7 @@ impl ApplyThread {
         {
             return Ok(false);
         }
+
         self.is_unflushed = true;
         if self.clock.now() >= self.last_flush + SLICE {
             self.flush()?;
@@ -280,13 +286,14 @@ impl ApplyThread {
         Ok(true)
     }
 
-    /// Executes the first of `jobs`. If it has several operations and is interrupted, the remaining
-    /// ones stay at the front. Returns `false` if the thread must end because the node is stopping.
+    /// Executes the first job, or part of it if it's a bundle. Returns `false` if the node is
+    /// stopping.
     fn execute(&mut self, jobs: &mut VecDeque<Job>) -> Result<bool, RunError> {
-        let (work, _) = &jobs[0];
+        let work = &jobs[0].work;
         let slice = self.applier.slice(work);
         if !self.is_unflushed && slice > SLICE {
-            // The thread may have slept since its last flush, which must not split the first reply.
+            // Restart the slice, or time spent asleep since the last flush would split the first
+            // reply.
             self.last_flush = self.clock.now();
         }
         self.is_unflushed = true;
@@ -299,8 +306,8 @@ impl ApplyThread {
             }
             &Work::Install(info) => {
                 jobs.pop_front();
-                // The channel stays empty if the snapshot store has failed, which it reports
-                // itself, or if the node stops.
+                // No reply means that the node is stopping, or that the store failed and reports it
+                // itself.
                 let Ok(opened) = self.snapshot_store.open(info).recv() else {
                     return Ok(false);
                 };
@@ -311,7 +318,8 @@ impl ApplyThread {
             _ => match execute_first(
                 &mut self.applier,
                 jobs,
-                (self.clock, self.last_flush),
+                self.clock,
+                self.last_flush,
                 &mut self.batch,
             ) {
                 Ok(times) => stage_times = times,
@@ -321,26 +329,30 @@ impl ApplyThread {
 
         let now = self.clock.now();
         self.recorder.executed(now, stage_times);
+
         let is_lazy = self.applier.has_pipeline()
             && self.batch.is_empty()
             && !self.applier.has_waiting_replies();
-        if now >= self.last_flush + if is_lazy { PUBLISH_AFTER } else { slice } {
+        let interval = if is_lazy { PUBLISH_AFTER } else { slice };
+        if now >= self.last_flush + interval {
             self.flush()?;
         }
         Ok(true)
     }
 
-    /// Sends the replies and then publishes the applied index.
+    /// Sends the replies, and only then publishes the applied index.
     fn flush(&mut self) -> Result<(), RunError> {
         self.last_flush = self.clock.now();
         if !self.is_unflushed {
             return Ok(());
         }
         self.is_unflushed = false;
+
         self.snapshot_store
             .check_tables()
             .map_err(StopReason::from)?;
         self.local.deliver_replies(&mut self.applier);
+
         let batch = &mut self.batch;
         self.applier
             .flush(&mut |to, packet| batch.push(REQUESTS, to, packet));
@@ -350,36 +362,41 @@ impl ApplyThread {
                 .transmit(&mut self.batch)
                 .map_err(RunError::Sockets)?;
         }
+
         let now = self.clock.now();
         self.recorder.answered(now);
         self.publish(now);
         Ok(())
     }
 
-    /// Shares the apply thread's progress, such as the applied index, with the network thread.
-    /// Wakes the network thread if the update is urgent or that thread waits for progress.
+    /// Wakes the network thread only if the progress is urgent or awaited.
     fn publish(&mut self, now: Instant) {
         let mut new = Progress::of(&mut self.applier, now);
-        let (apply_report, halt) =
-            std::mem::replace(&mut self.published, (new.apply_report, new.halt));
+        let apply_report = std::mem::replace(&mut self.published_report, new.apply_report);
+        let halt = std::mem::replace(&mut self.published_halt, new.halt);
         let mut is_urgent = new.digest.is_some()
             || new.halt != halt
             || new.apply_report.is_urgent_after(&apply_report);
         is_urgent |= new.reads.as_ref().is_some_and(ExecutedReads::is_urgent);
+
         let mut slot = self
             .shared
             .progress
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        if let Some((old, was_urgent)) = slot.take() {
-            new.absorb(old);
-            is_urgent |= was_urgent;
+        if let Some(old) = slot.take() {
+            new.absorb(old.progress);
+            is_urgent |= old.is_urgent;
         }
-        *slot = Some((new, is_urgent));
+        *slot = Some(PendingProgress {
+            progress: new,
+            is_urgent,
+        });
         drop(slot);
+
         if is_urgent {
             self.wake();
-        } else if self.shared.network.note_progress() {
+        } else if self.shared.network.signal_progress() {
             self.waker.wake();
         }
     }

@@ -1,9 +1,8 @@
-//! Batches the entries to which other nodes reply, before the apply thread gets them.
+//! Holds back entries that other nodes reply to, so that the apply thread gets them in batches.
 //!
-//! A service that pipelines operations to another process pays for each round trip, however many
-//! entries it carries. No client waits for this node to execute these entries. Any other work ends
-//! the wait at once. The limits keep the delay of that work short. The wait needs no timer, because
-//! the network thread runs at every tick.
+//! A service that pipelines to another process pays per round trip, and no client is waiting for
+//! this node to execute these entries. Any other work ends the wait immediately, and the limits
+//! bound its delay. No timer is needed, because the network thread runs on every tick.
 
 use std::time::Duration;
 
@@ -12,14 +11,11 @@ use hovercraft_core::id::NodeId;
 use hovercraft_core::log::entry::EntryKind;
 use r2p2::Instant;
 
-/// Maximum time between two handovers of deferred entries to the apply thread.
+/// A batch is released after this time, or when it reaches either limit below.
 const INTERVAL: Duration = Duration::from_millis(25);
-/// Number of deferred operations that triggers their immediate handover to the apply thread.
-/// Operations that another node answers are deferred, so that they are executed in batches.
+/// Counts each operation of a bundle.
 const ENTRIES_MAX: usize = 32;
-/// Number of bytes of deferred writes at which they are handed to the apply thread immediately.
-/// When another node is responsible for replying to a write, this node defers it, in order to
-/// execute such writes in batches.
+/// Counts only writes.
 const BYTES_MAX: usize = 64 << 10;
 
 #[derive(Debug)]
@@ -30,9 +26,7 @@ pub(super) struct Deferral {
 }
 
 impl Deferral {
-    /// Begins a period in which this node delays executing the log entries whose clients are
-    /// answered by other nodes. Those entries are later executed as one batch. `now` is when the
-    /// apply thread was last given work.
+    /// `now` is when the apply thread was last given work.
     pub(super) fn new(now: Instant) -> Self {
         Self {
             until: now + INTERVAL,
@@ -43,9 +37,13 @@ impl Deferral {
 
     pub(super) fn add(&mut self, work: &Work, me: NodeId) {
         match work {
-            Work::Apply(it) if it.entry.kind == EntryKind::Request && it.entry.replier != me => {
-                self.entries += usize::from(it.count());
-                self.bytes += if it.entry.read_only { 0 } else { it.body.len() };
+            Work::Apply(committed)
+                if committed.entry.kind == EntryKind::Request && committed.entry.replier != me =>
+            {
+                self.entries += usize::from(committed.count());
+                if !committed.entry.read_only {
+                    self.bytes += committed.body.len();
+                }
             }
             _ => self.until = Instant::ZERO,
         }
@@ -63,7 +61,7 @@ mod tests {
 
     use super::*;
 
-    /// The deferral of node 1 after writes with this replier and length.
+    /// Node 1's deferral after `count` writes with this replier and length.
     fn after(count: usize, replier: u16, len: usize) -> Deferral {
         let entry = Entry {
             kind: EntryKind::Request,
@@ -78,7 +76,9 @@ mod tests {
             part: hovercraft_core::applier::Part::WHOLE,
         });
         let mut deferral = Deferral::new(Instant::ZERO);
-        (0..count).for_each(|_| deferral.add(&work, NodeId(1)));
+        for _ in 0..count {
+            deferral.add(&work, NodeId(1));
+        }
         deferral
     }
 

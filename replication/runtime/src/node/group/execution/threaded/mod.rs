@@ -1,4 +1,4 @@
-//! Execution of requests on a second thread, the apply thread.
+//! Executes requests on a separate apply thread.
 
 mod apply;
 mod deferral;
@@ -24,20 +24,15 @@ use crate::node::error::RunError;
 use crate::node::handoff::{Returns, return_ring};
 use crate::node::process::ReplySender;
 
-/// Maximum number of batches in the channel to the apply thread. Further work waits on the network
-/// thread.
+/// Channel capacity, in batches. Any more work stays in the backlog.
 const BATCHES_MAX: usize = 64;
 
-/// The handle through which the network thread passes work to the apply thread, which executes the
-/// requests.
+/// The network thread's handle to the apply thread.
 pub(in crate::node::group) struct Threaded {
     backlog: Backlog,
-    /// Whether the channel to the apply thread was full at the last attempt to send. The apply
-    /// thread then wakes the network thread when it has made progress.
+    /// The last send found the channel full, so the apply thread must wake us when it progresses.
     is_full: bool,
-    /// Decides how long to delay log entries, so that the apply thread can execute them in batches.
-    /// An entry is delayed only if another node replies to its client. `None` unless the service
-    /// pipelines operations to another process.
+    /// `None` unless the service pipelines operations to another process.
     deferral: Option<Deferral>,
     clock: Clock,
     report: ReportRequest,
@@ -46,16 +41,15 @@ pub(in crate::node::group) struct Threaded {
     returns: Returns<Vec<Job>>,
     shared: Arc<Shared>,
     node: NodeId,
-    /// The thread, until it has been joined.
+    /// `None` once joined.
     thread: Option<JoinHandle<Result<(), RunError>>>,
 }
 
-/// State of the request that asks the apply thread for its part of the node's status report.
+/// State of the request for the apply thread's [`Report`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReportRequest {
     None,
-    /// A status report needs data from the apply thread, and the request for that data has yet to
-    /// be sent there.
+    /// Requested, but not sent yet.
     Pending,
     Sent,
 }
@@ -68,20 +62,28 @@ impl Threaded {
             node,
             ..
         } = setup;
+
         let (to_apply, work) = bounded(BATCHES_MAX);
-        // The network thread requests a report only after it has taken the last one.
+        // Only one report is requested at a time.
         let (to_network, reports) = bounded(1);
-        // A full channel, one batch that is being filled and one that is being executed.
+        // A full channel, plus one batch being filled and one being executed.
         let (returner, returns) = return_ring(BATCHES_MAX + 2);
         let shared = Arc::new(Shared::new());
+
         let has_pipeline = applier.has_pipeline();
         let apply = ApplyThread::new(setup, answers, Arc::clone(&shared));
         let thread = crate::node::service_thread(format!("{node}-apply"))
             .spawn(move || apply.run(&work, &to_network, returner))?;
+
+        let deferral = if has_pipeline {
+            Some(Deferral::new(clock.now()))
+        } else {
+            None
+        };
         Ok(Self {
             backlog: Backlog::default(),
             is_full: false,
-            deferral: has_pipeline.then(|| Deferral::new(clock.now())),
+            deferral,
             clock,
             report: ReportRequest::None,
             to_apply: Some(to_apply),
@@ -93,9 +95,9 @@ impl Threaded {
         })
     }
 
-    /// Sends an item to the apply thread, or returns it if the channel is full.
+    /// Hands the item back if the channel is full.
     fn send(&mut self, item: Item) -> Result<(), Item> {
-        // If the receiver is gone, the thread has ended, which `advance` reports.
+        // A disconnected channel means that the thread has exited, which `advance` reports.
         let Some(to_apply) = &self.to_apply else {
             return Err(item);
         };
@@ -104,7 +106,7 @@ impl Threaded {
         })
     }
 
-    /// Makes the apply thread stop after its current entry, or at its next pause, and waits for it.
+    /// Stops the apply thread after its current entry or at its next pause, and joins it.
     fn stop(&mut self) -> Result<(), RunError> {
         self.shared.stop.store(true, Ordering::Relaxed);
         self.to_apply = None;
@@ -125,7 +127,7 @@ impl Threaded {
 impl Execution for Threaded {
     fn push(&mut self, job: Job) {
         if let Some(deferral) = &mut self.deferral {
-            deferral.add(&job.0, self.node);
+            deferral.add(&job.work, self.node);
         }
         self.backlog.push(job);
     }
@@ -134,6 +136,7 @@ impl Execution for Threaded {
         if self.report == ReportRequest::Pending && self.send(Item::Report).is_ok() {
             self.report = ReportRequest::Sent;
         }
+
         self.is_full = false;
         while self.has_work() {
             let mut batch = self.returns.take().unwrap_or_default();
@@ -141,13 +144,13 @@ impl Execution for Threaded {
             while operations < BATCH_MAX
                 && let Some(job) = self.backlog.pop()
             {
-                operations += if let Work::Apply(entry) = &job.0 {
-                    entry.count().into()
-                } else {
-                    1
+                operations += match &job.work {
+                    Work::Apply(entry) => entry.count().into(),
+                    _ => 1,
                 };
                 batch.push(job);
             }
+
             if let Err(item) = self.send(Item::Work(batch, load)) {
                 if let Item::Work(mut batch, _) = item {
                     self.backlog.put_back(&mut batch);
@@ -155,10 +158,13 @@ impl Execution for Threaded {
                 self.is_full = true;
                 break;
             }
-            if let Some(deferral) = self.deferral.as_mut().filter(|_| self.backlog.is_empty()) {
+            if let Some(deferral) = &mut self.deferral
+                && self.backlog.is_empty()
+            {
                 *deferral = Deferral::new(self.clock.now());
             }
         }
+
         if self.shared.ended.load(Ordering::Acquire) {
             self.join()?;
         }
@@ -168,21 +174,17 @@ impl Execution for Threaded {
     fn answered(&mut self, _: Instant) {}
 
     fn take_progress(&mut self) -> Option<Progress> {
-        self.shared
-            .progress
-            .try_lock()
-            .ok()?
-            .take()
-            .map(|(progress, _)| progress)
+        let pending = self.shared.progress.try_lock().ok()?.take()?;
+        Some(pending.progress)
     }
 
     fn has_work(&self) -> bool {
-        !self.is_full
-            && !self.backlog.is_empty()
-            && !self
-                .deferral
-                .as_ref()
-                .is_some_and(|it| it.holds(self.clock.now()))
+        if self.is_full || self.backlog.is_empty() {
+            return false;
+        }
+        self.deferral
+            .as_ref()
+            .is_none_or(|deferral| !deferral.holds(self.clock.now()))
     }
 
     fn may_sleep(&self, awaits: &dyn Fn() -> bool) -> bool {
@@ -215,8 +217,7 @@ impl Execution for Threaded {
 }
 
 impl Drop for Threaded {
-    /// Joins the thread if [`Threaded::finish`] was not called, because the network thread panicked
-    /// or never started.
+    /// Joins the thread if the network thread panicked or never started, and so skipped `finish`.
     fn drop(&mut self) {
         let _ = self.stop();
     }

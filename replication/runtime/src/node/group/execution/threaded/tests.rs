@@ -21,7 +21,7 @@ use crate::node::group::snapshot_store::SnapshotThread;
 use crate::node::loopback_datapath;
 use crate::node::process::Sockets;
 
-/// Limit after which a test fails instead of hanging. No test comes close to it.
+/// Turns a hang into a failure. No passing test comes close to it.
 const GUARD: Duration = Duration::from_secs(60);
 
 #[test]
@@ -29,10 +29,11 @@ fn a_full_channel_blocks_the_network_thread_and_preserves_the_order() {
     let gate = Arc::new(Gate::default());
     let (mut sockets, mut execution) = spawn(Arc::clone(&gate));
     let mut none = TransmitBatch::new();
-    // Each call sends one batch. Together they exceed the capacity of the channel.
+
+    // Each `advance` sends one batch, so together they overflow the channel.
     let total = 3 * BATCHES_MAX as u64;
     for index in 1..=total {
-        execution.push((Work::Apply(committed(index)), None));
+        execution.push(job(Work::Apply(committed(index))));
         execution.advance(&mut none, Mark::NONE).unwrap();
     }
     assert!(execution.is_full && !execution.backlog.is_empty());
@@ -41,6 +42,7 @@ fn a_full_channel_blocks_the_network_thread_and_preserves_the_order() {
         "the network thread can only wait until the apply thread has made room"
     );
     assert!(execution.take_progress().is_none());
+
     gate.open();
     let clock = sockets.clock();
     let mut last = 0;
@@ -54,9 +56,11 @@ fn a_full_channel_blocks_the_network_thread_and_preserves_the_order() {
         let applied = execution
             .take_progress()
             .map_or(last, |progress| progress.applied);
-        assert!(std::mem::replace(&mut last, applied) <= applied);
+        assert!(last <= applied);
+        last = applied;
         assert!(clock.now() < end, "no progress beyond entry {last}");
     }
+
     assert!(execution.backlog.is_empty());
     assert!(none.is_empty(), "the apply thread sends the replies itself");
     execution.finish().unwrap();
@@ -69,9 +73,10 @@ fn a_report_follows_the_work_queued_before_it() {
     let (mut sockets, mut execution) = spawn(Arc::clone(&gate));
     let mut none = TransmitBatch::new();
     for index in 1..=10 {
-        execution.push((Work::Apply(committed(index)), None));
+        execution.push(job(Work::Apply(committed(index))));
     }
     execution.advance(&mut none, Mark::NONE).unwrap();
+
     execution.request_report();
     execution.request_report();
     execution.advance(&mut none, Mark::NONE).unwrap();
@@ -79,6 +84,7 @@ fn a_report_follows_the_work_queued_before_it() {
         execution.take_report().is_none(),
         "the report has to wait for the work behind the gate"
     );
+
     gate.open();
     let end = sockets.clock().now() + GUARD;
     let report = loop {
@@ -104,8 +110,9 @@ fn a_panic_outside_the_service_stops_the_node() {
     gate.open();
     let (mut sockets, mut execution) = spawn(gate);
     let mut none = TransmitBatch::new();
+
     // The applier panics because the first entry is missing.
-    execution.push((Work::Apply(committed(2)), None));
+    execution.push(job(Work::Apply(committed(2))));
     let end = sockets.clock().now() + GUARD;
     let error = loop {
         if let Err(error) = execution.advance(&mut none, Mark::NONE) {
@@ -117,6 +124,7 @@ fn a_panic_outside_the_service_stops_the_node() {
         }
         assert!(sockets.clock().now() < end, "hangs");
     };
+
     assert!(
         matches!(
             error,
@@ -144,16 +152,20 @@ fn slow_writes_pause_their_bundle_and_the_rest_is_split_in_order() {
         execute_first(
             &mut applier,
             jobs,
-            (clock, clock.now()),
+            clock,
+            clock.now(),
             &mut TransmitBatch::new(),
         )
         .unwrap()
     };
     let [opening, bundle] = session_with_bundle();
     let mut jobs = VecDeque::from([
-        (opening, None),
-        (bundle, Some(StageTimes::default())),
-        (Work::Digest, None),
+        job(opening),
+        Job {
+            work: bundle,
+            stage_times: Some(StageTimes::default()),
+        },
+        job(Work::Digest),
     ]);
     run(&mut jobs);
 
@@ -186,12 +198,13 @@ fn a_report_waits_for_the_end_of_a_paused_bundle() {
     let gate = Arc::new(Gate::default());
     gate.open();
     let (sockets, mut execution) = spawn(Arc::clone(&gate));
-    session_with_bundle()
-        .into_iter()
-        .for_each(|work| execution.push((work, None)));
+    for work in session_with_bundle() {
+        execution.push(job(work));
+    }
     execution
         .advance(&mut TransmitBatch::new(), Mark::NONE)
         .unwrap();
+
     execution.request_report();
     let end = sockets.clock().now() + GUARD;
     let report = std::iter::repeat_with(|| {
@@ -209,21 +222,29 @@ fn a_report_waits_for_the_end_of_a_paused_bundle() {
     assert_eq!(*gate.seen.lock().unwrap(), [2, 3, 4]);
 }
 
-/// Returns an entry that opens a session, and one with three slow writes of it.
+fn job(work: Work) -> Job {
+    Job {
+        work,
+        stage_times: None,
+    }
+}
+
+/// Returns an entry that opens a session, and a bundle of three slow writes in that session.
 fn session_with_bundle() -> [Work; 2] {
     let [mut opening, mut bundle] = [1, 2].map(committed);
-    (
-        opening.entry.kind,
-        opening.entry.request.body_len,
-        opening.body,
-    ) = (EntryKind::SessionOpen, 0, Bytes::new());
+    opening.entry.kind = EntryKind::SessionOpen;
+    opening.entry.request.body_len = 0;
+    opening.body = Bytes::new();
     opening.entry.request.session = Some(Session {
         client: 0,
         seq: 7,
         first_unacked: 0,
     });
+
     let mut writer = BundleWriter::default();
-    (1..=3).for_each(|seq| assert!(writer.push((1, seq), None, b"slow", usize::MAX)));
+    for seq in 1..=3 {
+        assert!(writer.push((1, seq), None, b"slow", usize::MAX));
+    }
     bundle.body = Bytes::copy_from_slice(writer.as_bytes());
     bundle.entry.request = RequestHead {
         session: Some(Session {
@@ -255,6 +276,7 @@ fn spawn(gate: Arc<Gate>) -> (Sockets, Threaded) {
         NodeId(1),
     )
     .unwrap();
+
     let node = NodeId(1);
     let waker = sockets.waker();
     let recorder = Recorder::new(NodeId(1), clock, 100);
@@ -299,7 +321,7 @@ fn committed(index: LogIndex) -> Committed {
     }
 }
 
-/// Blocks operations until it is opened, and records them.
+/// Blocks operations until opened, and records them.
 #[derive(Default)]
 struct Gate {
     open: Mutex<bool>,
