@@ -1,10 +1,10 @@
-//! Compares a feed that has seen ten million events with a new one, on disk.
+//! Compares an on-disk feed that has seen ten million events with a new one.
 //!
-//! Run it with `cargo bench -p hovercraft --no-default-features --bench feed`, and append `--
-//! 2` for two million. The files are in `$TMPDIR`, which should be on a disk.
+//! Run with `cargo bench -p hovercraft --no-default-features --bench feed`, and append `--
+//! 2` for two million. `$TMPDIR` should be on a disk.
 //!
-//! Each feed is the outbox of a durable node in this process. Its backlog spans several
-//! checkpoints, so events are on disk when they are trimmed, and leave tombstones there.
+//! Each feed is the outbox of a durable in-process node. The backlog spans several checkpoints, so
+//! events reach the disk before they are trimmed, and leave tombstones.
 
 use std::error::Error;
 use std::path::Path;
@@ -23,7 +23,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 const NODE: NodeId = NodeId(1);
 const EVENT: &str = "an event of thirty-two bytes....";
 const BACKLOG_PAGES: usize = 200;
-/// Measurements of the two feeds alternate, so that both see the same load on the machine.
+/// The two feeds are measured in alternation, so that both see the same background load.
 const ROUNDS: usize = 10;
 const PAGES_PER_ROUND: usize = 200;
 
@@ -131,7 +131,7 @@ fn configure(directory: &Path) -> Result<ClusterConfig> {
     config.runtime_dir = Some(directory.to_owned());
     config.data_dir = Some(directory.to_owned());
     config.durability = Some(Durability::Os);
-    // A checkpoint is due after 1/32 of this.
+    // Checkpoints are taken every 1/32 of this.
     config.limits.snapshot_bytes = 64 << 20;
     Ok(config)
 }
@@ -151,7 +151,7 @@ fn fill(config: &ClusterConfig) -> Result<Consumer<Outbox, String>> {
     ))
 }
 
-/// Pushes, reads and trims so many pages, and returns how long that took.
+/// Returns how long it takes to push, read and trim `pages` pages.
 fn cycle(consumer: &mut Consumer<Outbox, String>, pages: usize) -> Result<Duration> {
     let clock = Clock::new();
     let start = clock.now();
@@ -173,8 +173,7 @@ fn checkpoints(config: &ClusterConfig) -> Result<u64> {
     let counter = status
         .counters
         .iter()
-        .find(|counter| counter.name == "node.checkpoints_saved");
-    Ok(counter
-        .ok_or("the node has no counter of checkpoints")?
-        .value)
+        .find(|counter| counter.name == "node.checkpoints_saved")
+        .ok_or("the node has no checkpoint counter")?;
+    Ok(counter.value)
 }

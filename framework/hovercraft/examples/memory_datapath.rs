@@ -1,9 +1,9 @@
-//! A datapath outside HovercRaft's crates: network cards and a switch in the memory of one process.
-//! It has the shape of a driver that bypasses the kernel. Each card has a pool of frames, which it
-//! lends to its thread, and no datagram passes a socket.
+//! A custom datapath: network cards and a switch, all in the memory of one process. It's structured
+//! like a kernel-bypass driver. Each card lends frames from its own pool, and no datagram goes
+//! through a socket.
 //!
 //! `cargo run -p hovercraft --features conformance --example memory_datapath` runs the conformance
-//! suite, and then three nodes and a client on it.
+//! suite against it, and then a three-node cluster.
 
 use std::collections::VecDeque;
 use std::error::Error;
@@ -19,16 +19,15 @@ use hovercraft::datapath::*;
 use hovercraft::{Class, Client, ClusterConfig, Context, Instant, NodeId, QueryContext, Service};
 use serde::{Deserialize, Serialize};
 
-/// Number of free frames that a card keeps.
+/// How many free frames a card keeps.
 const POOL_MAX: usize = 1024;
-/// Bytes that a frame takes of a receive buffer in addition to its payload. So empty datagrams fill
-/// a queue too.
+/// Per-frame overhead charged to the receive buffer, so that empty datagrams also fill it.
 const FRAME_COST: usize = 64;
 
-/// The switch: all cards of this process.
+/// The switch, which connects all cards in this process.
 static CARDS: Mutex<Vec<Weak<Card>>> = Mutex::new(Vec::new());
 
-/// Memory for one datagram, which returns to the pool of its card.
+/// A buffer for one datagram, which is returned to its card's pool.
 #[derive(Debug)]
 struct Frame {
     payload: Vec<u8>,
@@ -59,23 +58,35 @@ impl Buffer for Frame {
 #[derive(Debug)]
 struct Queue {
     options: SocketOptions,
-    frames: VecDeque<(Address, Instant, Box<Frame>)>,
+    frames: VecDeque<Queued>,
     bytes: usize,
     counters: SocketCounters,
 }
 
-/// The hardware: everything that the owner of a datapath shares with other threads.
+#[derive(Debug)]
+struct Queued {
+    from: Address,
+    arrived: Instant,
+    frame: Box<Frame>,
+}
+
+/// A socket pair that holds one byte while its queue is non-empty, for an event loop to poll.
+#[derive(Debug)]
+struct Doorbell {
+    button: UnixDatagram,
+    bell: UnixDatagram,
+}
+
+/// The "hardware": everything that a datapath's owner shares with other threads.
 #[derive(Debug)]
 struct Card {
     clock: Clock,
     addresses: Vec<Address>,
     state: Mutex<State>,
     interrupt: Condvar,
-    /// For each socket that an event loop watches: two ends of a channel, which holds a byte while
-    /// the socket has datagrams.
-    doorbells: Vec<OnceLock<(UnixDatagram, UnixDatagram)>>,
-    /// They keep other programs from taking the ports. A real driver also serves them, for the
-    /// clients on its own machine.
+    /// One per socket, created when an event loop asks for its descriptor.
+    doorbells: Vec<OnceLock<Doorbell>>,
+    /// Reserves the ports. A real driver would also serve these, for clients on the same machine.
     _sockets: Vec<UdpSocket>,
 }
 
@@ -84,14 +95,14 @@ struct State {
     queues: Vec<Queue>,
     #[expect(
         clippy::vec_box,
-        reason = "a lent frame is a box, and keeping it saves an allocation"
+        reason = "frames are lent as boxes, and reusing them saves an allocation"
     )]
     pool: Vec<Box<Frame>>,
     is_woken: bool,
 }
 
 impl Card {
-    /// Writes a datagram into a frame, as a real card does by DMA.
+    /// Copies a datagram into a frame, as a real card would by DMA.
     fn deliver(self: &Arc<Self>, socket: usize, from: Address, payload: &[u8]) {
         let State { queues, pool, .. } = &mut *self.state.lock().unwrap();
         let queue = &mut queues[socket];
@@ -99,6 +110,7 @@ impl Card {
             queue.counters.datagrams_dropped_kernel += 1;
             return;
         }
+
         let mut frame = pool.pop().unwrap_or_else(|| {
             Box::new(Frame {
                 payload: Vec::new(),
@@ -106,14 +118,18 @@ impl Card {
             })
         });
         payload.clone_into(&mut frame.payload);
-        if let Some((button, _)) = self.doorbells[socket]
-            .get()
-            .filter(|_| queue.frames.is_empty())
+
+        if queue.frames.is_empty()
+            && let Some(doorbell) = self.doorbells[socket].get()
         {
-            _ = button.send(&[0]);
+            _ = doorbell.button.send(&[0]);
         }
         queue.bytes += payload.len() + FRAME_COST;
-        queue.frames.push_back((from, self.clock.now(), frame));
+        queue.frames.push_back(Queued {
+            from,
+            arrived: self.clock.now(),
+            frame,
+        });
         self.interrupt.notify_one();
     }
 }
@@ -126,6 +142,7 @@ impl Sender for Card {
             .iter()
             .filter_map(Weak::upgrade)
             .collect();
+
         for Outgoing { socket, to, packet } in batch.drain() {
             let is_valid = packet.len() <= DATAGRAM_MAX && to.port() != 0;
             {
@@ -138,22 +155,21 @@ impl Sender for Card {
                 counters.transmitted_buffers += 1;
                 counters.transmitted_bytes += packet.len() as u64;
             }
-            // All members of a multicast group are bound to its address, so it needs no other rule.
+
+            // Members of a multicast group are bound to its address, so multicast needs no special
+            // case.
             for card in &cards {
-                for (receiver, _) in card
-                    .addresses
-                    .iter()
-                    .enumerate()
-                    .filter(|(_, address)| **address == to)
-                {
-                    card.deliver(receiver, self.addresses[socket.0], &packet);
+                for (receiver, address) in card.addresses.iter().enumerate() {
+                    if *address == to {
+                        card.deliver(receiver, self.addresses[socket.0], &packet);
+                    }
                 }
             }
         }
         Ok(())
     }
 
-    /// This switch connects only sockets that are bound to one address.
+    /// A no-op, because this switch only connects sockets bound to a specific address.
     fn set_source(&self, _: SocketId, _: Option<IpAddr>) {}
 }
 
@@ -168,8 +184,9 @@ impl Memory {
         let addresses = sockets
             .iter()
             .map(|socket| socket.local_addr().map(Address::from))
-            .collect::<Result<_, _>>();
-        let addresses = addresses.map_err(SetupError::system("read the address of a socket"))?;
+            .collect::<Result<_, _>>()
+            .map_err(SetupError::system("read the address of a socket"))?;
+
         let queue = |options| Queue {
             options,
             frames: VecDeque::new(),
@@ -191,6 +208,7 @@ impl Memory {
             _sockets: sockets,
         };
         let card = Arc::new(card);
+
         let mut cards = CARDS.lock().unwrap();
         cards.retain(|card| card.strong_count() > 0);
         cards.push(Arc::downgrade(&card));
@@ -207,9 +225,15 @@ impl Datapath for Memory {
     ) -> io::Result<usize> {
         let queue = &mut self.0.state.lock().unwrap().queues[socket.0];
         let taken = budget.min(queue.frames.len());
-        for (from, arrived, frame) in queue.frames.drain(..taken) {
+        for Queued {
+            from,
+            arrived,
+            frame,
+        } in queue.frames.drain(..taken)
+        {
             let len = frame.payload.len();
             queue.bytes -= len + FRAME_COST;
+
             if len > queue.options.datagram_max {
                 queue.counters.datagrams_dropped_too_long += 1;
                 continue;
@@ -219,11 +243,11 @@ impl Datapath for Memory {
             queue.counters.received_bytes += len as u64;
             batch.lend(socket, from, Some(arrived), frame);
         }
-        if let Some((_, bell)) = self.0.doorbells[socket.0]
-            .get()
-            .filter(|_| queue.frames.is_empty())
+
+        if queue.frames.is_empty()
+            && let Some(doorbell) = self.0.doorbells[socket.0].get()
         {
-            _ = bell.recv(&mut [0]);
+            _ = doorbell.bell.recv(&mut [0]);
         }
         Ok(taken)
     }
@@ -241,6 +265,7 @@ impl Datapath for Memory {
             if state.queues.iter().any(|queue| !queue.frames.is_empty()) {
                 return Ok(Wake::Readable);
             }
+
             state = match deadline.map(|deadline| deadline.since(self.0.clock.now())) {
                 Some(Duration::ZERO) => return Ok(Wake::Deadline),
                 Some(left) => self.0.interrupt.wait_timeout(state, left).unwrap().0,
@@ -273,16 +298,11 @@ impl Datapath for Memory {
 
     fn descriptor(&self, socket: SocketId) -> Option<BorrowedFd<'_>> {
         let (button, bell) = UnixDatagram::pair().ok()?;
-        button
-            .set_nonblocking(true)
-            .and(bell.set_nonblocking(true))
-            .ok()?;
-        Some(
-            self.0.doorbells[socket.0]
-                .get_or_init(|| (button, bell))
-                .1
-                .as_fd(),
-        )
+        button.set_nonblocking(true).ok()?;
+        bell.set_nonblocking(true).ok()?;
+
+        let doorbell = self.0.doorbells[socket.0].get_or_init(|| Doorbell { button, bell });
+        Some(doorbell.bell.as_fd())
     }
 }
 
@@ -290,7 +310,7 @@ fn provider() -> Provider {
     Provider::new("memory", Memory::open)
 }
 
-/// The service knows nothing of datapaths.
+/// An ordinary service, unaware of the datapath.
 #[derive(Default, Serialize, Deserialize)]
 struct Counter(u64);
 
@@ -313,11 +333,12 @@ impl Service for Counter {
     }
 }
 
-/// Returns the configuration of three nodes that use the datapath.
+/// Configures three nodes to use the datapath.
 fn configure() -> Result<ClusterConfig, Box<dyn Error>> {
     provider().register();
     let mut config = ClusterConfig::local(3, &LocalPorts::free(3)?);
     config.datapath = "memory".to_owned();
+
     let name = format!(
         "memory-datapath-{}-{}",
         std::process::id(),
@@ -328,21 +349,23 @@ fn configure() -> Result<ClusterConfig, Box<dyn Error>> {
     Ok(config)
 }
 
-/// Counts to 1000 in a cluster, and stops the leader on the way.
+/// Counts to 1,000, stopping the leader halfway.
 fn count(config: &ClusterConfig) -> Result<(), Box<dyn Error>> {
     let start = |id| hovercraft::Node::spawn(config, NodeId(id), "counter", Counter::default);
     let mut nodes = vec![start(1)?, start(2)?, start(3)?];
     hovercraft::init(config, Duration::from_secs(10))?;
+
     let mut client = Client::<Counter>::connect(&config.client_options())?;
     for expected in 1..=1000 {
         assert_eq!(client.call(&1), Ok(expected));
-        if expected >= 500 && nodes.len() == 3 {
-            nodes
-                .iter()
-                .position(|node| node.is_leader())
-                .map(|leader| nodes.remove(leader));
+        if expected >= 500
+            && nodes.len() == 3
+            && let Some(leader) = nodes.iter().position(|node| node.is_leader())
+        {
+            drop(nodes.remove(leader));
         }
     }
+
     drop((client, nodes));
     Ok(std::fs::remove_dir_all(config.runtime_dir())?)
 }
@@ -352,7 +375,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         println!("passed: {check}");
     }
     count(&configure()?)?;
-    println!("three nodes have counted to 1000, and have lost their leader on the way");
+    println!("three nodes counted to 1,000 and survived the loss of their leader");
     Ok(())
 }
 
@@ -365,7 +388,7 @@ mod tests {
         main().unwrap();
     }
 
-    /// A user's program starts these roles as commands, which cannot share this memory.
+    /// These roles normally run as separate processes, which couldn't share this memory.
     #[test]
     fn hovercraft_multicast_and_apply_threads_use_the_datapath() {
         let mut config = configure().unwrap();
@@ -380,11 +403,13 @@ mod tests {
             address,
             ..Default::default()
         });
+
         let roles = [
             hovercraft_control::roles::aggregator(std::slice::from_ref(&config)).unwrap(),
             hovercraft_control::roles::gateway(&config).unwrap(),
         ];
         count(&config).unwrap();
+
         let cards: Vec<_> = CARDS
             .lock()
             .unwrap()

@@ -1,5 +1,3 @@
-//! A service that a program runs, and what its commands need to know about it: [`App`].
-
 use std::ffi::OsString;
 use std::fmt;
 use std::marker::PhantomData;
@@ -22,7 +20,10 @@ use simulator::Simulation;
 use crate::contents::Contents;
 use crate::subcommand::Command;
 
-/// A service that a program runs.
+/// A service, along with the settings that command-line tools need to run, test and benchmark it.
+///
+/// Call [`run`](Self::run) to use it as your binary's command line, or add it to a
+/// [`Program`](crate::Program) with other services.
 ///
 /// ```no_run
 /// # use hovercraft::App;
@@ -43,13 +44,16 @@ pub struct App<S, K> {
 }
 
 impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
-    /// Creates the description of a service. `new` creates its initial state, which must be the
-    /// same on every node. `name` appears in `--app` and in status reports.
+    /// Creates an app for the service that `new` builds.
+    ///
+    /// `new` must return the same initial state on every node. `name` identifies the service in
+    /// `--app` and in status reports.
     pub fn new(name: impl Into<String>, new: impl Fn() -> S + Send + Sync + 'static) -> Self {
         let new = Arc::new(new);
         let create = Arc::clone(&new);
         let mut app = AnyApp::new(&name.into(), move |_| Ok(create()));
         app.candidate = Some(Candidate::new::<K, S>(new.clone()));
+
         Self {
             app,
             new,
@@ -61,56 +65,58 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         }
     }
 
-    /// Sets the description in the help of `--app`.
+    /// Sets the description shown in the help for `--app`.
     pub fn about(mut self, about: impl Into<String>) -> Self {
         self.app.about = about.into();
         self
     }
 
-    /// Sets the command that `up` suggests when the cluster is ready, without the name of the
-    /// program [default: `call` with a random request, a read if possible].
+    /// Sets the command that `up` suggests once the cluster is ready, without the binary's name.
+    ///
+    /// Defaults to `call` with a random request, preferably a read.
     pub fn suggest(mut self, arguments: impl Into<String>) -> Self {
         self.app.suggestion = Some(arguments.into());
         self
     }
 
-    /// Sets the random requests that `demo`, `bench`, `sim` and `record` send. `draw` gets a random
-    /// number generator and the number of the client.
+    /// Sets the generator for the requests that `demo`, `bench`, `sim` and `record` send.
     ///
-    /// Without this method, [`run`](Self::run) sends random values of the request type. These are
-    /// small numbers and short texts.
+    /// `generate` receives a random number generator and the client's number. By default,
+    /// [`run`](Self::run) generates random values of the request type, using small numbers and
+    /// short strings.
     pub fn requests(
         mut self,
-        draw: impl Fn(&mut SmallRng, u64) -> <S as Subject<K>>::Request + Send + Sync + 'static,
+        generate: impl Fn(&mut SmallRng, u64) -> <S as Subject<K>>::Request + Send + Sync + 'static,
     ) -> Self {
-        self.app.set_requests(Arc::clone(&self.new), draw);
+        self.app.set_requests(Arc::clone(&self.new), generate);
         self
     }
 
-    /// Sets a function that adapts the configuration to the service, in `up` and in every node.
+    /// Sets a hook that adjusts the configuration for this service, in `up` and on every node.
     pub fn configure(mut self, configure: fn(&mut ClusterConfig)) -> Self {
         self.app.configure = configure;
         self
     }
 
-    /// Sets a function that acquires the resources of a new copy of the service, such as another
-    /// process. If it returns an error, the node reports that and does not start.
+    /// Sets a hook that acquires external resources, such as a child process, for each new instance
+    /// of the service.
+    ///
+    /// If the hook fails, the node reports the error and doesn't start.
     pub fn prepare(mut self, prepare: fn(&mut S, &ClusterConfig) -> Result<(), BoxError>) -> Self {
         let new = Arc::clone(&self.new);
         self.app.set_create(move |config| {
             let mut service = new();
-            prepare(&mut service, config)
-                .map(|()| service)
-                .map_err(|error| error.to_string())
+            prepare(&mut service, config).map_err(|error| error.to_string())?;
+            Ok(service)
         });
         self
     }
 
-    /// Makes `up`, the command that starts a local cluster, also start a front end: a proxy to
-    /// which clients connect over TCP. To do so, `up` runs this program's
-    /// [command](crate::Program::command) named `command`, with the options
-    /// `--config FILE --listen ADDRESS`. The function `client` takes the proxy's TCP port, and
-    /// returns the client command line that `up` suggests to the user.
+    /// Makes `up` also start a front end, which is a proxy that clients connect to over TCP.
+    ///
+    /// `up` runs the [custom command](crate::Program::command) named `command` with
+    /// `--config FILE --listen ADDRESS`. It then passes the proxy's port to `client`, which returns
+    /// a client command line to suggest to the user.
     pub fn front_end(mut self, command: &'static str, client: fn(u16) -> String) -> Self {
         self.app.front_end = Some(FrontEnd { command, client });
         self
@@ -123,19 +129,20 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         self
     }
 
-    /// Sets the simulation that `sim` runs, with invariants or a model. A test of the program can
-    /// use the same one.
+    /// Sets the simulation that `sim` runs, to add invariants or a model. Your tests can share the
+    /// same one.
     ///
-    /// Without this method, [`run`](Self::run) simulates the service with its
-    /// [requests](Self::requests). A service that is only [part of a program](crate::Program::app)
-    /// is not simulated then.
+    /// By default, [`run`](Self::run) simulates the service with its [requests](Self::requests).
+    /// There is no default for an app that is [added to a `Program`](crate::Program::app).
     ///
     /// ```no_run
     /// # use hovercraft::App;
     /// # use simulator::Registers;
     /// # fn main() -> std::process::ExitCode {
     /// App::new("registers", Registers::default)
-    ///     .simulation(simulator::check(Registers::default).invariant(|registers| registers.value(7) == 0))
+    ///     .simulation(
+    ///         simulator::check(Registers::default).invariant(|registers| registers.value(7) == 0),
+    ///     )
     ///     .run()
     /// # }
     /// ```
@@ -145,56 +152,56 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         self
     }
 
-    /// Runs a command-line program with only this service, under the service's name. Returns the
-    /// exit code.
+    /// Runs the command line for this service alone, under its name, and returns the exit code.
     ///
     /// # Panics
-    /// If a program has already run in this process.
+    /// Panics if an `App` or `Program` has already run in this process.
     pub fn run(self) -> ExitCode {
         self.run_from(std::env::args_os())
     }
 
-    /// Like [`run`](Self::run), with the given arguments. See
+    /// Like [`run`](Self::run), but with explicit arguments. See
     /// [`Program::run_from`](crate::Program::run_from).
     ///
     /// # Panics
-    /// If a program has already run in this process.
+    /// Panics if an `App` or `Program` has already run in this process.
     pub fn run_from(self, arguments: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCode {
         let name = self.app.name.clone();
         self.into_contents()
             .run_from(&name, arguments.into_iter().map(Into::into).collect())
     }
 
-    /// Runs a [`Command`] from your own parser with this service, and returns its exit code. See
+    /// Runs a [`Command`] that your own parser produced, and returns its exit code. See
     /// [`Program::run_command`](crate::Program::run_command).
     ///
     /// # Panics
-    /// If a program has already run in this process.
+    /// Panics if an `App` or `Program` has already run in this process.
     pub fn run_command(self, command: Command) -> ExitCode {
         let name = self.app.name.clone();
         self.into_contents()
             .run_nested(&name, &command.into_invocation())
     }
 
-    /// Returns the contents of a program with only this service, with default requests and a
-    /// default simulation.
+    /// Wraps this app as the only service, filling in the default requests and simulation.
     fn into_contents(mut self) -> Contents {
-        // Some types have no random values. Then the commands that need requests say so.
+        // Not every type can be generated. If this one can't, commands that need requests report
+        // it.
         if self.app.requests.is_none() && S::draw(&mut SmallRng::seed_from_u64(0)).is_ok() {
             self = self.requests(|rng, _| {
                 S::draw(rng).unwrap_or_else(|why| panic!("no random request: {why}"))
             });
         }
+
         #[cfg(feature = "sim")]
         if self.simulation.is_none() {
             let new = Arc::clone(&self.new);
             let check = simulator::check::<S, K>(move || new());
-            self.simulation = Some(Simulation::from(match self.app.requests.clone() {
+            let check = match self.app.requests.clone() {
+                Some(generate) => check
+                    .encoded_requests(move |rng, client| generate(rng, client.number() as u64).1),
                 None => check,
-                Some(draw) => {
-                    check.encoded_requests(move |rng, client| draw(rng, client.number() as u64).1)
-                }
-            }));
+            };
+            self.simulation = Some(check.into());
         }
 
         let mut contents = Contents::default();
@@ -202,21 +209,19 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         contents
     }
 
-    /// Erases the type of the service, and adds it to a program.
+    /// Erases the service's type and adds it to `contents`.
     pub(crate) fn add_to(self, contents: &mut Contents) {
         #[cfg(feature = "bench")]
         {
-            let drawn = self
-                .app
-                .requests
-                .clone()
-                .map(|draw| -> Box<dyn Workload> { Box::new(Drawn(draw)) });
-            let workloads = self.workloads.into_iter().chain(drawn);
-            contents
-                .workloads
-                .of_apps
-                .extend(workloads.map(|workload| (self.app.name.clone(), workload)));
+            let workloads = &mut contents.workloads.of_apps;
+            for workload in self.workloads {
+                workloads.push((self.app.name.clone(), workload));
+            }
+            if let Some(generate) = self.app.requests.clone() {
+                workloads.push((self.app.name.clone(), Box::new(Drawn(generate))));
+            }
         }
+
         #[cfg(feature = "sim")]
         if let Some(simulation) = self.simulation {
             contents
@@ -224,6 +229,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
                 .of_apps
                 .push((self.app.name.clone(), simulation));
         }
+
         contents.catalog.apps.push(self.app);
     }
 }

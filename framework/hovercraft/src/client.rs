@@ -1,13 +1,18 @@
-//! Clients of a cluster. [`Client`] makes one call at a time, and [`PipelinedClient`] has many in
-//! flight. With the `tokio` feature, the tasks of an asynchronous application share an
-//! `AsyncClient`.
+//! Clients for calling a replicated service.
 //!
-//! The parameter of a client is the service. `Client<Counter>` sends and returns the values of
-//! [`Counter`](crate::Service), and `Client<Bytes>` sends and returns bytes.
+//! - [`Client`] is blocking, and makes one call at a time.
+//! - [`PipelinedClient`] keeps many calls in flight.
+//! - `AsyncClient`, with the `tokio` feature, can be shared between async tasks.
 //!
-//! A call returns the reply or a [`CallError`], which says whether the request was
-//! [executed](CallError::executed) anyway. If it may have been, only a retry with an [idempotency
-//! key](Client::call_idempotent) is safe:
+//! Clients are generic over the service. A `Client<Counter>` uses the request and reply types of
+//! `Counter`'s [`Service`](crate::Service) implementation, while a `Client<Bytes>` exchanges raw
+//! bytes.
+//!
+//! # Handling errors
+//!
+//! A failed call may still have taken effect, so a [`CallError`] says whether the request was
+//! [executed](CallError::executed). If the answer is "maybe", it's only safe to retry with an
+//! [idempotency key](Client::call_idempotent):
 //!
 //! ```no_run
 //! # use hovercraft::{Class, Context, QueryContext, Service};
@@ -36,7 +41,7 @@
 //!     match client.call_idempotent("order-7", &Request::Add(1)) {
 //!         Ok(count) => break count,
 //!         Err(error) if error.executed() == Executed::Maybe => eprintln!("retrying: {error}"),
-//!         Err(error) if error.kind() == CallErrorKind::Unavailable => eprintln!("retrying: {error}"),
+//!         Err(error) if error.kind() == CallErrorKind::Unavailable => eprintln!("{error}"),
 //!         Err(error) => return Err(error.into()),
 //!     }
 //! };

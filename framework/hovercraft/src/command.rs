@@ -1,6 +1,6 @@
-//! Parts for commands of your own: output, failures, and a client of the running cluster.
+//! Building blocks for custom commands: output, error reporting and connecting to the cluster.
 //!
-//! [`Program::command`](crate::Program::command) adds such a command to a program.
+//! Add a command to your binary with [`Program::command`](crate::Program::command):
 //!
 //! ```no_run
 //! use std::process::ExitCode;

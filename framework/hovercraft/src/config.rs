@@ -1,6 +1,8 @@
-//! Configuration of a group: [`ClusterConfig`], which is read from a TOML file or built in code.
+//! Cluster configuration.
 //!
-//! Later releases add fields. So begin with an existing value, and change only those that you need:
+//! A [`ClusterConfig`] can be loaded from a TOML file or built in code.
+//!
+//! Future releases may add fields, so start from an existing value and override only what you need:
 //!
 //! ```
 //! use hovercraft::config::{ClusterConfig, ConfigErrorKind, Durability, FanOut, LocalPorts, Mode};

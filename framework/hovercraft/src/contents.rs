@@ -1,5 +1,3 @@
-//! What a program offers, with the types of its services erased.
-
 use std::ffi::OsString;
 use std::process::ExitCode;
 
@@ -10,7 +8,7 @@ use hovercraft_commands::{Catalog, Command};
 #[cfg(feature = "sim")]
 use hovercraft_sim::Simulations;
 
-/// The services and commands of a program, with one field for each crate that implements commands.
+/// A binary's type-erased services and commands, with one field per command crate.
 #[derive(Default)]
 pub(crate) struct Contents {
     pub(crate) catalog: Catalog,
@@ -21,17 +19,15 @@ pub(crate) struct Contents {
 }
 
 impl Contents {
-    /// Runs the command that `arguments` name. `name` is the name of the program.
     pub(crate) fn run_from(self, name: &str, arguments: Vec<OsString>) -> ExitCode {
         hovercraft_commands::run(name, self.install(), arguments)
     }
 
-    /// Runs a command that a host's parser has recognized.
     pub(crate) fn run_nested(self, name: &str, invocation: &Invocation) -> ExitCode {
         hovercraft_commands::run_nested(name, self.install(), invocation)
     }
 
-    /// Makes these the contents of this process, and returns the catalog with all commands.
+    /// Installs the process-wide registrations, and returns the full catalog of commands.
     fn install(self) -> Catalog {
         hovercraft_engines::install();
         #[cfg(feature = "xdp")]
@@ -43,12 +39,12 @@ impl Contents {
 
         let mut catalog = self.catalog;
         for command in optional_commands() {
-            // The program's own command replaces the standard one.
-            if catalog
+            // A custom command overrides the built-in one of the same name.
+            let is_overridden = catalog
                 .commands
                 .iter()
-                .all(|own| own.name() != command.name())
-            {
+                .any(|own| own.name() == command.name());
+            if !is_overridden {
                 catalog.commands.push(command);
             }
         }
@@ -56,7 +52,7 @@ impl Contents {
     }
 }
 
-/// Returns the commands of the enabled features.
+/// Returns the commands provided by the enabled features.
 pub(crate) fn optional_commands() -> Vec<Command> {
     vec![
         #[cfg(feature = "http")]

@@ -1,5 +1,5 @@
-//! Extensions of [`App`] and [`Program`] for the binaries of this repository. They take types of
-//! internal crates, so semantic versioning does not cover them.
+//! Extensions to [`App`] and [`Program`] for this repository's binaries. They expose internal
+//! types, so they are exempt from semantic versioning.
 
 use hovercraft_commands::any_app::{CounterRequests, JsonForm};
 use hovercraft_commands::checked::CheckedLoad;
@@ -7,29 +7,25 @@ use hovercraft_commands::health::Finding;
 
 use crate::{App, Program};
 
-/// Internal settings of a service.
+/// Internal settings for an [`App`].
 pub trait AppExt {
-    /// Sets a function that checks what the service needs of a machine. `doctor` shows its findings
-    /// on the machines of the nodes.
+    /// Sets a check of the service's system requirements, which `doctor` runs on node machines.
     #[must_use]
     fn examine(self, examine: fn() -> Vec<Finding>) -> Self;
 
-    /// Sets the workload that the `demo` command generates. The workload includes its own
-    /// correctness check. `new` creates it, given the total number of operations that the clients
-    /// keep in flight.
+    /// Sets the self-checking workload for `demo`. `new` receives the total number of operations
+    /// that the clients keep in flight.
     #[must_use]
     fn checked<L: CheckedLoad + 'static>(
         self,
         new: impl Fn(usize) -> L + Send + Sync + 'static,
     ) -> Self;
 
-    /// Sets the JSON representation `F` of a service that exchanges raw bytes. The commands `http`,
-    /// `call` and `cluster log` use it.
+    /// Gives a byte-oriented service a JSON form, for `http`, `call` and `cluster log`.
     #[must_use]
     fn json<F: JsonForm>(self) -> Self;
 
-    /// Tells the `bench failover` command how to increment and read a counter in this service. The
-    /// function `counter` takes a counter's name, and returns the requests for that counter.
+    /// Tells `bench failover` how to increment and read a counter, given its name.
     #[must_use]
     fn counter(self, counter: fn(&str) -> CounterRequests) -> Self;
 }
@@ -60,10 +56,10 @@ impl<S, K> AppExt for App<S, K> {
     }
 }
 
-/// Internal settings of a program.
+/// Internal settings for a [`Program`].
 pub trait ProgramExt {
-    /// Adds a command with a full definition, such as its section in the help. It replaces the
-    /// standard `sim`, `bench`, `http` or `top` if it has that name.
+    /// Adds a fully defined command, including its help section. It can override `sim`, `bench`,
+    /// `http` or `top`.
     #[must_use]
     fn defined_command(self, command: hovercraft_commands::Command) -> Self;
 }

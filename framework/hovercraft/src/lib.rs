@@ -1,8 +1,13 @@
-//! Replicates a deterministic service over several machines. Clients use it like a single server,
-//! and it survives the failure of any minority of its nodes.
+//! Fault-tolerant services through Raft-based state machine replication.
 //!
-//! **Write a service.** Every node applies the same writes in the same order to its own copy. So
-//! `apply` may depend only on its arguments and the state, and not on a clock or random numbers.
+//! You write a deterministic [`Service`] as if it ran on a single server, and HovercRaft replicates
+//! it across a cluster. Clients get linearizable reads and writes, and the service stays available
+//! as long as a majority of its nodes are up.
+//!
+//! # Writing a service
+//!
+//! A service is a state machine. [`classify`](Service::classify) separates reads from writes,
+//! [`apply`](Service::apply) executes a write, and [`query`](Service::query) answers a read.
 //!
 //! ```
 //! use hovercraft::{Class, Context, QueryContext, Service};
@@ -23,23 +28,34 @@
 //!     type Event = ();
 //!
 //!     fn classify(request: &Request) -> Class {
-//!         if matches!(request, Request::Get) { Class::Read } else { Class::Write }
+//!         match request {
+//!             Request::Get => Class::Read,
+//!             Request::Add(_) => Class::Write,
+//!         }
 //!     }
+//!
 //!     fn apply(&mut self, request: Request, _: &mut Context) -> u64 {
 //!         if let Request::Add(amount) = request {
 //!             self.0 += amount;
 //!         }
 //!         self.0
 //!     }
+//!
 //!     fn query(&self, _: Request, _: &QueryContext) -> u64 {
 //!         self.0
 //!     }
 //! }
 //! ```
 //!
-//! **Run it and send requests.** Each node usually has its own machine, and all nodes and clients
-//! [load](ClusterConfig::load) the same [configuration](config). Here, three nodes run in one
-//! process:
+//! Every node applies the same writes in the same order to its own copy of the state. To keep the
+//! copies identical, `apply` must depend only on that state and its arguments, never on the system
+//! clock or a random number generator. If it needs the time, it can get it from the [`Context`].
+//!
+//! # Running a cluster
+//!
+//! In production, each [`Node`] runs on its own machine, and nodes and clients all
+//! [load](ClusterConfig::load) the same [configuration](config). To try things out, you can run
+//! three nodes and a [`Client`] in one process:
 //!
 //! ```no_run
 //! # use hovercraft::{Class, Client, ClusterConfig, Context, Node, NodeId, QueryContext, Service};
@@ -60,7 +76,7 @@
 //! let spawn = |id| Node::spawn(&config, NodeId(id), "counter", Counter::default);
 //! let nodes = [spawn(1)?, spawn(2)?, spawn(3)?];
 //!
-//! // Only for a new cluster.
+//! // A new cluster has to be initialized once.
 //! hovercraft::init(&config, std::time::Duration::from_secs(10))?;
 //!
 //! let mut client = Client::<Counter>::connect(&config.client_options())?;
@@ -69,52 +85,59 @@
 //! # drop(nodes); Ok(()) }
 //! ```
 //!
-//! A call without a reply returns a [`CallError`], which says whether the request was executed.
+//! The client handles retries and failover, and a retried write is executed only once. If a call
+//! fails, its [`CallError`] tells you whether the request was [executed](Executed).
 //!
-//! **Test it.** A [`Harness`](testing::Harness) runs the service in a unit test, where you decide
-//! when time passes.
+//! # Testing
+//!
+//! You don't need a cluster to test a service. A [`Harness`](testing::Harness) runs it inside a
+//! unit test, with a clock that you control. With the `simulator` feature, you can also run it in
+//! simulated clusters that lose packets and crash nodes.
 //!
 //! # Guide
-//! This reference describes each item. The guide explains how they work together, and is part of
-//! the source repository. That has no public address yet, so the pages are named here instead of
-//! linked:
 //!
-//! | Subject | Page | Items |
+//! These pages are the API reference. For how the pieces fit together, see the guide in the source
+//! repository:
+//!
+//! | Topic | Page | API |
 //! |---|---|---|
-//! | A first service | `docs/guide/tutorial.md` | [`Service`] |
-//! | Determinism, timers, sessions | `docs/guide/services.md` | [`Context`] |
-//! | A node inside your application | `docs/guide/embedding.md` | [`node`], [`client`] |
+//! | Your first service | `docs/guide/tutorial.md` | [`Service`] |
+//! | Determinism, timers and sessions | `docs/guide/services.md` | [`Context`] |
+//! | Embedding a node in your application | `docs/guide/embedding.md` | [`node`], [`client`] |
 //! | State on disk | `docs/guide/tables.md` | [`Table`], [`MigratingTable`] |
 //! | Side effects and projections | `docs/guide/feeds.md` | [`feed`] |
-//! | Long requests | `docs/guide/parallel.md` | [`service::ParallelService`] |
-//! | New versions of a service | `docs/guide/upgrading.md` | [`Service::VERSION`], [`Migration`] |
-//! | Tests | `docs/guide/test-your-service.md` | [`testing`] |
-//! | Your own network I/O | `docs/guide/datapaths.md` | [`datapath`] |
+//! | Expensive requests | `docs/guide/parallel.md` | [`service::ParallelService`] |
+//! | Upgrading a service | `docs/guide/upgrading.md` | [`Service::VERSION`], [`Migration`] |
+//! | Testing | `docs/guide/test-your-service.md` | [`testing`] |
+//! | Custom network I/O | `docs/guide/datapaths.md` | [`datapath`] |
 //!
-//! A citation such as "docs/internals/protocol/clusters.md#timelines" refers to
-//! `docs/internals/protocol.md`. You do not need it to use an item. In a checkout,
-//! `deploy/release/book` builds all pages as a searchable book.
+//! Some items cite the protocol specification, as in docs/internals/protocol/clusters.md#timelines.
+//! That is background, which you don't need in order to use them. To build all of these pages as a
+//! searchable book, run `deploy/release/book` in a checkout.
 //!
 //! # Stability
-//! The items in this documentation follow semantic versioning. Hidden items are internal, and so
-//! are the crates on which this one depends. `docs/reference/compatibility.md` in the
-//! [repository](#guide) has the whole promise.
+//!
+//! Everything documented here follows semantic versioning. Hidden items and the crates that this
+//! one depends on are internal. See `docs/reference/compatibility.md` in the [repository](#guide)
+//! for the full policy.
 //!
 //! # Features
-//! | feature | brings |
-//! |---|---|
-//! | `program` | `main`, `App`, `Program` and `Command`: a command line with `node`, `up`, `demo`, `call`, `status`, `cluster`, `key`, `doctor` and `record`; and `check_versions` |
-//! | `sim` (default) | the `sim` command, and `simulator` |
-//! | `bench` (default) | the `bench` command |
-//! | `http` (default) | the `http` command |
-//! | `top` (default) | the `top` command |
-//! | `simulator` | the `simulator` module, for tests of a service |
-//! | `tokio` | `AsyncClient` and `feed::AsyncConsumer` |
-//! | `conformance` | `datapath::Suite`, for tests of a datapath |
-//! | `xdp` | kernel bypass on Linux: `datapath = "xdp"`, and `datapath::register_xdp` |
-//! | `opentelemetry` | the export of spans to a collector |
 //!
-//! Each feature that brings a command includes `program`. Nodes and blocking clients need none.
+//! | Feature | Enables |
+//! |---|---|
+//! | `program` | `main`, `App`, `Program`, `Command` and `check_versions`. These give your binary a command line with `node`, `up`, `demo`, `call`, `status`, `cluster`, `key`, `doctor` and `record`. |
+//! | `sim` (default) | The `sim` command. Implies `simulator`. |
+//! | `bench` (default) | The `bench` command. |
+//! | `http` (default) | The `http` command. |
+//! | `top` (default) | The `top` command. |
+//! | `simulator` | The `simulator` module, for testing a service. |
+//! | `tokio` | `AsyncClient` and `feed::AsyncConsumer`. |
+//! | `conformance` | `datapath::Suite`, for testing a datapath. |
+//! | `xdp` | Kernel bypass on Linux, through `datapath = "xdp"` and `datapath::register_xdp`. |
+//! | `opentelemetry` | Exporting spans to a collector. |
+//!
+//! Every feature that adds a command implies `program`. Nodes and blocking clients work without any
+//! features.
 
 #[cfg(feature = "program")]
 mod app;
@@ -143,10 +166,10 @@ mod versions;
 #[cfg(feature = "bench")]
 pub mod workload;
 
-/// The version of clap with which [`Command`] and [`Program::command`] work.
+/// The version of `clap` that [`Command`] and [`Program::command`] use.
 #[cfg(feature = "program")]
 pub use clap;
-/// The crate whose random numbers [`App::requests`] uses.
+/// The version of `rand` that [`App::requests`] uses.
 #[cfg(feature = "program")]
 pub use rand;
 

@@ -1,4 +1,6 @@
-//! Nodes that run inside your own process: [`Node`].
+//! Running a node inside your own process.
+//!
+//! Start a [`Node`], wait until it's ready, and shut it down with the rest of your application:
 //!
 //! ```no_run
 //! # use simulator::Registers;
@@ -12,7 +14,7 @@
 //!
 //! tokio::select! {
 //!     () = serve_until_ctrl_c() => node.shutdown().await?,
-//!     // The node restarts itself after most failures. This is one that needs an operator.
+//!     // The node restarts after most failures, so this means that it needs an operator.
 //!     stopped = node.stopped() => stopped?,
 //! }
 //! # Ok(()) }
@@ -35,26 +37,26 @@ pub use hovercraft_runtime::node::{Role, RoleChanges};
 use crate::ClusterConfig;
 use crate::config::Address;
 
-/// A handle to a node that replicates the service `S` on threads of this process.
+/// A handle to a node that replicates the service `S` on background threads.
 ///
-/// Cloning is cheap, and all clones refer to the same node. The futures work on any async runtime,
-/// and are cancel safe. Each has a `blocking_` twin for synchronous code.
+/// Handles are cheap to clone, and all clones refer to the same node. The async methods work on any
+/// runtime and are cancel safe. Each has a `blocking_` counterpart for synchronous code.
 ///
 /// # Restarts
-/// The node is supervised. After a failure it logs the reason and restarts with a new copy of the
-/// service, while handles, [`role_changes`](Self::role_changes) and the metrics endpoint stay
-/// valid.
+/// The node is supervised. When it fails, it logs the reason and restarts with a new instance of
+/// the service. Handles, [`role_changes`](Self::role_changes) and the metrics endpoint remain valid
+/// across restarts.
 ///
-/// | Failure | What the node does |
+/// | Failure | Response |
 /// |---|---|
-/// | Damaged or outdated data | Restarts immediately, and fetches the data from the other members |
-/// | An [incompatible](NodeErrorKind::Incompatible) build, or [removal](NodeErrorKind::Removed) | Stops; [`stopped`](Self::stopped) returns the error |
+/// | Corrupt or outdated data | Restarts immediately, and fetches the data from other members |
+/// | An [incompatible](NodeErrorKind::Incompatible) build, or [removal](NodeErrorKind::Removed) | Stops, and [`stopped`](Self::stopped) returns the error |
 /// | Any failure of a single node without a `data_dir` | Stops, because its state is lost |
-/// | Anything else, such as a full disk | Restarts after a delay that doubles from 100 ms to 10 s |
+/// | Anything else, such as a full disk | Restarts with exponential backoff from 100 ms to 10 s |
 ///
 /// # Dropping
-/// Dropping the last clone stops the node, and blocks until it has stopped. In async code, await
-/// [`shutdown`](Self::shutdown) first. The service itself must not own a clone.
+/// Dropping the last clone stops the node and blocks until it has stopped, so async code should
+/// await [`shutdown`](Self::shutdown) first. The service itself must not own a clone.
 #[must_use = "dropping the last clone stops the node"]
 pub struct Node<S> {
     supervisor: Supervisor,
@@ -62,23 +64,22 @@ pub struct Node<S> {
 }
 
 impl<S> Node<S> {
-    /// Starts node `id` of the cluster that `config` describes.
+    /// Starts node `id` of the cluster described by `config`.
     ///
     /// `new` creates the service, which implements [`Service`](crate::Service) or
-    /// [`StateMachine`](crate::service::StateMachine). It is called for every start, and must
-    /// return the same initial state each time and on every node. `name` is the service's name. The
-    /// cluster stores it, and refuses a build with another one.
+    /// [`StateMachine`](crate::service::StateMachine). It's called on every start, and must return
+    /// the same initial state every time and on every node. The cluster records the service's
+    /// `name`, and rejects builds with a different one.
     ///
-    /// This function blocks while the node reads its log, and returns with the node's sockets open.
-    /// A node without data then waits until its cluster adds it, or until [`init`] creates the
-    /// cluster.
+    /// This blocks while the node reads its log, and returns once its sockets are open. A node
+    /// without data then waits to be added to a cluster, or for [`init`] to create one.
     ///
-    /// It raises the process's soft limit on open files to the hard limit, which matters only to
-    /// code that calls `select(2)`. It installs no signal handler, panic hook or `tracing`
-    /// subscriber, and the node never exits the process.
+    /// The process's soft limit on open files is raised to the hard limit, which only matters to
+    /// code that uses `select(2)`. The node installs no signal handler, panic hook or `tracing`
+    /// subscriber, and never exits the process.
     ///
     /// # Errors
-    /// Why the node cannot start. Unlike later starts, this first one is not retried.
+    /// Fails if the node can't start. Unlike restarts, this first attempt isn't retried.
     pub fn spawn<Kind>(
         config: &ClusterConfig,
         id: NodeId,
@@ -91,6 +92,7 @@ impl<S> Node<S> {
         hovercraft_engines::install();
         #[cfg(feature = "xdp")]
         crate::datapath::register_xdp();
+
         let supervisor = Supervisor::spawn(
             config,
             id,
@@ -104,21 +106,22 @@ impl<S> Node<S> {
         })
     }
 
-    /// Returns the id of the node.
+    /// Returns the node's id.
     pub fn id(&self) -> NodeId {
         self.supervisor.id()
     }
 
-    /// Returns the address at which the node serves its metrics, if the configuration has one.
+    /// Returns the address of the node's metrics endpoint, if one is configured.
     pub fn metrics_address(&self) -> Option<Address> {
         self.supervisor.metrics_address()
     }
 
-    /// Returns the metrics of this node and its service in the Prometheus text format, for an
-    /// application that serves them itself. The configuration needs no `metrics` address.
+    /// Returns the node's and the service's metrics in the Prometheus text format.
     ///
+    /// Use this to serve them from your own endpoint; no `metrics` address needs to be configured.
     /// If the service's metrics are unavailable, `hovercraft_service_metrics_up` is 0 and a comment
-    /// says why. A node that is not running reports only gauges, with `hovercraft_node_is_ready` 0.
+    /// says why. A node that isn't running reports only gauges, with `hovercraft_node_is_ready`
+    /// at 0.
     pub async fn metrics(&self) -> String {
         self.supervisor.metrics().await
     }
@@ -128,10 +131,10 @@ impl<S> Node<S> {
         block_on(self.metrics())
     }
 
-    /// Returns a clone whose local reads use the request and reply types of `I`.
+    /// Returns a handle whose local reads use the request and reply types of `I`.
     ///
     /// A [`StateMachine`](crate::service::StateMachine) has no such types, so read it through
-    /// `with_interface::<Bytes>()`, as you would through a `Client<Bytes>`.
+    /// `with_interface::<Bytes>()`, just as you would use a `Client<Bytes>`.
     pub fn with_interface<I: Interface>(&self) -> Node<I> {
         Node {
             supervisor: self.supervisor.clone(),
@@ -139,72 +142,75 @@ impl<S> Node<S> {
         }
     }
 
-    /// Whether this node is the leader, as far as it knows.
+    /// Returns `true` if this node believes that it's the leader.
     ///
-    /// Use it to choose the node that does periodic work. A leader that is cut off from the others
-    /// learns only later that they have elected another one, so two nodes may return `true` at the
-    /// same time. If work must not be done twice, send it to the service as a write, and let the
+    /// This is useful for picking a node to do periodic work, but it isn't a lock. A partitioned
+    /// leader takes a while to learn that it has been replaced, so two nodes may return `true` at
+    /// the same time. If work must not happen twice, send it to the service as a write and let the
     /// state decide.
     pub fn is_leader(&self) -> bool {
         self.supervisor.is_leader()
     }
 
-    /// Subscribes to the Raft roles of this node: first the current role, then each later one.
+    /// Subscribes to this node's Raft role, starting with the current one.
     pub fn role_changes(&self) -> RoleChanges {
         self.supervisor.role_changes()
     }
 
-    /// Whether this node is ready: it may vote, knows a leader, and has executed everything that
-    /// was committed up to a second ago. Use it for a readiness probe.
+    /// Returns `true` if this node is ready, as for a readiness probe.
+    ///
+    /// A ready node is allowed to vote, knows a leader, and has executed everything that was
+    /// committed up to a second ago.
     pub fn is_ready(&self) -> bool {
         self.supervisor.is_ready()
     }
 
-    /// Says why this node is not ready, such as "it knows no leader". Returns `None` if it is
-    /// ready.
+    /// Explains why this node isn't ready, such as "it knows no leader", or returns `None` if it
+    /// is.
     ///
-    /// The text contains no paths and no data of the service, so a public health check can show it.
+    /// The text contains no paths or service data, so it's safe to show in a public health check.
     pub fn unready_reason(&self) -> Option<String> {
         self.supervisor.unready_reason()
     }
 
-    /// Whether this node has neither stopped for good nor hangs. Use it for a liveness probe.
+    /// Returns `true` unless this node is hung or has stopped permanently, as for a liveness probe.
     ///
-    /// Each call pings the node's network thread without waiting for it. The node hangs if a ping
-    /// has been unanswered for 30 s, so only repeated calls detect that. A node that waits for
-    /// other nodes is live, and so is one whose restart has taken less than ten minutes.
+    /// Each call pings the node's network thread without waiting for an answer. The node counts as
+    /// hung once a ping has gone unanswered for 30 s, so it takes repeated calls to detect that. A
+    /// node that is waiting for its peers is live, as is one that has been restarting for less than
+    /// ten minutes.
     pub fn is_live(&self) -> bool {
         self.supervisor.is_live()
     }
 
-    /// Returns the number of failures after which this node has restarted, or is about to.
+    /// Returns how many times this node has restarted after a failure, including a pending restart.
     pub fn restarts(&self) -> u64 {
         self.supervisor.restarts()
     }
 
-    /// Returns the most recent failure of this node, even if it has recovered since.
+    /// Returns this node's most recent failure, even if it has since recovered.
     pub fn last_error(&self) -> Option<NodeError> {
         self.supervisor.last_error()
     }
 
-    /// Asks the node to stop, and returns immediately. A leader first hands over to another node.
+    /// Asks the node to stop, without waiting. A leader first hands over to another node.
     pub fn stop(&self) {
         self.supervisor.stop();
     }
 
-    /// Waits until the node [is ready](Self::is_ready), for however many restarts that takes.
+    /// Waits until the node [is ready](Self::is_ready), across any number of restarts.
     ///
     /// # Errors
-    /// The failure that stopped the node for good, or [`NodeErrorKind::Stopped`] if it was asked to
-    /// stop.
+    /// Returns the failure that stopped the node permanently, or [`NodeErrorKind::Stopped`] if it
+    /// was asked to stop.
     pub async fn ready(&self) -> Result<(), NodeError> {
         self.supervisor.ready().await
     }
 
-    /// Waits until the node has stopped for good, and has closed its sockets and files.
+    /// Waits until the node has stopped permanently, and closed its sockets and files.
     ///
     /// # Errors
-    /// The failure that stopped it. Every caller gets the same error.
+    /// Returns the failure that stopped the node, if any. Every caller gets the same error.
     pub async fn stopped(&self) -> Result<(), NodeError> {
         self.supervisor.stopped().await
     }
@@ -212,13 +218,13 @@ impl<S> Node<S> {
     /// Calls [`stop`](Self::stop), and waits until the node has [`stopped`](Self::stopped).
     ///
     /// # Errors
-    /// If the node had already stopped because of a failure, or fails while it stops.
+    /// Fails if the node had already stopped because of a failure, or fails while stopping.
     pub async fn shutdown(&self) -> Result<(), NodeError> {
         self.stop();
         self.stopped().await
     }
 
-    /// Blocks the thread until the node is ready. Do not call it from async code.
+    /// Blocks until the node is ready. Don't call this from async code.
     ///
     /// # Errors
     /// See [`ready`](Self::ready).
@@ -226,7 +232,7 @@ impl<S> Node<S> {
         block_on(self.ready())
     }
 
-    /// Blocks the thread until the node has stopped for good. Do not call it from async code.
+    /// Blocks until the node has stopped permanently. Don't call this from async code.
     ///
     /// # Errors
     /// See [`stopped`](Self::stopped).
@@ -234,7 +240,7 @@ impl<S> Node<S> {
         block_on(self.stopped())
     }
 
-    /// Stops the node, and blocks the thread until it has stopped. Do not call it from async code.
+    /// Stops the node and blocks until it has stopped. Don't call this from async code.
     ///
     /// # Errors
     /// See [`shutdown`](Self::shutdown).
@@ -243,28 +249,27 @@ impl<S> Node<S> {
     }
 }
 
-/// Reads of this node's replica, which send no datagram. The futures work on any executor, and
-/// dropping one cancels its read.
+/// Local reads, which don't use the network. The futures work on any executor, and dropping one
+/// cancels its read.
 impl<S: Interface> Node<S> {
-    /// Executes a read on this node's own replica, whose state may be stale.
+    /// Executes a read against this node's own replica, which may be stale.
     ///
-    /// The read sees only committed writes. It sees no older state than the reads before it, unless
-    /// the node has lost its log meanwhile. The replica is usually at most one heartbeat behind,
-    /// but a node that is cut off keeps answering, so there is no bound.
+    /// The read sees only committed writes, and never an older state than earlier reads did, unless
+    /// the node has lost its log in between. The replica is usually at most one heartbeat behind,
+    /// but staleness is unbounded because a partitioned node keeps answering. To see a client's own
+    /// writes, use [`read_stale_after`](Self::read_stale_after).
     ///
-    /// To see a client's own writes, use [`read_stale_after`](Self::read_stale_after).
-    ///
-    /// In `query`, the context has no client, and its time is that of the latest log entry.
+    /// The context passed to `query` has no client, and carries the time of the latest log entry.
     ///
     /// # Errors
-    /// - [`Unavailable`](crate::client::CallErrorKind::Unavailable) if the node is not running, or
+    /// - [`Unavailable`](crate::client::CallErrorKind::Unavailable) if the node isn't running, or
     ///   its replica is catching up after a start, loading a snapshot, halted, diverged or under
     ///   repair. A client can still read from the other nodes.
     /// - [`Misclassified`](crate::client::CallErrorKind::Misclassified) if the request is a write.
-    /// - [`QueueFull`](crate::client::CallErrorKind::QueueFull) if 4096 local reads are pending.
-    /// - [`Timeout`](crate::client::CallErrorKind::Timeout) if the service is busy for
+    /// - [`QueueFull`](crate::client::CallErrorKind::QueueFull) if 4,096 local reads are pending.
+    /// - [`Timeout`](crate::client::CallErrorKind::Timeout) if the service stays busy for
     ///   `client.operation_timeout_ms`.
-    /// - The errors that the service causes in a client's read, such as a panic in `query`.
+    /// - Any error that the service can cause for a client's read, such as a panic in `query`.
     pub fn read_stale<'a>(
         &'a self,
         request: &S::Request,
@@ -275,11 +280,11 @@ impl<S: Interface> Node<S> {
     /// Like [`read_stale`](Self::read_stale), but first waits until the replica has reached
     /// `position`.
     ///
-    /// Pass a client's `position()` to read that client's writes. Later writes of other clients may
+    /// Pass a client's `position()` to read that client's writes. Later writes by other clients may
     /// still be missing.
     ///
     /// # Errors
-    /// As for [`read_stale`](Self::read_stale), and:
+    /// The same as for [`read_stale`](Self::read_stale), plus:
     ///
     /// - [`Timeout`](crate::client::CallErrorKind::Timeout) if the position is not reached within
     ///   `client.operation_timeout_ms`.
@@ -300,7 +305,7 @@ impl<S: Interface> Node<S> {
     /// Like [`read_stale`](Self::read_stale), but blocks the thread.
     ///
     /// # Errors
-    /// As for [`read_stale`](Self::read_stale).
+    /// See [`read_stale`](Self::read_stale).
     pub fn blocking_read_stale(&self, request: &S::Request) -> Result<S::Reply, CallError> {
         self.blocking_read_stale_after(Position::default(), request)
     }
@@ -308,17 +313,15 @@ impl<S: Interface> Node<S> {
     /// Like [`read_stale_after`](Self::read_stale_after), but blocks the thread.
     ///
     /// # Errors
-    /// As for [`read_stale_after`](Self::read_stale_after).
+    /// See [`read_stale_after`](Self::read_stale_after).
     pub fn blocking_read_stale_after(
         &self,
         position: Position,
         request: &S::Request,
     ) -> Result<S::Reply, CallError> {
-        decode_reply::<S>(
-            self.supervisor
-                .replica()
-                .blocking_read(S::encode_request(request), position)?,
-        )
+        let replica = self.supervisor.replica();
+        let reply = replica.blocking_read(S::encode_request(request), position)?;
+        decode_reply::<S>(reply)
     }
 }
 
@@ -342,17 +345,16 @@ impl<S> fmt::Debug for Node<S> {
     }
 }
 
-/// Initializes a new, empty cluster with the nodes of `config`, as `hovercraft cluster init` does.
-/// Returns when the cluster has a leader.
+/// Initializes a new, empty cluster, like `hovercraft cluster init`, and waits for a leader.
 ///
-/// The nodes may run in this process or in others. All must answer within `timeout` that they have
-/// no data; only those with `join` may be silent.
+/// The nodes in `config` may run in any process. Each must confirm within `timeout` that it has no
+/// data, although nodes with `join` set don't have to answer.
 ///
-/// Call it once, on behalf of an operator or in a test. A program that calls it at every start
-/// creates an empty cluster whenever all volumes fail to mount.
+/// Call this once, on an operator's request or in a test. If you called it on every start, you
+/// would get an empty cluster whenever all of the data volumes failed to mount.
 ///
 /// # Errors
-/// If no cluster was initialized, or if the outcome is unknown.
+/// Fails if no cluster was initialized, or if the outcome is unknown.
 pub fn init(config: &ClusterConfig, timeout: Duration) -> Result<(), InitError> {
     hovercraft_control::node::init(config, timeout)
 }

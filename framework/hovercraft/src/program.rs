@@ -1,5 +1,3 @@
-//! The program of this process: its name, its services and its own commands.
-
 use std::ffi::OsString;
 use std::fmt;
 use std::process::ExitCode;
@@ -11,11 +9,11 @@ use crate::app::App;
 use crate::contents::Contents;
 use crate::subcommand::Command;
 
-/// Runs a program for one service: the `main` function of most programs.
+/// Runs the command line for a single service. For most binaries, this is all that `main` needs.
 ///
-/// `name` is the name of the executable file. `new` creates the initial state of the service, which
-/// must be the same on every node. The returned exit code is 0 for success, 1 if the command or a
-/// check failed, and 2 for invalid arguments or configuration.
+/// `name` is the name of the executable. `new` creates the service's initial state, which must be
+/// the same on every node. The exit code is 0 on success, 1 if the command or a check failed, and 2
+/// for invalid arguments or configuration.
 ///
 /// ```no_run
 /// # use simulator::Registers;
@@ -30,10 +28,10 @@ pub fn main<K: 'static, S: Runnable<K> + 'static>(
     App::new(name, new).run()
 }
 
-/// A program for one or more services, with the commands that the features of this crate bring.
+/// A command-line application for one or more services.
 ///
-/// [`main`] is enough for a program with one service. `Program` is for several services, and for
-/// commands of your own:
+/// It offers the commands enabled by this crate's features. If you have a single service, [`main`]
+/// is simpler; use `Program` to host several, or to add your own commands:
 ///
 /// ```no_run
 /// # use hovercraft::{App, Program};
@@ -60,7 +58,7 @@ impl fmt::Debug for Program {
 }
 
 impl Program {
-    /// Creates a program without a service. `name` is the name of its executable file.
+    /// Creates a program with no services. `name` is the name of the executable.
     pub fn new(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -68,7 +66,7 @@ impl Program {
         }
     }
 
-    /// Sets the description at the top of the help. Its first line should be a sentence of its own.
+    /// Sets the description at the top of the help. Its first line should be a complete sentence.
     pub fn about(mut self, about: impl Into<String>) -> Self {
         self.contents.catalog.about = Some(about.into());
         self
@@ -80,12 +78,12 @@ impl Program {
         self
     }
 
-    /// Adds an example to the help: the arguments, and what they do.
-    pub fn example(mut self, arguments: impl Into<String>, does: impl Into<String>) -> Self {
+    /// Adds an example to the help.
+    pub fn example(mut self, arguments: impl Into<String>, description: impl Into<String>) -> Self {
         self.contents
             .catalog
             .examples
-            .push((arguments.into(), does.into()));
+            .push((arguments.into(), description.into()));
         self
     }
 
@@ -95,8 +93,9 @@ impl Program {
         self
     }
 
-    /// Adds a command. `A` defines its arguments, and its documentation is the help. The help of
-    /// the program lists the command before `call`.
+    /// Adds a custom command, which the help lists before `call`.
+    ///
+    /// `A` defines the arguments, and its doc comments become the command's help.
     pub fn command<A: clap::Args + 'static>(
         mut self,
         name: &'static str,
@@ -109,33 +108,33 @@ impl Program {
         self
     }
 
-    /// Sets the workload that `bench` uses without `--workload` [default: the first one].
+    /// Sets the workload that `bench` uses without `--workload`. Defaults to the first one.
     #[cfg(feature = "bench")]
     pub fn workload(mut self, name: impl Into<String>) -> Self {
         self.contents.workloads.default = Some(name.into());
         self
     }
 
-    /// Sets the simulation that `sim` runs without `--app` [default: that of the first service].
+    /// Sets the simulation that `sim` runs without `--app`. Defaults to the first service's.
     #[cfg(feature = "sim")]
     pub fn simulation(mut self, simulation: impl Into<simulator::Simulation>) -> Self {
         self.contents.simulations.default = Some(simulation.into());
         self
     }
 
-    /// Runs the command that the arguments of this process name, and returns its exit code.
+    /// Parses the process's arguments, runs the command, and returns its exit code.
     ///
     /// # Panics
-    /// If a program has already run in this process.
+    /// Panics if an `App` or `Program` has already run in this process.
     pub fn run(self) -> ExitCode {
         self.run_from(std::env::args_os())
     }
 
-    /// Like [`run`](Self::run), with the given arguments. The first is the path of the executable
-    /// file, as in [`std::env::args_os`].
+    /// Like [`run`](Self::run), but with explicit arguments.
     ///
-    /// `up`, `demo` and `bench` start this executable again, with the arguments of this process and
-    /// further ones after `--`. Such a process must reach this call too.
+    /// As in [`std::env::args_os`], the first argument is the executable's path. `up`, `demo` and
+    /// `bench` re-execute this binary with the process's own arguments, plus more after `--`, and
+    /// those child processes must also reach this call.
     ///
     /// ```no_run
     /// # use hovercraft::{App, Program};
@@ -147,27 +146,28 @@ impl Program {
     /// ```
     ///
     /// # Panics
-    /// If a program has already run in this process.
+    /// Panics if an `App` or `Program` has already run in this process.
     pub fn run_from(self, arguments: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCode {
         self.contents
             .run_from(&self.name, arguments.into_iter().map(Into::into).collect())
     }
 
-    /// Runs a [`Command`] from your own parser, and returns its exit code. It prints its own output
-    /// and errors, including those about invalid arguments.
+    /// Runs a [`Command`] that your own parser produced, and returns its exit code.
     ///
-    /// The call blocks until the command has finished, also inside `#[tokio::main]`. Return from
-    /// `main` afterwards, because the command's signal handlers stay installed. If you have
-    /// installed a `tracing` subscriber, it gets the command's logs.
+    /// The command prints its own output and errors, including usage errors. If you have installed
+    /// a `tracing` subscriber, it receives the command's logs.
     ///
-    /// `up`, `demo` and `bench` start this executable again with the same arguments, once for each
-    /// node. So whatever `main` does before this call also happens in each node's process.
+    /// This blocks until the command finishes, and is safe to call inside `#[tokio::main]`. Return
+    /// from `main` afterwards, because the command's signal handlers stay installed.
     ///
-    /// Your parser does not know the commands of [`command`](Self::command), so they serve only as
-    /// [front ends](App::front_end) here.
+    /// `up`, `demo` and `bench` re-execute this binary with the same arguments for each node, so
+    /// anything that `main` does before this call also happens in every node's process.
+    ///
+    /// Your parser doesn't know about commands added with [`command`](Self::command), so here they
+    /// can only be used as [front ends](App::front_end).
     ///
     /// # Panics
-    /// If a program has already run in this process.
+    /// Panics if an `App` or `Program` has already run in this process.
     pub fn run_command(self, command: Command) -> ExitCode {
         self.contents
             .run_nested(&self.name, &command.into_invocation())

@@ -1,19 +1,21 @@
-//! Other traits than [`Service`], for long requests or an encoding of your own.
+//! Traits beyond [`Service`], for expensive requests and custom encodings.
 //!
-//! | if | implement |
+//! | If | Implement |
 //! |---|---|
-//! | some requests take 50 µs or more | [`ParallelService`], beside `Service` |
-//! | requests have their own encoding | [`StateMachine`] instead |
-//! | both apply | [`ParallelMachine`], beside `StateMachine` |
+//! | Some requests take 50 µs or more | [`ParallelService`], in addition to `Service` |
+//! | Requests have their own encoding | [`StateMachine`], instead of `Service` |
+//! | Both apply | [`ParallelMachine`], in addition to `StateMachine` |
 //!
-//! A [`StateMachine`] with its pairs on disk, and a test without a cluster:
+//! # Examples
+//!
+//! A [`StateMachine`] that keeps its data on disk, tested without a cluster:
 //!
 //! ```
 //! use hovercraft::service::{BoxError, ByteTable, Bytes, Reply, StateMachine, decode, encode};
 //! use hovercraft::testing::Harness;
 //! use hovercraft::{Class, Context, QueryContext};
 //!
-//! /// A set of names. `+name` adds one, and `?name` asks for one.
+//! /// A set of names. `+name` adds one, and `?name` looks one up.
 //! #[derive(Default)]
 //! struct Names(ByteTable);
 //!
@@ -46,7 +48,7 @@
 //! # Ok::<(), hovercraft::CallError>(())
 //! ```
 //!
-//! A [`ParallelService`] with sessions. Requests for different rooms run at once:
+//! A [`ParallelService`] that uses sessions. Requests for different rooms run concurrently:
 //!
 //! ```
 //! use std::collections::BTreeMap;
@@ -93,7 +95,7 @@
 //! assert_eq!(service.iter().count(), 8);
 //! ```
 //!
-//! The [guide](crate#guide) has examples of requests across partitions, and of a
+//! The [guide](crate#guide) has examples of requests that span partitions, and of a
 //! [`MigratingTable`](crate::MigratingTable).
 
 #[doc(no_inline)]

@@ -1,4 +1,7 @@
-//! Tests of a service in simulated clusters, with injected faults: [`check`].
+//! Testing a service in simulated clusters, with injected faults.
+//!
+//! Pass your service to [`check`], and describe the requests to send and the invariants that must
+//! hold:
 //!
 //! ```
 //! # use hovercraft::{Class, Context, QueryContext, Service};
@@ -23,15 +26,17 @@
 //! use hovercraft::simulator;
 //! use hovercraft::simulator::rand::Rng;
 //!
-//! // In a function with #[test]. More runs find more: 200 take about a minute.
+//! // Put this in a #[test]. More runs find more bugs; 200 take about a minute.
 //! simulator::check(Counter::default)
-//!     .requests(|rng, _client| if rng.random() { Request::Get } else { Request::Add(rng.random_range(1..9)) })
+//!     .requests(|rng, _client| {
+//!         if rng.random() { Request::Get } else { Request::Add(rng.random_range(1..9)) }
+//!     })
 //!     .invariant(|counter| counter.0 < 1_000_000)
 //!     .runs(3);
 //! ```
 //!
-//! A [`Model`] is a second, simple description of the service. [`Check::model`] demands that it
-//! explains every reply:
+//! A [`Model`] is an independent, simpler specification of the service. With [`Check::model`],
+//! every reply must be consistent with it:
 //!
 //! ```
 //! use hovercraft::simulator::Model;
@@ -58,7 +63,7 @@
 pub use history::linearizability::{Leaves, Model};
 #[doc(inline)]
 pub use simulator::check::{Check, SimulatedClient, Simulation, Subject, check};
-/// The crate whose random numbers [`Check::requests`] uses.
+/// The version of `rand` that [`Check::requests`] uses.
 pub use simulator::rand;
 #[doc(inline)]
 pub use simulator::shell::Failure;

@@ -1,14 +1,12 @@
-//! The commands as part of your own command line: [`Command`].
-
 use hovercraft_commands::nested::{self, Invocation};
 
 use crate::contents::optional_commands;
 
-/// One of the commands `up`, `status`, `cluster`, `doctor` and so on, as a subcommand in your own
-/// clap parser.
+/// The standard commands, such as `up`, `status` and `cluster`, as a subcommand for your own clap
+/// parser.
 ///
-/// Pass it to [`App::run_command`](crate::App::run_command), which checks its arguments and runs
-/// it:
+/// Pass the parsed value to [`App::run_command`](crate::App::run_command), which validates its
+/// arguments and runs it:
 ///
 /// ```no_run
 /// # use simulator::Registers as Shop;
@@ -34,29 +32,31 @@ use crate::contents::optional_commands;
 /// }
 /// ```
 ///
-/// This binary has `shop status` beside `shop serve`. For `shop admin status`, declare the variant
-/// as `#[command(subcommand)] Admin(hovercraft::Command)`.
+/// This gives you `shop status` alongside `shop serve`. To get `shop admin status` instead, declare
+/// the variant as `#[command(subcommand)] Admin(hovercraft::Command)`.
 ///
 /// # With clap's builder
 /// ```
 /// use hovercraft::clap::{self, FromArgMatches, Subcommand};
 ///
 /// let shop = clap::Command::new("shop").subcommand(clap::Command::new("serve"));
-/// let matches = hovercraft::Command::augment_subcommands(shop).get_matches_from(["shop", "status"]);
+/// let shop = hovercraft::Command::augment_subcommands(shop);
+///
+/// let matches = shop.get_matches_from(["shop", "status"]);
 /// if matches.subcommand_name() != Some("serve") {
 ///     let command = hovercraft::Command::from_arg_matches(&matches)?;
 /// }
 /// # Ok::<(), clap::Error>(())
 /// ```
 ///
-/// `augment_subcommands` replaces a function that was set with [`clap::Command::defer`].
+/// Note that `augment_subcommands` replaces any function set with [`clap::Command::defer`].
 ///
 /// # Name conflicts
-/// - Your subcommand replaces one of ours with the same name.
-/// - Your global options work before and after the name of our command. If that command or one of
-///   its subcommands has an option of the same name, such as `--config`, then the option is yours
+/// - Your subcommands take precedence over ours with the same name.
+/// - Your global options work both before and after our command's name. If that command or one of
+///   its subcommands has an option with the same name, such as `--config`, the option is yours
 ///   before the command's name and ours after it.
-/// - `completions` and `manual` are left out, because they would not describe your command line.
+/// - `completions` and `manual` are omitted, because they wouldn't describe your command line.
 #[derive(Clone, Debug)]
 pub struct Command(Invocation);
 
@@ -105,10 +105,10 @@ mod tests {
     #[derive(Parser, Debug)]
     #[command(version, propagate_version = true)]
     struct Shop<C: Subcommand> {
-        /// Our `--config` has the same id, and another type.
+        /// Our `--config` has the same id but a different type.
         #[arg(long, global = true, default_value = "shop.toml")]
         config: String,
-        /// Our `--timeout` has another id, and accepts fractions.
+        /// Our `--timeout` has a different id, and accepts fractions.
         #[arg(long = "timeout", global = true)]
         seconds: Option<u8>,
         #[arg(short, long, global = true)]
@@ -228,7 +228,7 @@ mod tests {
         assert_eq!(shop.config, "shop.toml");
         assert!(shop.verbose);
 
-        // Unlike `up`, `status` has this option itself.
+        // Unlike `up`, `status` has its own `-v`.
         assert_eq!(flattened("shop status -v"), "shop: status -v");
     }
 

@@ -1,37 +1,37 @@
-//! The test of a service against its recorded versions: [`check_versions`].
-
 use std::path::Path;
 use std::sync::Arc;
 
 use hovercraft_commands::Runnable;
 use hovercraft_commands::versions::{Candidate, check};
 
-/// Tests that today's code can take over a cluster of every version that is recorded in
-/// `directory`. `new` creates the initial state of the service.
+/// Checks that the current code can take over a cluster running any version recorded in
+/// `directory`.
 ///
-/// The command `record` of the program writes the file of the present version. Under `cargo test`,
-/// a relative path begins at the directory of the package.
+/// `new` creates the service's initial state. Use your binary's `record` command to record the
+/// current version. Under `cargo test`, a relative path is resolved against the package's
+/// directory.
 ///
-/// For each file, the test checks that:
+/// For each recording, this checks that:
 ///
-/// 1. the types fit the recorded ones, as a node checks when it starts;
-/// 2. the recorded history gives the same replies, messages and timers while its version is in
-///    force, also after a restart from a snapshot;
-/// 3. a [`Service`](crate::Service) then writes the recorded snapshots, so a node can go back;
-/// 4. the change to today's version gives the same state on every node.
+/// 1. The types are compatible with the recorded ones, as a node verifies at startup.
+/// 2. With the recorded version active, its history produces the same replies, events and timers,
+///    even across a restart from a snapshot.
+/// 3. A [`Service`](crate::Service) then writes the recorded snapshots, so that a node can be
+///    rolled back.
+/// 4. Upgrading to the current version produces the same state on every node.
 ///
-/// The test finds only changes that the history reaches. [`App::requests`](crate::App::requests)
-/// chooses its requests.
+/// Only changes that the recorded history exercises are detected. Its requests come from
+/// [`App::requests`](crate::App::requests).
 ///
 /// ```no_run
 /// # use simulator::Registers;
-/// // In a function with #[test].
+/// // Put this in a #[test].
 /// hovercraft::check_versions(Registers::default, "versions");
 /// ```
 ///
 /// # Panics
-/// If a check fails, or if the present `VERSION` has no file. The message names the file, the
-/// difference and the remedy.
+/// Panics if a check fails, or if the current `VERSION` hasn't been recorded. The message names the
+/// file, the difference and how to fix it.
 #[track_caller]
 pub fn check_versions<K: 'static, S: Runnable<K> + 'static>(
     new: impl Fn() -> S + Send + Sync + 'static,

@@ -1,4 +1,6 @@
-//! Loads of your own for the command `bench`. [`App::workload`](crate::App::workload) adds one.
+//! Custom workloads for the `bench` command.
+//!
+//! Implement [`Workload`], and add it with [`App::workload`](crate::App::workload):
 //!
 //! ```
 //! use hovercraft::Class;

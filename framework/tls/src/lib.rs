@@ -1,4 +1,4 @@
-//! The certificate of a TLS server, for `hovercraft http` and the front end of Redis.
+//! TLS certificate loading for `hovercraft http` and the Redis front end.
 
 #![forbid(unsafe_code)]
 
@@ -12,17 +12,16 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::ParsedCertificate;
 
-/// The files of a certificate and its private key. They are read again when one of them changes.
+/// A certificate and private key that are reloaded when their files change.
 #[derive(Debug)]
 pub struct Tls {
     chain: FileWatch,
     key: FileWatch,
     protocols: &'static [&'static str],
-    /// Whether the last attempt to read the certificate and its key has failed. The server then
-    /// tries again even if the files are unchanged, because the cause may be elsewhere, such as
-    /// their directory's permissions.
+    /// The last reload failed. We retry even if the files are unchanged, because the problem may
+    /// lie elsewhere, such as in their directory's permissions.
     is_outdated: bool,
-    present: Arc<Certified>,
+    current: Arc<Certified>,
 }
 
 /// A certificate with its private key.
@@ -33,11 +32,11 @@ pub struct Certified {
 }
 
 impl Tls {
-    /// Reads the PEM files of the certificate chain and of its private key. `protocols` are the
-    /// names that the server offers by ALPN.
+    /// Loads a certificate chain and its private key from PEM files. `protocols` are offered via
+    /// ALPN.
     ///
     /// # Errors
-    /// A file cannot be read or has unsafe permissions, or the key does not match the certificate.
+    /// Fails if a file is unreadable or has unsafe permissions, or if the key doesn't match.
     pub fn load(
         chain: &Path,
         key: &Path,
@@ -45,29 +44,30 @@ impl Tls {
     ) -> Result<Self, String> {
         let chain = FileWatch::new(chain);
         let key = FileWatch::new(key);
-        let present = Arc::new(Certified::read(chain.path(), key.path(), protocols)?);
+        let current = Arc::new(Certified::read(chain.path(), key.path(), protocols)?);
         Ok(Self {
             chain,
             key,
             protocols,
-            present,
+            current,
             is_outdated: false,
         })
     }
 
-    /// Returns the certificate for a new connection, and reloads it first if its files have
-    /// changed. The two files are never replaced at the same moment, so the old certificate stays
-    /// in use until they match again.
+    /// Returns the certificate for a new connection, reloading it if necessary.
+    ///
+    /// The two files can't be replaced atomically, so the old certificate stays in use until they
+    /// match again.
     pub fn present(&mut self) -> Arc<Certified> {
-        // Not `||`: each watch must take note of its own change.
+        // Don't short-circuit, because each watch has to consume its own change.
         let has_changed = self.chain.has_changed() | self.key.has_changed();
         if has_changed || self.is_outdated {
             let read = Certified::read(self.chain.path(), self.key.path(), self.protocols);
             self.is_outdated = read.is_err();
             match read {
                 Ok(new) => {
-                    tracing::info!("the certificate was read again");
-                    self.present = Arc::new(new);
+                    tracing::info!("reloaded the certificate");
+                    self.current = Arc::new(new);
                 }
                 Err(error) if has_changed => {
                     tracing::warn!("the server keeps its old certificate: {error}")
@@ -75,7 +75,8 @@ impl Tls {
                 Err(_) => {}
             }
         }
-        Arc::clone(&self.present)
+
+        Arc::clone(&self.current)
     }
 }
 
@@ -85,18 +86,20 @@ impl Certified {
         let key = trusted::read_credentials(key_path, true)?;
         let chain_path = chain_path.display();
         let key_path = key_path.display();
+
         let chain: Vec<_> = CertificateDer::pem_slice_iter(chain.as_bytes())
             .collect::<Result<_, _>>()
-            .map_err(|error| format!("{chain_path} is not in the format PEM: {error}"))?;
+            .map_err(|error| format!("{chain_path} is not valid PEM: {error}"))?;
         let certificate = chain
             .first()
-            .ok_or_else(|| format!("{chain_path} has no certificate in the format PEM"))?;
-        let certificate = certificate.clone();
+            .cloned()
+            .ok_or_else(|| format!("{chain_path} contains no PEM certificate"))?;
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
-            .map_err(|_| format!("{key_path} has no unencrypted private key in the format PEM"))?;
+            .map_err(|_| format!("{key_path} contains no unencrypted PEM private key"))?;
+
         #[expect(
             deprecated,
-            reason = "ring lacks post-quantum key exchange, but is part of the program anyway"
+            reason = "ring has no post-quantum key exchange, but we already depend on it"
         )]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut config = ServerConfig::builder_with_provider(provider)
@@ -104,24 +107,26 @@ impl Certified {
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
             .map_err(|error| format!("cannot use {chain_path} with {key_path}: {error}"))?;
         config.alpn_protocols = protocols.iter().map(|&name| name.into()).collect();
+
         Ok(Self {
             config: Arc::new(config),
             certificate,
         })
     }
 
-    /// The configuration for a connection with this certificate.
+    /// Returns the server configuration that uses this certificate.
     pub fn config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.config)
     }
 
-    /// Whether the certificate is valid for this host name or IP address.
-    pub fn names(&self, host: &str) -> bool {
-        let both = ParsedCertificate::try_from(&self.certificate)
-            .ok()
-            .zip(ServerName::try_from(host).ok());
-        both.is_some_and(|(certificate, name)| {
-            rustls::client::verify_server_name(&certificate, &name).is_ok()
-        })
+    /// Returns `true` if the certificate is valid for this host name or IP address.
+    pub fn is_valid_for(&self, host: &str) -> bool {
+        let Ok(certificate) = ParsedCertificate::try_from(&self.certificate) else {
+            return false;
+        };
+        let Ok(name) = ServerName::try_from(host) else {
+            return false;
+        };
+        rustls::client::verify_server_name(&certificate, &name).is_ok()
     }
 }

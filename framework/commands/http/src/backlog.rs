@@ -1,4 +1,4 @@
-//! The messages that sessions keep for their streams, within one budget of memory.
+//! Per-session event buffers that share one memory budget.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -11,23 +11,20 @@ use crate::limits::Slots;
 use crate::sse::event;
 use crate::sync::lock;
 
-/// Size of the newest messages that a session keeps so that a broken stream can resume, in bytes. A
-/// successful write to a connection does not prove that the caller has a message.
+/// How much of its recent history a session keeps so that a broken stream can resume. A successful
+/// write doesn't prove that the caller received the event.
 const RESUME_BYTES: usize = 1 << 20;
-/// Maximum total size in bytes of the messages kept for one session while its HTTP event stream
-/// lags behind. The limit is large because one retransmission can fill a gap, which releases all
-/// the out-of-order messages behind it at once.
+/// How far an open stream may lag. This is large because one retransmission can fill a gap and
+/// release every out-of-order event queued after it.
 const LAG_BYTES_MAX: usize = RESUME_BYTES + 2 * r2p2::wire::INBOX_BYTES;
-/// Memory that a kept message needs beside its text, in bytes.
+/// Bookkeeping cost of a buffered event, in bytes.
 const MESSAGE_OVERHEAD: usize = 256;
 
-/// Buffers the messages that the service pushes to the HTTP server's event streams. Each session
-/// has its own backlog, and all share one memory budget.
+/// The event buffers of all sessions.
 ///
-/// A message counts towards the budget until it has left both its backlog and the connection that
-/// writes it. If a new message does not fit, the server picks the client credential whose sessions
-/// use the most memory. It drops the oldest messages from that credential's largest backlog. So
-/// readers that fall behind miss messages, and prompt ones do not.
+/// An event counts against the budget until both its backlog and the connection writing it have
+/// dropped it. When the budget runs out, we evict from the largest backlog of the key that uses the
+/// most memory, so only lagging readers miss events.
 #[derive(Debug)]
 pub(crate) struct Backlogs {
     memory: Arc<Slots>,
@@ -36,31 +33,31 @@ pub(crate) struct Backlogs {
 
 #[derive(Debug, Default)]
 struct Table {
-    /// The message queue of each session, indexed first by the caller's credential (key file) and
-    /// then by the queue's id.
     by_key: BTreeMap<KeyFile, BTreeMap<u64, Queue>>,
     newest_id: u64,
-    /// Number of messages that were dropped to stay within the budget.
+    /// Events dropped to stay within the budget.
     dropped: u64,
 }
 
-/// The messages from the service that the HTTP server buffers for one session, to send them as
-/// server-sent events.
 #[derive(Debug, Default)]
 struct Queue {
-    /// The session's messages, each as its number and its encoded server-sent event.
-    messages: VecDeque<(u64, Bytes)>,
+    messages: VecDeque<Message>,
     bytes: usize,
-    /// Number of the newest message from the service to this session, counting messages that were
-    /// missed.
+    /// Number of the latest event, including missed ones.
     newest: u64,
 }
 
-/// Handle to the service's messages that the HTTP server buffers for one session's event stream, in
-/// the shared [`Backlogs`]. Dropping it frees these messages.
+#[derive(Debug)]
+struct Message {
+    number: u64,
+    /// Encoded as a server-sent event.
+    event: Bytes,
+}
+
+/// One session's share of [`Backlogs`]. Dropping it frees the session's events.
 #[derive(Debug)]
 pub(crate) struct Backlog {
-    of: Arc<Backlogs>,
+    backlogs: Arc<Backlogs>,
     key: KeyFile,
     id: u64,
 }
@@ -73,8 +70,6 @@ impl Backlogs {
         })
     }
 
-    /// Creates an empty backlog, which buffers the service's messages for the event stream of one
-    /// HTTP session. `key` is the credential of the session's caller.
     pub(crate) fn open(self: &Arc<Self>, key: &KeyFile) -> Backlog {
         let mut table = lock(&self.table);
         table.newest_id += 1;
@@ -84,8 +79,9 @@ impl Backlogs {
             .entry(key.clone())
             .or_default()
             .insert(id, Queue::default());
+
         Backlog {
-            of: Arc::clone(self),
+            backlogs: Arc::clone(self),
             key: key.clone(),
             id,
         }
@@ -100,31 +96,30 @@ impl Backlogs {
 
 impl Table {
     fn queue(&mut self, backlog: &Backlog) -> &mut Queue {
-        let queues = self.by_key.get_mut(&backlog.key);
-        queues
+        self.by_key
+            .get_mut(&backlog.key)
             .and_then(|queues| queues.get_mut(&backlog.id))
             .expect("only dropping a backlog removes its queue")
     }
 
-    /// Frees memory for a new message to an HTTP caller with the credential `key`. Drops old queued
-    /// messages of the credential that uses the most `memory`. Credentials that use less memory
-    /// than `key` does are spared. Returns whether any message was dropped.
-    fn make_room(&mut self, memory: &Slots, key: &KeyFile) -> bool {
+    /// Evicts old events on behalf of `key`, sparing keys that use less memory than it does.
+    /// Returns `false` if there was nothing to evict.
+    fn evict(&mut self, memory: &Slots, key: &KeyFile) -> bool {
         let own = memory.used_by(key);
-        let keys = self
+        let heaviest = self
             .by_key
             .iter_mut()
-            .map(|(key, queues)| (memory.used_by(key), queues));
-        let keys = keys
-            .filter(|(used, queues)| *used >= own && queues.values().any(|queue| queue.bytes > 0));
-        let queues = keys
-            .max_by_key(|(used, _)| *used)
-            .into_iter()
-            .flat_map(|(_, queues)| queues.values_mut());
-        let Some(largest) = queues.max_by_key(|queue| queue.bytes) else {
+            .map(|(key, queues)| (memory.used_by(key), queues))
+            .filter(|(used, queues)| *used >= own && queues.values().any(|queue| queue.bytes > 0))
+            .max_by_key(|(used, _)| *used);
+        let Some((_, queues)) = heaviest else {
             return false;
         };
-        // An eighth at once, so that short messages do not each cause a search of all sessions.
+        let Some(largest) = queues.values_mut().max_by_key(|queue| queue.bytes) else {
+            return false;
+        };
+
+        // Free an eighth at a time, so that not every small event triggers a scan of all sessions.
         let keep = largest.bytes / 8 * 7;
         while largest.bytes > keep {
             largest.drop_oldest();
@@ -136,86 +131,99 @@ impl Table {
 
 impl Queue {
     fn drop_oldest(&mut self) {
-        self.bytes -= self
-            .messages
-            .pop_front()
-            .map_or(0, |(_, oldest)| oldest.len() + MESSAGE_OVERHEAD);
+        if let Some(oldest) = self.messages.pop_front() {
+            self.bytes -= oldest.event.len() + MESSAGE_OVERHEAD;
+        }
         if self.messages.len() < self.messages.capacity() / 4 {
             self.messages.shrink_to(2 * self.messages.len());
+        }
+    }
+
+    /// Drops events that are no longer needed for resuming, or for a lagging stream.
+    fn trim(&mut self, delivered: Option<u64>) {
+        while let Some(oldest) = self.messages.front() {
+            let is_undelivered = delivered.is_some_and(|last| last < oldest.number);
+            let limit = if is_undelivered {
+                LAG_BYTES_MAX
+            } else {
+                RESUME_BYTES
+            };
+            if self.bytes <= limit {
+                break;
+            }
+            self.drop_oldest();
         }
     }
 }
 
 impl Backlog {
-    /// Stores `event`, the server-sent event for the message `number`, and drops old messages if
-    /// necessary. If that frees too little memory, drops `event` too. `delivered` is the id of the
-    /// last event that the session's stream has delivered, if a stream is open.
+    /// Buffers an encoded event, or drops it if eviction can't free enough memory. `delivered` is
+    /// the id of the last event delivered by the session's stream, if one is open.
     pub(crate) fn push(&self, number: u64, event: Vec<u8>, delivered: Option<u64>) {
         let cost = event.len() + MESSAGE_OVERHEAD;
-        let mut table = lock(&self.of.table);
+        let mut table = lock(&self.backlogs.table);
         let queue = table.queue(self);
         queue.newest = number;
-        while let Some((oldest, _)) = queue.messages.front()
-            && queue.bytes
-                > if delivered.is_some_and(|last| last < *oldest) {
-                    LAG_BYTES_MAX
-                } else {
-                    RESUME_BYTES
-                }
-        {
-            queue.drop_oldest();
-        }
+        queue.trim(delivered);
+
+        let memory = &self.backlogs.memory;
         let slot = loop {
-            match self.of.memory.try_take(&self.key, cost) {
-                Some(slot) => break slot,
-                None if table.make_room(&self.of.memory, &self.key) => {}
-                None => return table.dropped += 1,
+            if let Some(slot) = memory.try_acquire(&self.key, cost) {
+                break slot;
+            }
+            if !table.evict(memory, &self.key) {
+                table.dropped += 1;
+                return;
             }
         };
+
         let queue = table.queue(self);
         queue.bytes += cost;
-        queue.messages.push_back((number, slot.attach(event)));
+        queue.messages.push_back(Message {
+            number,
+            event: slot.attach(event),
+        });
     }
 
-    /// Notes that the next `count` messages from the service to this HTTP session are lost, by
-    /// skipping their numbers.
+    /// Records that the next `count` events were lost.
     pub(crate) fn miss(&self, count: u64) {
-        let mut table = lock(&self.of.table);
+        let mut table = lock(&self.backlogs.table);
         let queue = table.queue(self);
         queue.newest = queue.newest.saturating_add(count);
     }
 
     pub(crate) fn newest(&self) -> u64 {
-        lock(&self.of.table).queue(self).newest
+        lock(&self.backlogs.table).queue(self).newest
     }
 
-    /// Returns the id and the text of the server-sent event that follows the id `last`. If messages
-    /// are missing there, it is a `missed` event, whose id is the number of the last missed
-    /// message.
+    /// Returns the id and encoding of the event after `last`. A gap is reported as a `missed`
+    /// event, whose id is that of the last event in the gap.
     pub(crate) fn after(&self, last: u64) -> Option<(u64, Bytes)> {
-        let mut table = lock(&self.of.table);
-        let Queue {
-            messages, newest, ..
-        } = table.queue(self);
-        let missed_until =
-            match messages.get(messages.partition_point(|(number, _)| *number <= last)) {
-                Some((number, message)) if *number == last + 1 => {
-                    return Some((*number, message.clone()));
-                }
-                Some((number, _)) => number - 1,
-                None => *newest,
-            };
-        let count = missed_until.checked_sub(last).filter(|count| *count > 0)?;
-        Some((
-            missed_until,
-            event("missed", Some(missed_until), count.to_string().as_bytes()).into(),
-        ))
+        let mut table = lock(&self.backlogs.table);
+        let queue = table.queue(self);
+        let position = queue
+            .messages
+            .partition_point(|message| message.number <= last);
+        let missed_until = match queue.messages.get(position) {
+            Some(next) if next.number == last + 1 => {
+                return Some((next.number, next.event.clone()));
+            }
+            Some(next) => next.number - 1,
+            None => queue.newest,
+        };
+        if missed_until <= last {
+            return None;
+        }
+
+        let count = (missed_until - last).to_string();
+        let missed = event("missed", Some(missed_until), count.as_bytes());
+        Some((missed_until, missed.into()))
     }
 }
 
 impl Drop for Backlog {
     fn drop(&mut self) {
-        let mut table = lock(&self.of.table);
+        let mut table = lock(&self.backlogs.table);
         let Some(queues) = table.by_key.get_mut(&self.key) else {
             return;
         };
@@ -232,15 +240,18 @@ mod tests {
 
     use super::*;
 
-    /// Cost of a message of [`push`].
+    /// What one [`push`] charges to the budget.
     const COST: usize = 1 << 16;
 
     #[test]
     fn a_reader_gets_each_message_or_learns_that_it_is_missed() {
         let backlog = Backlogs::new(usize::MAX / 4).open(&None);
-        (1..=1024).for_each(|number| backlog.push(number, b"a".into(), None));
+        for number in 1..=1024 {
+            backlog.push(number, b"a".into(), None);
+        }
         assert_eq!(backlog.after(0), Some((1, "a".into())));
         assert_eq!(backlog.after(1024), None);
+
         backlog.miss(2);
         assert_eq!(
             (backlog.after(1024), backlog.after(1026)),
@@ -248,6 +259,7 @@ mod tests {
         );
         backlog.push(1027, b"b".into(), None);
         assert_eq!(backlog.after(1025), missed(1026, 1));
+
         backlog.push(1028, vec![b'c'; RESUME_BYTES], None);
         assert_eq!(backlog.after(0), Some((1, "a".into())));
         backlog.push(1029, b"d".into(), None);
@@ -265,7 +277,7 @@ mod tests {
         push(&backlog, Some(0));
         assert_eq!(backlog.after(0), missed(1, 1));
         push(&backlog, Some(backlog.newest()));
-        assert_eq!(backlog.of.report()["used"], RESUME_BYTES + COST);
+        assert_eq!(backlog.backlogs.report()["used"], RESUME_BYTES + COST);
     }
 
     #[test]
@@ -278,14 +290,17 @@ mod tests {
             has(&stalled, 1) && all.report()["dropped"] == 0,
             "a key gets half of the budget"
         );
+
         push(&prompt, Some(0));
         assert_eq!(
             (stalled.after(0), &all.report()["dropped"]),
             (missed(4, 4), &4.into())
         );
+
         (0..20).for_each(|_| push(&other, Some(0)));
         (0..100).for_each(|_| push(&stalled, Some(0)));
         assert!(has(&prompt, 1) && has(&other, 1) && has(&stalled, 132));
+
         drop((stalled, prompt, other));
         assert!(all.report()["used"] == 0 && lock(&all.table).by_key.is_empty());
     }

@@ -1,4 +1,4 @@
-//! Requests to the service, and the memory budget for the bodies of HTTP requests and replies.
+//! Calls to the service, and the memory budget for HTTP bodies.
 
 use std::time::Duration;
 
@@ -17,21 +17,17 @@ use crate::limits::Slot;
 use crate::problem::Problem;
 use crate::state::State;
 
-/// Maximum length of a request's body in bytes. JSON is longer than the encoding that nodes
-/// receive.
+/// Size limit for a request body, in bytes. It allows for JSON being larger than the wire encoding.
 const BODY_MAX: usize = 1 << 20;
-/// Length in bytes up to which an HTTP body does not count towards the server's memory budget for
-/// bodies. So short calls and keep-alives still work when that budget is used up.
-const SHORT_BODY_MAX: usize = 8 << 10;
-/// Time in which a client must send the body of a request.
+/// Bodies up to this size are exempt from the budget, so small calls and keep-alives still work
+/// when it's exhausted.
+const SMALL_BODY_MAX: usize = 8 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the server keeps reading and discarding the body of a request that it has refused. Many
-/// clients read the response only after sending their whole body. Without this, they would see a
-/// broken connection instead of the response.
+/// How long we drain the body of a rejected request. Many clients only read the response once they
+/// have sent the whole body, and would otherwise see a broken connection.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Handle to the server's memory budget for HTTP bodies. Memory taken through it is charged to
-/// `key`, the key file with which the caller is authenticated.
+/// Charges HTTP bodies to one caller's share of the memory budget.
 #[derive(Clone, Copy)]
 pub(crate) struct Budget<'a> {
     state: &'a State,
@@ -43,24 +39,23 @@ impl<'a> Budget<'a> {
         Self { state, key }
     }
 
-    /// Reserves memory for a body of `len` bytes, or fails if the budget is used up. Returns `None`
-    /// for a short body, which needs no reservation.
-    fn take(self, len: usize) -> Result<Option<Slot>, Problem> {
-        (len > SHORT_BODY_MAX)
-            .then(|| self.state.room().bodies.take(self.key, len))
-            .transpose()
+    /// Returns `None` for a small body, which needs no reservation.
+    fn reserve(self, len: usize) -> Result<Option<Slot>, Problem> {
+        if len <= SMALL_BODY_MAX {
+            return Ok(None);
+        }
+        self.state.quotas().bodies.acquire(self.key, len).map(Some)
     }
 
-    /// Charges `body` to the memory budget until the returned bytes are dropped, which a slow
-    /// reader can delay.
+    /// Charges `body` to the budget until the returned bytes are dropped, which a slow reader can
+    /// delay.
     pub(crate) fn hold(self, body: Vec<u8>) -> Result<Bytes, Problem> {
-        Ok(match self.take(body.len())? {
+        Ok(match self.reserve(body.len())? {
             Some(slot) => slot.attach(body),
             None => body.into(),
         })
     }
 
-    /// Reads the body of a request.
     pub(crate) async fn read(self, mut body: Incoming) -> Result<Bytes, Problem> {
         match tokio::time::timeout(BODY_TIMEOUT, self.collect(&mut body)).await {
             Ok(Ok(whole)) => Ok(whole),
@@ -70,29 +65,30 @@ impl<'a> Budget<'a> {
                 Err(problem)
             }
             Err(_) => Err(Problem::invalid(format!(
-                "the body was not complete after {BODY_TIMEOUT:?}"
+                "the request body did not arrive within {BODY_TIMEOUT:?}"
             ))),
         }
     }
 
-    /// Copies the pieces of a body into one buffer, because each piece keeps a whole read buffer of
-    /// the connection alive. The buffer grows only with the bytes that have arrived, so a stated
-    /// length reserves nothing.
+    /// Copies the body into one buffer, because each chunk would pin a whole read buffer. The
+    /// buffer only grows as data arrives, so `Content-Length` alone reserves nothing.
     async fn collect(self, body: &mut Incoming) -> Result<Bytes, Problem> {
-        let stated = body
+        let content_length = body
             .size_hint()
             .exact()
             .map(|len| usize::try_from(len).unwrap_or(usize::MAX));
-        let mut whole = Vec::new();
+        let mut buffer = Vec::new();
         let mut slot = None;
+
         while let Some(frame) = body.frame().await {
             let frame = frame
                 .map_err(|error| Problem::invalid(format!("the body cannot be read: {error}")))?;
-            let Some(piece) = frame.data_ref() else {
+            let Some(chunk) = frame.data_ref() else {
                 continue;
             };
-            let len = whole.len() + piece.len();
-            if stated.unwrap_or(len) > BODY_MAX {
+
+            let len = buffer.len() + chunk.len();
+            if content_length.unwrap_or(len) > BODY_MAX {
                 let detail = format!("the body is longer than {BODY_MAX} bytes; split the request");
                 return Err(Problem::new(
                     StatusCode::PAYLOAD_TOO_LARGE,
@@ -100,16 +96,20 @@ impl<'a> Budget<'a> {
                     detail,
                 ));
             }
-            if len > whole.capacity() {
-                let capacity = len.next_power_of_two().min(stated.unwrap_or(BODY_MAX));
+
+            if len > buffer.capacity() {
+                let capacity = len
+                    .next_power_of_two()
+                    .min(content_length.unwrap_or(BODY_MAX));
                 drop(slot);
-                slot = self.take(capacity)?;
-                whole.reserve_exact(capacity - whole.len());
+                slot = self.reserve(capacity)?;
+                buffer.reserve_exact(capacity - buffer.len());
             }
-            whole.extend_from_slice(piece);
+            buffer.extend_from_slice(chunk);
         }
+
         drop(slot);
-        self.hold(whole)
+        self.hold(buffer)
     }
 }
 
@@ -121,8 +121,7 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// Converts the text of an HTTP request body into an encoded request for the service. Attaches
-    /// the idempotency key `key`, if there is one.
+    /// Converts an HTTP body to the service's encoding, and attaches the idempotency `key`.
     pub(crate) fn parse(
         budget: Budget<'_>,
         text: Bytes,
@@ -131,22 +130,24 @@ impl Call {
         let app = budget.state.app();
         let request_max = budget.state.request_max();
         let codec = app.codec_for(&text);
+
         if let Some([schema, ..]) = &*codec.schemas {
             inspect(&text, schema, request_max)?;
         }
-        let mut request = (codec.parse)(&text).map_err(|why| {
-            Problem::invalid(format!("this is no request of {}: {why}", app.name))
-        })?;
+        let mut request = (codec.parse)(&text)
+            .map_err(|why| Problem::invalid(format!("not a valid {} request: {why}", app.name)))?;
         drop(text);
+
         let class = (codec.class)(&request);
         if let Some(key) = key {
             request = (codec.with_key)(&request, key).ok_or_else(|| {
                 Problem::invalid(format!(
-                    "{} has no idempotency keys; leave the header Idempotency-Key out",
+                    "{} does not support idempotency keys; remove the Idempotency-Key header",
                     app.name
                 ))
             })?;
         }
+
         if request.len() > request_max {
             return Err(Problem::too_long(request_max));
         }
@@ -161,20 +162,19 @@ impl Call {
         self.class
     }
 
-    /// The encoding in which the caller has written the request, and expects the reply.
     pub(crate) const fn codec(&self) -> &'static Codec {
         self.codec
     }
 
-    /// Sends the request to the cluster, and returns the reply in the caller's encoding.
+    /// Sends the request and returns the reply in the caller's encoding.
     pub(crate) async fn send(&self, client: &AsyncClient<Bytes>) -> Result<Bytes, Problem> {
         let reply = client
             .call_as(self.class, &self.request)
             .await
-            .map_err(|error| Problem::of(&error, self.class))?;
+            .map_err(|error| Problem::from_call(&error, self.class))?;
+
         (self.codec.show_reply)(&reply).map_err(|why| {
-            let detail =
-                format!("{why}; run this server with the version of the service that is in force");
+            let detail = format!("{why}; run this server with the active version of the service");
             Problem::new(
                 StatusCode::BAD_GATEWAY,
                 "this server cannot decode the reply",
@@ -185,8 +185,8 @@ impl Call {
     }
 }
 
-/// Value of the header `Idempotency-Key`. Its draft standard demands quotes, which most clients
-/// omit.
+/// Parses the `Idempotency-Key` header. The draft standard requires quotes, but most clients omit
+/// them.
 pub(crate) fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Problem> {
     let Some(value) = headers.get("idempotency-key") else {
         return Ok(None);
@@ -196,6 +196,7 @@ pub(crate) fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Pro
         .strip_prefix('"')
         .and_then(|key| key.strip_suffix('"'))
         .unwrap_or(key);
+
     check_key(key)
         .map_err(|error| Problem::invalid(format!("invalid Idempotency-Key: {error}")))?;
     Ok(Some(key.to_owned()))

@@ -1,15 +1,14 @@
-//! The sender of an HTTP request, after the server has admitted it.
+//! The identity of an authenticated caller.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use crate::secret::Fingerprint;
 
-/// The key file with which the server acts for a caller. `None` is the server's own key.
+/// The key file that the server uses on a caller's behalf, or `None` for its own key.
 pub(crate) type KeyFile = Option<Arc<Path>>;
 
-/// The sender of an HTTP request. A server without tokens cannot tell senders apart, and uses
-/// `Caller::default()` for all of them.
+/// The sender of an HTTP request. Without tokens, everyone is `Caller::default()`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Caller {
     token: Option<Fingerprint>,

@@ -1,4 +1,4 @@
-//! `hovercraft http`: the service for programs in other languages, as JSON over HTTP.
+//! Arguments and startup of `hovercraft http`.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -11,19 +11,18 @@ use hovercraft_commands::logging;
 use hovercraft_commands::output::{Failure, say};
 use hovercraft_commands::signals::StopSignals;
 
-use crate::server::{Access, Server};
+use crate::server::{Access, Server, TlsFiles};
 use crate::sites::Sites;
 
-/// Serve programs in other languages: JSON over HTTP, until Ctrl-C.
+/// Serve the service as JSON over HTTP, for clients in other languages, until Ctrl-C.
 ///
-/// POST /call takes a request as JSON and returns the reply. With the header Idempotency-Key, a
-/// write is executed once, however often and at whichever server it is repeated. A caller that
-/// holds locks or receives messages opens a session with POST /sessions. GET /openapi.json
-/// describes all paths, requests and replies. GET /livez and GET /readyz answer health probes.
+/// POST /call accepts a JSON request and returns the reply. With an Idempotency-Key header, a write
+/// is executed once, no matter how often or on which server it is retried. To hold locks or receive
+/// events, open a session with POST /sessions. GET /openapi.json describes all paths, requests and
+/// replies. GET /livez and GET /readyz answer health probes.
 ///
-/// On a loopback address the server answers only this user and root. On any other address it needs
-/// --tokens or --insecure. The files of tokens, keys and certificates may be replaced while it
-/// runs.
+/// On a loopback address, only the current user and root are served. Any other address requires
+/// --tokens or --insecure. Token, key and certificate files can be replaced without a restart.
 ///
 /// The examples assume `enum Request { Add { item: String, count: u32 } }`.
 #[derive(clap::Args, Debug)]
@@ -35,31 +34,30 @@ use crate::sites::Sites;
                   key.pem"
 )]
 struct Args {
-    /// Address on which to listen. With port 0 the system chooses a port, and the first line of the
-    /// output names it.
+    /// Address to listen on. Port 0 picks a free port, which is printed on the first line.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8080")]
     listen: SocketAddr,
-    /// On a loopback address, serve all users of this machine, and not only this one and root.
+    /// On a loopback address, serve all local users instead of only the current user and root.
     #[arg(long, conflicts_with = "tokens")]
     any_user: bool,
-    /// Serve only callers with a bearer token. Each line of the file has a token and the path of a
-    /// client's key file, whose rights the caller gets.
+    /// Require a bearer token. Each line of the file holds a token and the path of a client key
+    /// file, whose permissions the caller gets.
     #[arg(long, value_name = "FILE")]
     tokens: Option<PathBuf>,
-    /// Serve everyone who reaches the address, with the rights of this server's key.
+    /// Serve anyone who can reach the address, with the permissions of this server's key.
     #[arg(long, conflicts_with = "tokens")]
     insecure: bool,
-    /// Use TLS with this chain of certificates (PEM).
+    /// Enable TLS with this certificate chain (PEM).
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     tls_cert: Option<PathBuf>,
     /// Private key of the certificate (PEM).
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
-    /// An additional host name by which callers may address the server. Localhost, the server's
-    /// address and the names in its certificate are always allowed. May be repeated.
+    /// Additional host name that callers may use for this server. Localhost, the server's address
+    /// and the names in its certificate are always allowed. May be repeated.
     #[arg(long, value_name = "NAME")]
     allow_host: Vec<String>,
-    /// Serve web pages of this origin, such as `https://app.example.com`. May be repeated.
+    /// Allow web pages from this origin, such as `https://app.example.com`. May be repeated.
     #[arg(long, value_name = "ORIGIN")]
     allow_origin: Vec<String>,
     #[command(flatten)]
@@ -74,34 +72,43 @@ impl Args {
         let is_shared = self.tokens.is_some() || self.insecure;
         if !is_local && !is_shared {
             return Err(Failure::usage(format!(
-                "{} is no loopback address, and the server has no tokens",
+                "{} is not a loopback address, and the server has no tokens",
                 self.listen
             ))
-            .means("Everyone who reaches it could use the service with the key of this server.")
+            .means("Anyone who can reach it could use the service with this server's key.")
             .todo(
-                "Name a file of tokens with --tokens FILE. If something else keeps strangers out, \
-                 add --insecure.",
+                "Pass a token file with --tokens FILE. If access is restricted some other way, add \
+                 --insecure.",
             ));
         }
+
         let is_private = !is_shared && !self.any_user;
         if is_private && !hovercraft_platform::network::knows_users_of_connections() {
             return Err(Failure::usage(
-                "this system does not tell which user opens a connection, and the server has no \
-                 tokens",
+                "this platform cannot identify the user behind a connection, and the server has \
+                 no tokens",
             )
-            .means("Every user of this machine could use the service with the key of this server.")
+            .means("Any user on this machine could use the service with this server's key.")
             .todo(
-                "Name a file of tokens with --tokens FILE. If you trust all users of this \
-                 machine, add --any-user.",
+                "Pass a token file with --tokens FILE. If you trust all users on this machine, \
+                 add --any-user.",
             ));
         }
-        let tls = self.tls_cert.clone().zip(self.tls_key.clone());
+
+        let tls = match (&self.tls_cert, &self.tls_key) {
+            (Some(chain), Some(key)) => Some(TlsFiles {
+                chain: chain.clone(),
+                key: key.clone(),
+            }),
+            _ => None,
+        };
         if !is_local && tls.is_none() {
             tracing::warn!(
                 "without --tls-cert, others on the network can read tokens, sessions, requests \
                  and replies"
             );
         }
+
         let sites = Sites::new(&self.allow_host, &self.allow_origin).map_err(Failure::usage)?;
         Ok(Access {
             tokens: self.tokens.clone(),
@@ -112,21 +119,19 @@ impl Args {
     }
 }
 
-/// Returns the command `http`.
+/// Returns the `http` command.
 pub fn command() -> Command {
     Command::new("http", |args| run_on_new_thread(&args))
 }
 
-/// The caller may be inside a tokio runtime, as under `#[tokio::main]`. Tokio panics if such a
-/// thread blocks on another runtime, or drops one.
+/// The calling thread may already be in a Tokio runtime, as under `#[tokio::main]`, where blocking
+/// on or dropping another runtime panics.
 fn run_on_new_thread(args: &Args) -> Result<ExitCode, Failure> {
     std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new()
+        std::thread::Builder::new()
             .name("http".to_owned())
-            .spawn_scoped(scope, || run(args));
-        let thread =
-            thread.map_err(|error| Failure::new(format!("cannot start a thread: {error}")))?;
-        thread
+            .spawn_scoped(scope, || run(args))
+            .map_err(|error| Failure::new(format!("cannot start a thread: {error}")))?
             .join()
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
@@ -140,21 +145,22 @@ fn run(args: &Args) -> Result<ExitCode, Failure> {
     } else {
         "http"
     };
+
     let app = args.service.app()?;
     let mut options = args.client.options()?;
     app.introduce(&mut options)?;
     let signals = StopSignals::listen()?;
     let server = Server::new(app, options, access)
         .map_err(|error| Failure::new(format!("cannot start the server: {error}")))?;
+
     let cannot_listen = |error: std::io::Error| {
         Failure::new(format!("cannot listen on {}: {error}", args.listen))
-            .todo("Choose another address with --listen ADDRESS; port 0 takes any free port.")
+            .todo("Choose another address with --listen ADDRESS; port 0 picks a free port.")
     };
     let listener = TcpListener::bind(args.listen).map_err(cannot_listen)?;
-    say(format_args!(
-        "listening on {scheme}://{}",
-        listener.local_addr().map_err(cannot_listen)?
-    ));
+    let address = listener.local_addr().map_err(cannot_listen)?;
+    say(format_args!("listening on {scheme}://{address}"));
+
     signals.forward(server.stopper())?;
     server.run(listener).map_err(cannot_listen)?;
     Ok(ExitCode::SUCCESS)

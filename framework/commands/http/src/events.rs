@@ -1,4 +1,4 @@
-//! Messages of the service as server-sent events.
+//! Streams a session's events as server-sent events.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -13,66 +13,84 @@ use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue};
 
 use crate::caller::Caller;
 use crate::response::Body;
-use crate::session::{End, Held, Reader};
+use crate::session::{End, Reader, SessionGuard};
 use crate::sse::COMMENT;
 use crate::state::State;
 
-/// Time without an event after which a stream sends a comment line, to detect whether the HTTP
-/// client is still there.
-const COMMENT_EVERY: Duration = Duration::from_secs(5);
+/// An idle stream sends a comment this often, to detect clients that have gone away.
+const COMMENT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns a response that streams the server-sent event `first`, and then the events of `reader`.
-/// If `held` is set, that session ends with the stream.
+/// Streams `first`, followed by the events from `reader`. Passing a `guard` ends the session with
+/// the stream.
 pub(crate) fn stream(
     state: Arc<State>,
     caller: Caller,
     first: Bytes,
     reader: Reader,
-    held: Option<Held>,
+    guard: Option<SessionGuard>,
 ) -> Response<Body> {
     let source = Source {
         state,
         caller,
         reader,
-        _held: held,
+        _guard: guard,
     };
-    let mut response = Response::new(Body::new(Events(Some(Box::pin(async {
-        (first, Some(source))
-    })))));
-    response
-        .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
-    // The connection has the slot of a stream until it closes.
-    response
-        .headers_mut()
-        .insert(CONNECTION, HeaderValue::from_static("close"));
+    let events = Events(Some(Box::pin(async {
+        Step {
+            event: first,
+            rest: Some(source),
+        }
+    })));
+
+    let mut response = Response::new(Body::new(events));
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
+    // The connection holds a stream slot until it closes, so don't let it be reused.
+    headers.insert(CONNECTION, HeaderValue::from_static("close"));
     response
 }
 
-/// The state from which a stream of server-sent events gets its next event.
 struct Source {
     state: Arc<State>,
     caller: Caller,
     reader: Reader,
-    _held: Option<Held>,
+    _guard: Option<SessionGuard>,
 }
 
-/// An event, and the source of further ones unless it is the last.
-type Step = (Bytes, Option<Source>);
+struct Step {
+    event: Bytes,
+    /// `None` after the last event.
+    rest: Option<Source>,
+}
 
-/// The HTTP response body of a stream of server-sent events. It takes an event only when the
-/// connection can write it. All other events stay in the session's backlog, which can drop them.
+impl Step {
+    fn last(end: End) -> Self {
+        Self {
+            event: end.event(),
+            rest: None,
+        }
+    }
+}
+
+/// A response body that pulls an event only when the connection can write it. The rest stay in the
+/// backlog, where they can be evicted.
 struct Events(Option<Pin<Box<dyn Future<Output = Step> + Send>>>);
 
 impl Source {
     async fn next(mut self) -> Step {
-        match tokio::time::timeout(COMMENT_EVERY, self.reader.next())
+        let next = tokio::time::timeout(COMMENT_INTERVAL, self.reader.next())
             .await
-            .unwrap_or(Ok(COMMENT))
-        {
-            _ if !self.state.admits(&self.caller) => (End::Unauthorized.event(), None),
-            Ok(event) => (event, Some(self)),
-            Err(end) => (end.event(), None),
+            .unwrap_or(Ok(COMMENT));
+        if !self.state.admits(&self.caller) {
+            return Step::last(End::Unauthorized);
+        }
+
+        match next {
+            Ok(event) => Step {
+                event,
+                rest: Some(self),
+            },
+            Err(end) => Step::last(end),
         }
     }
 }
@@ -88,18 +106,18 @@ impl hyper::body::Body for Events {
         let Some(step) = &mut self.0 else {
             return Poll::Ready(None);
         };
-        let (event, source) = ready!(step.as_mut().poll(context));
-        self.0 = source.map(|source| Box::pin(source.next()) as _);
+        let Step { event, rest } = ready!(step.as_mut().poll(context));
+        self.0 = rest.map(|source| Box::pin(source.next()) as _);
         Poll::Ready(Some(Ok(Frame::data(event))))
     }
 }
 
-/// Returns the decoded value of the parameter `name` in a URL's query. `None` if it is missing or
-/// has an invalid escape.
+/// Percent-decodes the query parameter `name`. Returns `None` if it's missing or malformed.
 pub(crate) fn query_parameter(query: &str, name: &str) -> Option<Vec<u8>> {
     let value = query
         .split('&')
         .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
+
     let mut bytes = value.bytes();
     let mut decoded = Vec::new();
     while let Some(byte) = bytes.next() {

@@ -1,9 +1,9 @@
 //! `GET /livez` and `GET /readyz`, for Kubernetes probes and load balancers.
 //!
-//! Anyone may ask, so a request only reads the result of one background check, and takes nothing
-//! from the server's budgets. The check renews the session of the client that carries the calls. A
-//! renewal takes the path of a write, but needs no knowledge of the service, and is admitted under
-//! overload and above the quota.
+//! Probes are unauthenticated, so they only read the result of a background check and use none of
+//! the server's budgets. The check renews the session of the client that carries the calls. A
+//! renewal follows the write path, but works with any service, and is admitted even under overload
+//! or over quota.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -20,17 +20,17 @@ use crate::problem::Problem;
 use crate::response::{Body, response};
 use crate::state::State;
 
-/// Minimum time between the starts of two checks.
+/// Measured from the start of one check to the start of the next.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for which a successful check counts. It spans one failed check, so that an election does
-/// not take all servers out of a load balancer.
+/// How long a successful check stays valid. This covers one failed check, so that an election
+/// doesn't take every server out of the load balancer.
 const READY_FOR: Duration = Duration::from_secs(5);
-/// Time for which a request waits for the first success. A Kubernetes probe times out after 1 s.
+/// How long a probe waits for the first success. Kubernetes probes time out after 1 s.
 const FIRST_WAIT: Duration = Duration::from_millis(500);
 
-/// The time of the last successful check. Checks start with the first request for it, so that a
-/// server without probes adds nothing to the log of an idle cluster.
+/// When a check last succeeded. Checks only start with the first probe, so an unprobed server adds
+/// nothing to an idle cluster's log.
 #[derive(Debug, Default)]
 pub(crate) struct Readiness(OnceLock<watch::Receiver<Option<Instant>>>);
 
@@ -45,7 +45,7 @@ enum CheckError {
 }
 
 impl Readiness {
-    /// Answers a request for a health endpoint. Returns `None` for any other path.
+    /// Answers a health probe, or returns `None` for any other path.
     pub(crate) async fn answer(
         &self,
         state: &Arc<State>,
@@ -58,10 +58,10 @@ impl Readiness {
             ),
             "/livez" => ok(),
             "/readyz" if self.is_ready(state).await => ok(),
-            // The details may name key files, and the caller is not authenticated.
+            // Stay vague: the details may mention key files, and the caller is unauthenticated.
             "/readyz" => Err(Problem::unavailable(
-                "the cluster does not serve through this server",
-                "read the log of this server, and run `hovercraft doctor`",
+                "the cluster is not available through this server",
+                "check this server's log, and run `hovercraft doctor`",
             )),
             _ => return None,
         })
@@ -113,8 +113,8 @@ async fn check_forever(state: &State, confirmed: &watch::Sender<Option<Instant>>
     }
 }
 
-/// Checks the cluster once. Each failure moves on to the next key, because one revoked key must not
-/// take the server away from all other callers.
+/// Each failure rotates to the next key, so that one revoked key doesn't make the server unready
+/// for everyone else.
 async fn check(state: &State, failures: usize) -> Result<(), CheckError> {
     let callers = state.one_caller_per_key();
     let position = failures
@@ -124,7 +124,7 @@ async fn check(state: &State, failures: usize) -> Result<(), CheckError> {
 
     let options = state.options_for(caller);
     if options.frontend == Frontend::Router {
-        // There are no sessions behind a router, but any node that answers can serve alone.
+        // A router has no sessions, but any node that answers can serve on its own.
         let mut operator = Operator::connect(&options)?;
         return match tokio::task::spawn_blocking(move || operator.members(CHECK_TIMEOUT)).await {
             Ok(Ok(_)) => Ok(()),

@@ -1,8 +1,8 @@
-//! The check of a JSON request against the schema of its type, before it is decoded.
+//! Checks a JSON request against its schema before decoding it.
 //!
-//! Serde ignores unknown fields, so a misspelt optional field would silently get its default. And
-//! short JSON can decode to a huge value: `[{}, {}, …]` is a list of structs with all their
-//! defaults. This pass builds no value, and finds both.
+//! Serde ignores unknown fields, so a misspelled optional field would silently get its default.
+//! Small JSON can also decode to a huge value, such as `[{}, {}, …]` for a list of structs with
+//! defaults. This pass catches both without building the value.
 
 use std::cell::Cell;
 use std::fmt;
@@ -12,14 +12,14 @@ use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visi
 
 use crate::problem::Problem;
 
-/// Checks the JSON request `text` against `schema` before it is decoded. Fails if an object or
-/// array is malformed or has an unknown field, or if its encoded form would certainly exceed
-/// `request_max` bytes. All other mistakes are left to the decoder.
+/// Rejects malformed JSON, unknown fields, and requests whose encoding is certain to exceed
+/// `request_max` bytes. Other errors are left to the decoder.
 pub(crate) fn inspect(text: &[u8], schema: &Schema, request_max: usize) -> Result<(), Problem> {
-    // Any other text is a single value, which may lack its quotes.
+    // Anything else is a scalar, which may be unquoted.
     if !matches!(text.trim_ascii_start(), [b'[' | b'{', ..]) {
         return Ok(());
     }
+
     let values = Cell::new(0);
     let root = Part {
         schema,
@@ -32,25 +32,24 @@ pub(crate) fn inspect(text: &[u8], schema: &Schema, request_max: usize) -> Resul
             if values.get() > request_max {
                 Problem::too_long(request_max)
             } else {
-                Problem::invalid(format!("this is no request of the service: {error}"))
+                Problem::invalid(format!("not a valid request for this service: {error}"))
             }
         })
 }
 
-/// One value of the request, and the shape that its type expects.
+/// Checks one JSON value against the expected shape.
 #[derive(Clone, Copy)]
 struct Part<'a> {
     schema: &'a Schema,
     shape: &'a Shape,
-    /// Number of JSON values counted so far. Each takes at least one byte when encoded, so this is
-    /// a lower bound on the encoded request's length.
+    /// Values seen so far. Each encodes to at least one byte, so this is a lower bound on the
+    /// request's size.
     values: &'a Cell<usize>,
     values_max: usize,
 }
 
 impl Part<'_> {
-    /// Returns the checker for a nested JSON value. `id` identifies the expected type in the
-    /// request's schema; with `None`, any JSON is accepted.
+    /// Descends into a nested value of the shape `id`, or of any shape if `None`.
     fn inner(self, id: Option<usize>) -> Self {
         Self {
             shape: id.map_or(&Shape::Unknown, |id| self.schema.shape(id)),
@@ -61,14 +60,12 @@ impl Part<'_> {
     fn count<E: Error>(self, values: usize) -> Result<(), E> {
         self.values.set(self.values.get() + values);
         if self.values.get() > self.values_max {
-            Err(E::custom("too many values"))
-        } else {
-            Ok(())
+            return Err(E::custom("too many values"));
         }
+        Ok(())
     }
 
-    /// Counts the fields that a JSON object omits towards the size of the decoded request, because
-    /// they get default values. `given` is the number of fields that the object has.
+    /// Counts a struct's omitted fields, which will be encoded with their defaults.
     fn count_defaults<E: Error>(self, given: usize) -> Result<(), E> {
         let Shape::Struct(_, fields) = self.shape else {
             return Ok(());
@@ -83,7 +80,10 @@ impl<'de> DeserializeSeed<'de> for Part<'_> {
     fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<(), D::Error> {
         match self.shape {
             Shape::Newtype(_, inner) => return self.inner(Some(*inner)).deserialize(from),
-            Shape::Option(_) => return self.count(1).and_then(|()| from.deserialize_option(self)),
+            Shape::Option(_) => {
+                self.count(1)?;
+                return from.deserialize_option(self);
+            }
             Shape::Struct(..) | Shape::Tuple(_) | Shape::Primitive(Primitive::Unit) => {}
             _ => self.count(1)?,
         }
@@ -91,7 +91,7 @@ impl<'de> DeserializeSeed<'de> for Part<'_> {
     }
 }
 
-/// Implements the `Visitor` methods for scalar values, which need no check.
+/// Implements the `Visitor` methods for scalars, which need no checks.
 macro_rules! scalars {
     ($($method:ident($($kind:ty)?))*) => {
         $(fn $method<E: Error>(self $(, _: $kind)?) -> Result<(), E> {
@@ -107,15 +107,22 @@ impl<'de> Visitor<'de> for Part<'_> {
         f.write_str("JSON")
     }
 
-    scalars!(visit_unit() visit_none() visit_bool(bool) visit_i64(i64) visit_u64(u64) visit_f64(f64) visit_str(&str));
+    scalars! {
+        visit_unit()
+        visit_none()
+        visit_bool(bool)
+        visit_i64(i64)
+        visit_u64(u64)
+        visit_f64(f64)
+        visit_str(&str)
+    }
 
     fn visit_some<D: Deserializer<'de>>(self, from: D) -> Result<(), D::Error> {
-        self.inner(if let Shape::Option(item) = self.shape {
-            Some(*item)
-        } else {
-            None
-        })
-        .deserialize(from)
+        let item = match self.shape {
+            Shape::Option(item) => Some(*item),
+            _ => None,
+        };
+        self.inner(item).deserialize(from)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
@@ -125,6 +132,7 @@ impl<'de> Visitor<'de> for Part<'_> {
             Shape::Struct(_, fields) => fields.get(at).map(|field| field.shape),
             _ => None,
         };
+
         let mut given = 0;
         while items.next_element_seed(self.inner(item(given)))?.is_some() {
             given += 1;
@@ -135,22 +143,26 @@ impl<'de> Visitor<'de> for Part<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<(), A::Error> {
         let mut given = 0;
         while let Some(name) = members.next_key::<String>()? {
-            let is_meant = |names: &Names| names.iter().any(|known| known == name);
+            let matches = |names: &Names| names.iter().any(|known| known == name);
             let member = match self.shape {
-                Shape::Map(_, value) => self.count(1).map(|()| Some(*value))?,
+                Shape::Map(_, value) => {
+                    self.count(1)?;
+                    Some(*value)
+                }
                 Shape::Enum(_, variants) => variants
                     .iter()
-                    .find(|of| is_meant(&of.names))
-                    .and_then(|of| of.shape),
-                Shape::Struct(_, fields) => Some(
-                    fields
+                    .find(|variant| matches(&variant.names))
+                    .and_then(|variant| variant.shape),
+                Shape::Struct(_, fields) => {
+                    let field = fields
                         .iter()
-                        .find(|of| is_meant(&of.names))
-                        .ok_or_else(|| unknown(&name, fields))?
-                        .shape,
-                ),
+                        .find(|field| matches(&field.names))
+                        .ok_or_else(|| unknown_field(&name, fields))?;
+                    Some(field.shape)
+                }
                 _ => None,
             };
+
             members.next_value_seed(self.inner(member))?;
             given += 1;
         }
@@ -158,7 +170,7 @@ impl<'de> Visitor<'de> for Part<'_> {
     }
 }
 
-fn unknown<E: Error>(name: &str, fields: &[Field]) -> E {
+fn unknown_field<E: Error>(name: &str, fields: &[Field]) -> E {
     let known: Vec<&str> = fields.iter().flat_map(|field| field.names.iter()).collect();
     E::custom(format_args!(
         "unknown field `{name}`, expected one of `{}`",

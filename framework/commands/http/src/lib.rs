@@ -1,22 +1,22 @@
-//! The command `http` and its server: a replicated service as JSON over HTTP.
+//! The `http` command, which serves a replicated service as JSON over HTTP.
 //!
-//! | request | does |
+//! | Request | Purpose |
 //! |---|---|
-//! | `POST /call` | sends the request in its body without a client, and returns the reply |
-//! | `POST /sessions` | opens a session, and returns its secret |
-//! | `POST /sessions/…/call` | sends a request in that session |
-//! | `POST /sessions/…/keep-alive` | keeps it alive |
-//! | `GET /sessions/…/events` | streams the messages to it, from `Last-Event-ID` on |
-//! | `DELETE /sessions/…` | closes it |
-//! | `POST /events` | sends a request in a new session, and streams its messages |
-//! | `GET /events?request=…` | the same for a read |
-//! | `GET /limits` | returns the limits of the server, and their use |
-//! | `GET /livez`, `GET /readyz` | tell anyone whether the server runs, and the cluster serves |
-//! | `GET /openapi.json` | describes all of this for tools |
+//! | `POST /call` | Sends the body as a request, outside any session, and returns the reply |
+//! | `POST /sessions` | Opens a session and returns its secret |
+//! | `POST /sessions/…/call` | Sends a request in that session |
+//! | `POST /sessions/…/keep-alive` | Renews the session |
+//! | `GET /sessions/…/events` | Streams the session's events, resuming after `Last-Event-ID` |
+//! | `DELETE /sessions/…` | Closes the session |
+//! | `POST /events` | Sends a request in a new session and streams its events |
+//! | `GET /events?request=…` | Does the same for a read |
+//! | `GET /limits` | Reports the server's limits and current usage |
+//! | `GET /livez`, `GET /readyz` | Unauthenticated health probes |
+//! | `GET /openapi.json` | Describes this API |
 //!
-//! A session lives in the process that has opened it, so no other process uses its sequence
-//! numbers. The server keeps no other state that a caller depends on. A caller may repeat a call at
-//! another process, because the group itself remembers idempotency keys.
+//! A session is tied to the process that opened it, so that no other process uses its sequence
+//! numbers. The server is otherwise stateless: the cluster remembers idempotency keys, so a call
+//! can be retried on any server.
 
 #![forbid(unsafe_code)]
 

@@ -1,6 +1,5 @@
-//! The limits of the server. Connections, streams and sessions each have their own part of the open
-//! files, so that none of them can crowd out another. Bodies and messages each have a budget of
-//! memory.
+//! Resource limits. Connections, streams and sessions each get a separate share of the file
+//! descriptors, so that none can starve the others. Bodies and events each get a memory budget.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -12,58 +11,57 @@ use crate::caller::KeyFile;
 use crate::problem::Problem;
 use crate::sync::lock;
 
-/// Number of file descriptors reserved for the runtime, the log, and files that are read now and
-/// then.
+/// File descriptors set aside for the runtime, logging and occasional file reads.
 const FILES_RESERVED: usize = 64;
-/// Minimum limit on open files (`ulimit -n`) that the HTTP server needs. With a lower limit it
-/// refuses to start.
+/// The server refuses to start if `ulimit -n` is lower than this.
 const FILES_MIN: usize = 128;
-/// Number of file descriptors that one client of the cluster needs: its socket with two duplicates,
-/// an epoll instance, an eventfd, and a socket for the name server.
-const FILES_OF_CLIENT: usize = 6;
-/// Upper bound that applies separately to the HTTP server's event streams, sessions, concurrent
-/// calls and key files, however high the limit on open files is. It bounds the memory that the
-/// budgets for HTTP bodies and session messages do not cover.
+/// File descriptors per cluster client: a socket and two duplicates, an epoll instance, an eventfd
+/// and a DNS socket.
+const FILES_PER_CLIENT: usize = 6;
+/// Caps each of streams, sessions, calls and keys regardless of `ulimit -n`, to bound the memory
+/// that the byte budgets don't cover.
 const EACH_MAX: usize = 1024;
-/// Budget for the bodies of all requests and responses, in bytes.
+/// Memory budget for all request and response bodies.
 pub(crate) const BODY_BYTES_MAX: usize = 64 << 20;
-/// Memory limit in bytes for the service's messages that all HTTP sessions together buffer for
-/// their event streams.
+/// Memory budget for the buffered events of all sessions.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// Limits of the HTTP server, chosen so that the process stays within its limit of open files.
+/// Limits that together keep the process within its file descriptor limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Limits {
-    /// Maximum number of connections that carry no event stream.
+    /// Excludes event streams.
     pub(crate) connections: usize,
-    /// Maximum number of HTTP calls to the service that may be in flight. It is half of
-    /// `connections`, so that there is always room for a new connection.
+    /// Calls in flight. Half of `connections`, so that a new connection can always be admitted.
     pub(crate) calls: usize,
     pub(crate) streams: usize,
     pub(crate) sessions: usize,
-    /// Maximum number of client key files (credentials for the cluster) to which HTTP bearer tokens
-    /// may refer. For each key file the server runs a separate cluster client, which uses file
-    /// descriptors.
+    /// Distinct key files in the token file. Each needs its own cluster client.
     pub(crate) keys: usize,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("the open file limit is {0}, but at least {FILES_MIN} is needed; raise `ulimit -n`")]
+pub(crate) struct TooFewFiles(usize);
+
 impl Limits {
-    pub(crate) fn within(files: usize, has_tokens: bool) -> Result<Self, String> {
+    pub(crate) fn within(files: usize, has_tokens: bool) -> Result<Self, TooFewFiles> {
         if files < FILES_MIN {
-            return Err(format!(
-                "it may open {files} files, and needs {FILES_MIN}; raise `ulimit -n`"
-            ));
+            return Err(TooFewFiles(files));
         }
+
         let files = files - FILES_RESERVED;
         let connections = (files / 4).min(2 * EACH_MAX);
         let keys = if has_tokens {
-            (files / 8 / FILES_OF_CLIENT).min(EACH_MAX)
+            (files / 8 / FILES_PER_CLIENT).min(EACH_MAX)
         } else {
             1
         };
-        let half = (files - connections - keys * FILES_OF_CLIENT) / 2;
-        let [streams, sessions] =
-            [FILES_OF_CLIENT + 1, FILES_OF_CLIENT].map(|each| (half / each).min(EACH_MAX));
+
+        // Streams and sessions split the rest. Both need a client, and a stream also a connection.
+        let half = (files - connections - keys * FILES_PER_CLIENT) / 2;
+        let streams = (half / (FILES_PER_CLIENT + 1)).min(EACH_MAX);
+        let sessions = (half / FILES_PER_CLIENT).min(EACH_MAX);
+
         Ok(Self {
             connections,
             calls: connections / 2,
@@ -74,32 +72,30 @@ impl Limits {
     }
 }
 
-/// A quota of streams, sessions, calls or bytes, which callers reserve in units called slots.
+/// A quota of streams, sessions, calls or bytes, shared fairly between keys.
 #[derive(Debug)]
 pub(crate) struct Slots {
-    /// Plural name of the resource that this quota limits, for log messages.
+    /// What is being counted, in the plural, for messages.
     name: &'static str,
     max: usize,
-    taken: Mutex<Taken>,
+    usage: Mutex<Usage>,
 }
 
 #[derive(Debug, Default)]
-struct Taken {
+struct Usage {
     by_key: BTreeMap<KeyFile, usize>,
     total: usize,
     refused: u64,
 }
 
-/// A reservation of some of the [`Slots`]. Dropping it releases them.
+/// A reservation from [`Slots`], released on drop.
 #[derive(Debug)]
 pub(crate) struct Slot {
-    of: Arc<Slots>,
+    slots: Arc<Slots>,
     key: KeyFile,
     count: usize,
 }
 
-/// Bytes together with their reservation in a memory budget, which is released when they are
-/// dropped.
 struct Counted {
     bytes: Box<[u8]>,
     _slot: Slot,
@@ -110,73 +106,69 @@ impl Slots {
         Arc::new(Self {
             name,
             max,
-            taken: Mutex::default(),
+            usage: Mutex::default(),
         })
     }
 
-    /// Reserves `count` units of a limited server resource, such as calls in flight, sessions or
-    /// bytes. `key` is the credential file that identifies the HTTP caller. Returns `None` if the
-    /// reservation would exceed the limit or that caller's share.
+    /// Reserves `count` slots for `key`, or returns `None` if that exceeds the limit or the key's
+    /// share.
     ///
-    /// All callers whose bearer tokens name one key file may together hold at most half of the
-    /// units not held by other callers. So they cannot starve the others.
-    pub(crate) fn try_take(self: &Arc<Self>, key: &KeyFile, count: usize) -> Option<Slot> {
+    /// A token's key may hold at most half of what the other keys aren't using, so it can't starve
+    /// them.
+    pub(crate) fn try_acquire(self: &Arc<Self>, key: &KeyFile, count: usize) -> Option<Slot> {
         let Self { name, max, .. } = &**self;
-        let mut taken = lock(&self.taken);
-        let own = taken.by_key.get(key).copied().unwrap_or(0);
-        let free = max - taken.total;
-        if count > free || key.is_some() && own + count > (own + free).div_ceil(2) {
-            taken.refused += 1;
-            if taken.refused.is_power_of_two() {
-                tracing::warn!(
-                    max,
-                    refused = taken.refused,
-                    "the server has no room for further {name}"
-                );
+        let mut usage = lock(&self.usage);
+        let own = usage.by_key.get(key).copied().unwrap_or(0);
+        let free = max - usage.total;
+        let share = (own + free).div_ceil(2);
+
+        if count > free || (key.is_some() && own + count > share) {
+            usage.refused += 1;
+            if usage.refused.is_power_of_two() {
+                tracing::warn!(max, refused = usage.refused, "reached the limit on {name}");
             }
             return None;
         }
-        taken.total += count;
-        taken.by_key.insert(key.clone(), own + count);
+
+        usage.total += count;
+        usage.by_key.insert(key.clone(), own + count);
         Some(Slot {
-            of: Arc::clone(self),
+            slots: Arc::clone(self),
             key: key.clone(),
             count,
         })
     }
 
-    /// Reserves `count` slots like [`try_take`](Self::try_take). A refusal becomes an HTTP error
-    /// that explains the limit.
-    pub(crate) fn take(self: &Arc<Self>, key: &KeyFile, count: usize) -> Result<Slot, Problem> {
-        self.try_take(key, count).ok_or_else(|| {
-            let Self { name, max, .. } = &**self;
-            let own = self.used_by(key);
-            let detail = match key {
-                None => format!("this server has {own} {name}, and its limit is {max}"),
-                Some(_) => format!("this client key has {own} {name}, which is its share of {max}"),
-            };
-            Problem::unavailable(
-                "the server is full",
-                format!("{detail}; try later, or at another server"),
-            )
-        })
+    /// Like [`try_acquire`](Self::try_acquire), but fails with a response that explains the limit.
+    pub(crate) fn acquire(self: &Arc<Self>, key: &KeyFile, count: usize) -> Result<Slot, Problem> {
+        if let Some(slot) = self.try_acquire(key, count) {
+            return Ok(slot);
+        }
+
+        let Self { name, max, .. } = &**self;
+        let own = self.used_by(key);
+        let detail = match key {
+            None => format!("this server has {own} {name}, and its limit is {max}"),
+            Some(_) => format!("this client key has {own} {name}, which is its share of {max}"),
+        };
+        Err(Problem::unavailable(
+            "the server is full",
+            format!("{detail}; retry later, or on another server"),
+        ))
     }
 
-    /// Returns how many units of this quota (streams, sessions, calls or bytes) the HTTP callers
-    /// with this key file have reserved.
     pub(crate) fn used_by(&self, key: &KeyFile) -> usize {
-        lock(&self.taken).by_key.get(key).copied().unwrap_or(0)
+        lock(&self.usage).by_key.get(key).copied().unwrap_or(0)
     }
 
     pub(crate) fn report(&self) -> Value {
-        let taken = lock(&self.taken);
-        json!({ "used": taken.total, "max": self.max, "refused": taken.refused })
+        let usage = lock(&self.usage);
+        json!({ "used": usage.total, "max": self.max, "refused": usage.refused })
     }
 }
 
 impl Slot {
-    /// Wraps `bytes` so that they hold this quota reservation until their last clone is dropped,
-    /// wherever that happens.
+    /// Holds this reservation until the last clone of the returned bytes is dropped.
     pub(crate) fn attach(self, bytes: Vec<u8>) -> Bytes {
         Bytes::from_owner(Counted {
             bytes: bytes.into(),
@@ -187,14 +179,12 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let mut taken = lock(&self.of.taken);
-        taken.total -= self.count;
-        if let Some(own) = taken
-            .by_key
-            .remove(&self.key)
-            .filter(|own| *own > self.count)
+        let mut usage = lock(&self.slots.usage);
+        usage.total -= self.count;
+        if let Some(own) = usage.by_key.remove(&self.key)
+            && own > self.count
         {
-            taken.by_key.insert(self.key.clone(), own - self.count);
+            usage.by_key.insert(self.key.clone(), own - self.count);
         }
     }
 }
@@ -229,7 +219,7 @@ mod tests {
                 FILES_RESERVED
                     + connections
                     + streams
-                    + (streams + sessions + keys) * FILES_OF_CLIENT
+                    + (streams + sessions + keys) * FILES_PER_CLIENT
                     <= files
             );
             assert!(
@@ -246,7 +236,7 @@ mod tests {
         let slots = Slots::new("streams", 8);
         let all_of = |key: KeyFile| {
             (0..9)
-                .filter_map(|_| slots.take(&key, 1).ok())
+                .filter_map(|_| slots.acquire(&key, 1).ok())
                 .collect::<Vec<_>>()
         };
         let [first, second] = ["a", "b"].map(|name| all_of(Some(Path::new(name).into())));
@@ -263,14 +253,14 @@ mod tests {
     fn bytes_count_until_their_last_clone_is_dropped() {
         let slots = Slots::new("bytes", 100);
         let key = Some(Path::new("a").into());
-        assert!(slots.try_take(&key, 51).is_none() && slots.try_take(&None, 101).is_none());
+        assert!(slots.try_acquire(&key, 51).is_none() && slots.try_acquire(&None, 101).is_none());
         let rest = slots
-            .try_take(&key, 50)
+            .try_acquire(&key, 50)
             .unwrap()
             .attach(vec![0; 50])
             .slice(49..);
         assert_eq!(slots.used_by(&key), 50);
         drop(rest);
-        assert!(slots.try_take(&None, 100).is_some());
+        assert!(slots.try_acquire(&None, 100).is_some());
     }
 }

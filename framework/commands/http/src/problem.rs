@@ -1,4 +1,4 @@
-//! Replies that explain a failure.
+//! Error responses.
 
 use hovercraft_runtime::client::{
     CallError, CallErrorKind, Class, ConnectError, ConnectErrorKind, Executed, LastError,
@@ -9,11 +9,10 @@ use serde_json::json;
 
 use crate::response::{Body, response};
 
-/// Maximum length in bytes of the `detail` text of an error response. The text may quote the
-/// request, and is not charged to any memory budget.
+/// Limits `detail`, in bytes, because it may quote the request and isn't charged to any budget.
 const DETAIL_MAX: usize = 2048;
 
-/// A response that explains why there is no reply (RFC 9457).
+/// An error response in the format of RFC 9457.
 #[derive(Debug)]
 pub(crate) struct Problem {
     status: StatusCode,
@@ -27,11 +26,12 @@ impl Problem {
     pub(crate) fn new(status: StatusCode, title: &'static str, detail: impl Into<String>) -> Self {
         let mut detail = detail.into();
         if detail.len() > DETAIL_MAX {
-            // The cause is at the start, and the remedy at the end.
+            // Keep both ends: the cause comes first and the remedy last.
             let start = &detail.as_bytes()[..DETAIL_MAX / 2];
             let end = &detail.as_bytes()[detail.len() - DETAIL_MAX / 4..];
             detail = [start, end].map(String::from_utf8_lossy).join(" … ");
         }
+
         Self {
             status,
             title,
@@ -45,13 +45,12 @@ impl Problem {
         Self { executed, ..self }
     }
 
-    /// Marks the request as sent but not answered. A write may have been executed. A read changes
-    /// nothing, so it counts as not executed.
+    /// Marks the request as sent but unanswered. A read has no effects, so it counts as not
+    /// executed.
     pub(crate) fn unanswered(self, class: Class) -> Self {
-        self.executed(if class == Class::Read {
-            Executed::No
-        } else {
-            Executed::Maybe
+        self.executed(match class {
+            Class::Read => Executed::No,
+            Class::Write => Executed::Maybe,
         })
     }
 
@@ -59,10 +58,10 @@ impl Problem {
         Self::new(StatusCode::BAD_REQUEST, "invalid request", detail)
     }
 
-    /// Explains that the encoding of a request exceeds the cluster's limit.
     pub(crate) fn too_long(limit: usize) -> Self {
         let detail = format!(
-            "the cluster accepts {limit} bytes; split the request, or raise `limits.request_max`"
+            "the cluster accepts at most {limit} bytes; split the request, or raise \
+             `limits.request_max`"
         );
         Self::new(
             StatusCode::PAYLOAD_TOO_LARGE,
@@ -71,15 +70,15 @@ impl Problem {
         )
     }
 
-    /// Adapts this error, which says that there is no memory for a reply, to the request's `class`.
-    /// For a read it stays unchanged. For a write it warns that the write was executed, so the
-    /// caller must not simply retry.
+    /// Adapts an out-of-memory error to a reply that couldn't be buffered. A write has already been
+    /// executed by then, so the caller must not blindly retry it.
     pub(crate) fn for_reply(self, class: Class) -> Self {
         if class == Class::Read {
             return self;
         }
+
         let detail = format!(
-            "the request was executed; repeat it only with its Idempotency-Key: {}",
+            "the request was executed; retry it only with its Idempotency-Key: {}",
             self.detail
         );
         Self::new(StatusCode::BAD_GATEWAY, "the reply is lost", detail).executed(Executed::Yes)
@@ -100,8 +99,6 @@ impl Problem {
         }
     }
 
-    /// Returns the error response for when the server cannot create a client of the cluster for the
-    /// caller.
     pub(crate) fn no_client(error: &ConnectError) -> Self {
         match error.kind() {
             ConnectErrorKind::Key => {
@@ -111,7 +108,7 @@ impl Problem {
         }
     }
 
-    /// Explains why the cluster has not accepted a request, which was not executed.
+    /// For a request that the cluster never accepted, and so didn't execute.
     pub(crate) fn not_accepted(last_error: LastError) -> Self {
         match last_error {
             LastError::Key(refusal) => {
@@ -119,15 +116,14 @@ impl Problem {
             }
             LastError::NoReply => Self::unavailable(
                 "earlier requests got no reply in time",
-                "this request was not sent; repeat it later. `hovercraft doctor` checks the \
+                "this request was not sent; retry it later. `hovercraft doctor` checks the \
                  cluster, but not the link between this server and the nodes",
             ),
             other => Self::unavailable("the cluster does not accept requests", other.to_string()),
         }
     }
 
-    /// Converts the error of a call with this `class` to an HTTP error response.
-    pub(crate) fn of(error: &CallError, class: Class) -> Self {
+    pub(crate) fn from_call(error: &CallError, class: Class) -> Self {
         use CallErrorKind as Kind;
 
         let (status, title) = match (error.kind(), error.executed()) {
@@ -169,6 +165,7 @@ impl Problem {
             (_, Executed::Maybe) => (StatusCode::GATEWAY_TIMEOUT, "no reply in time"),
             (_, Executed::Yes) => (StatusCode::BAD_GATEWAY, "the reply is lost"),
         };
+
         if error.executed() != Executed::Maybe {
             return Self::new(status, title, error.reason()).executed(error.executed());
         }
@@ -178,9 +175,9 @@ impl Problem {
             |diagnosis| diagnosis.to_string(),
         );
         let remedy = match class {
-            Class::Read => "You can repeat the request",
+            Class::Read => "You can retry the request",
             Class::Write => {
-                "You can repeat the request with the same Idempotency-Key; without one, read the \
+                "You can retry the request with the same Idempotency-Key; without one, read the \
                  state first"
             }
         };
@@ -195,17 +192,23 @@ impl Problem {
             executed,
             allow,
         } = self;
+
         let executed = match executed {
             Executed::Yes => "yes",
             Executed::No => "no",
             Executed::Maybe => "perhaps",
         };
-        let body = json!({ "title": title, "status": status.as_u16(), "detail": detail, "executed": executed });
+        let body = json!({
+            "title": title,
+            "status": status.as_u16(),
+            "detail": detail,
+            "executed": executed,
+        });
         let mut response = response(status, "application/problem+json", format!("{body}\n"));
+
+        let headers = response.headers_mut();
         let mut set = |name, value| {
-            _ = response
-                .headers_mut()
-                .insert(name, HeaderValue::from_static(value))
+            headers.insert(name, HeaderValue::from_static(value));
         };
         if let Some(allow) = allow {
             set(ALLOW, allow);
@@ -215,14 +218,12 @@ impl Problem {
             StatusCode::UNAUTHORIZED => set(WWW_AUTHENTICATE, "Bearer"),
             _ => {}
         }
-        // A caller that was turned away must not keep a connection.
-        if [
-            StatusCode::UNAUTHORIZED,
-            StatusCode::FORBIDDEN,
-            StatusCode::SERVICE_UNAVAILABLE,
-        ]
-        .contains(&status)
-        {
+
+        // Don't let a rejected caller hold on to its connection.
+        if matches!(
+            status,
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::SERVICE_UNAVAILABLE
+        ) {
             set(CONNECTION, "close");
         }
         response
@@ -235,7 +236,7 @@ mod tests {
 
     #[test]
     fn an_overload_tells_the_caller_to_repeat_its_write_later() {
-        let problem = Problem::of(
+        let problem = Problem::from_call(
             &CallError::new(CallErrorKind::Overloaded, Executed::No, "busy"),
             Class::Write,
         );
@@ -253,7 +254,7 @@ mod tests {
 
     #[test]
     fn a_response_says_whether_the_call_was_executed() {
-        for (kind, class, of_call, status, executed) in [
+        for (kind, class, call_executed, status, executed) in [
             (
                 CallErrorKind::Skipped,
                 Class::Write,
@@ -297,7 +298,7 @@ mod tests {
                 Executed::No,
             ),
         ] {
-            let problem = Problem::of(&CallError::new(kind, of_call, "reason"), class);
+            let problem = Problem::from_call(&CallError::new(kind, call_executed, "reason"), class);
             assert_eq!(
                 (problem.status.as_u16(), problem.executed),
                 (status, executed),
@@ -311,7 +312,7 @@ mod tests {
         let lost = [Class::Read, Class::Write]
             .map(|class| Problem::unavailable("full", "").for_reply(class));
         assert_eq!(
-            lost.map(|of| (of.status.as_u16(), of.executed)),
+            lost.map(|problem| (problem.status.as_u16(), problem.executed)),
             [(503, Executed::No), (502, Executed::Yes)]
         );
     }

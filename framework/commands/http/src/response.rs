@@ -1,4 +1,4 @@
-//! Responses whose body is complete in advance.
+//! Constructors for non-streaming responses.
 
 use std::convert::Infallible;
 
@@ -12,18 +12,17 @@ pub(crate) type Body = UnsyncBoxBody<Bytes, Infallible>;
 
 pub(crate) fn response(
     status: StatusCode,
-    kind: &'static str,
+    content_type: &'static str,
     body: impl Into<Bytes>,
 ) -> Response<Body> {
     let mut response = Response::new(Full::new(body.into()).boxed_unsync());
     *response.status_mut() = status;
     response
         .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+        .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
-/// A reply with the status 204.
 pub(crate) fn no_content() -> Response<Body> {
     let mut response = Response::new(Body::default());
     *response.status_mut() = StatusCode::NO_CONTENT;

@@ -1,4 +1,4 @@
-//! The reply to each request: first the checks of its sender, and then the work for its path.
+//! Access checks and routing.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,6 +21,7 @@ use crate::caller::Caller;
 use crate::connections::Connection;
 use crate::events::{self, query_parameter};
 use crate::health::Readiness;
+use crate::limits::Slot;
 use crate::problem::Problem;
 use crate::response::{Body, no_content, response};
 use crate::session::{Lifetime, Session};
@@ -28,27 +29,23 @@ use crate::sessions::Sessions;
 use crate::sse::{COMMENT, event};
 use crate::state::State;
 
-/// Expiry time of a cluster session whose HTTP caller has chosen none. It also applies to the
-/// session that the server opens for a stream of server-sent events.
+/// Session expiry if the caller doesn't choose one, and for the sessions behind `/events`.
 const EXPIRY_DEFAULT: Duration = Duration::from_secs(10);
-/// The expiry times of a session that a caller can choose, in seconds. Every cluster permits the
-/// longest of them.
+/// The expiry times that a caller may choose, in seconds. Every cluster allows the maximum.
 const EXPIRY_RANGE: std::ops::RangeInclusive<f64> = 1.0..=SessionTerms::EXPIRY_MAX.as_secs_f64();
 
 type Handled = Result<Response<Body>, Problem>;
 
-/// A connection, and what is known about its other end.
 #[derive(Debug)]
 pub(crate) struct Peer {
     pub(crate) connection: Connection,
-    /// Local IP address at which the server has accepted the connection.
+    /// The local address that accepted the connection.
     pub(crate) local: IpAddr,
     pub(crate) tls: Option<Arc<Certified>>,
-    /// Whether the connection comes from another user although the server serves only its own user.
+    /// Set if the server is private and the connection belongs to another user.
     pub(crate) is_other_user: bool,
 }
 
-/// Answers the requests of all connections.
 pub(crate) struct Routes {
     state: Arc<State>,
     sessions: Sessions,
@@ -64,13 +61,11 @@ impl Routes {
         }
     }
 
-    /// Answers a request.
     pub(crate) async fn answer(&self, peer: &Peer, request: Request<Incoming>) -> Response<Body> {
         let (head, body) = request.into_parts();
-        let (reply, origin) = if let Some(reply) = self.readiness.answer(&self.state, &head).await {
-            (reply, None)
-        } else {
-            match self
+        let (reply, origin) = match self.readiness.answer(&self.state, &head).await {
+            Some(reply) => (reply, None),
+            None => match self
                 .state
                 .sites()
                 .check(&head, peer.local, peer.tls.as_deref())
@@ -80,12 +75,13 @@ impl Routes {
                 }
                 Ok(origin) => (self.admit(peer, head, body).await, origin),
                 Err(problem) => (Err(problem), None),
-            }
+            },
         };
+
         let mut response = reply.unwrap_or_else(Problem::response);
         let headers = response.headers_mut();
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        // A reply may have bytes of any client, which a browser must not take for a page or a
+        // Replies can contain data from any client, which a browser must not treat as a page or
         // script.
         headers.insert(
             header::X_CONTENT_TYPE_OPTIONS,
@@ -97,34 +93,37 @@ impl Routes {
         response
     }
 
-    /// Authenticates the caller, and answers its request. The server never reads the body of a
-    /// request that it has not admitted.
+    /// Authenticates the caller, and only then reads the body and routes the request.
     async fn admit(&self, peer: &Peer, head: Parts, body: Incoming) -> Handled {
         if peer.is_other_user {
-            let detail = "this server acts with the key of its user; to serve others too, start \
+            let detail = "this server acts with its owner's key; to serve other users too, start \
                           it with --tokens or --any-user";
             return Err(Problem::forbidden("not the user of this server", detail));
         }
+
         let caller = self.state.authenticate(&head.headers)?;
-        peer.connection.prove(caller.key());
+        peer.connection.attribute_to(caller.key());
         let body = Budget::new(&self.state, caller.key()).read(body).await?;
-        // Keep-alives have no limit, so they must not protect connections from being displaced.
-        let _busy =
-            (!head.uri.path().ends_with("/keep-alive")).then(|| peer.connection.busy(caller.key()));
-        Exchange {
+
+        // Keep-alives aren't limited, so they must not protect a connection from displacement.
+        let _busy = if head.uri.path().ends_with("/keep-alive") {
+            None
+        } else {
+            Some(peer.connection.busy(caller.key()))
+        };
+
+        let exchange = Exchange {
             state: &self.state,
             sessions: &self.sessions,
             connection: &peer.connection,
             caller,
             head,
-        }
-        .route(body)
-        .await
+        };
+        exchange.route(body).await
     }
 }
 
-/// Answers a CORS preflight, which tells a browser which requests a permitted page may send.
-/// Browsers send preflights without the token.
+/// Answers a CORS preflight, which browsers send without the token.
 fn preflight() -> Response<Body> {
     let mut response = no_content();
     for (name, value) in [
@@ -144,7 +143,7 @@ fn preflight() -> Response<Body> {
     response
 }
 
-/// An HTTP request whose sender has passed the access checks, with the context needed to answer it.
+/// An authenticated request, and the context needed to answer it.
 struct Exchange<'a> {
     state: &'a Arc<State>,
     sessions: &'a Sessions,
@@ -166,6 +165,7 @@ impl Exchange<'_> {
                 format!("this path accepts only {allowed}"),
             ))
         };
+
         let path: Vec<&str> = self.head.uri.path().split('/').skip(1).collect();
         match (&self.head.method, &path[..]) {
             (&Method::POST, ["call"]) => self.call(body, None).await,
@@ -173,23 +173,23 @@ impl Exchange<'_> {
             (&Method::POST, ["sessions", secret, "call"]) => {
                 self.call(body, Some(session(secret)?)).await
             }
-            // These two take no slot, so that a flood of calls cannot make sessions expire.
+            // These two need no slot, so that a flood of calls can't make sessions expire.
             (&Method::POST, ["sessions", secret, "keep-alive"]) => {
-                session(secret)?.keep_alive().await.map(|()| no_content())
+                session(secret)?.keep_alive().await?;
+                Ok(no_content())
             }
             (&Method::DELETE, ["sessions", secret]) => {
-                session(secret)?.close().await.map(|()| no_content())
+                session(secret)?.close().await?;
+                Ok(no_content())
             }
             (&Method::GET, ["sessions", secret, "events"]) => self.read_events(&*session(secret)?),
-            (&Method::POST, ["events"]) => self.begin_stream(body).await,
+            (&Method::POST, ["events"]) => self.open_stream(body).await,
             (&Method::GET, ["events"]) => {
-                let text = query_parameter(self.head.uri.query().unwrap_or_default(), "request")
-                    .ok_or_else(|| {
-                        Problem::invalid(
-                            "name the request that begins the stream: /events?request=…",
-                        )
-                    })?;
-                self.begin_stream(text.into()).await
+                let query = self.head.uri.query().unwrap_or_default();
+                let text = query_parameter(query, "request").ok_or_else(|| {
+                    Problem::invalid("pass the request that starts the stream: /events?request=…")
+                })?;
+                self.open_stream(text.into()).await
             }
             (&Method::GET, ["limits"]) => Ok(json_response(StatusCode::OK, &self.state.report())),
             (&Method::GET, ["openapi.json"]) => Ok(response(
@@ -211,24 +211,27 @@ impl Exchange<'_> {
 
     async fn call(&self, text: Bytes, session: Option<Arc<Session>>) -> Handled {
         let mut key = idempotency_key(&self.head.headers)?;
-        // A reply such as "you hold the lock" is true only in its own session.
-        if let Some(key) = key.as_mut().filter(|_| session.is_some()) {
+        // A reply such as "you hold the lock" is only valid in its own session, so scope the key to
+        // it.
+        if session.is_some()
+            && let Some(key) = &mut key
+        {
             key.insert(0, KEY_OF_SESSION);
         }
+
         let call = Call::parse(self.budget(), text, key.as_deref())?;
-        let _slot = self.state.room().calls.take(self.caller.key(), 1)?;
+        let _slot = self.state.quotas().calls.acquire(self.caller.key(), 1)?;
         let reply = match session {
             Some(session) => session.call(&call).await?,
             None => {
-                call.send(
-                    &self
-                        .state
-                        .shared_client(&self.caller)
-                        .map_err(|error| Problem::no_client(&error))?,
-                )
-                .await?
+                let client = self
+                    .state
+                    .shared_client(&self.caller)
+                    .map_err(|error| Problem::no_client(&error))?;
+                call.send(&client).await?
             }
         };
+
         let reply = self
             .budget()
             .hold(reply.into())
@@ -237,28 +240,30 @@ impl Exchange<'_> {
     }
 
     async fn open_session(&self, expiry: Duration) -> Handled {
-        let room = self.state.room();
+        let quotas = self.state.quotas();
         let key = self.caller.key();
-        let slot = room.sessions.take(key, 1)?;
-        let _call = room.calls.take(key, 1)?;
-        let held = Session::open(
+        let slot = quotas.sessions.acquire(key, 1)?;
+        let _call = quotas.calls.acquire(key, 1)?;
+
+        let guard = Session::open(
             self.state,
             &self.caller,
-            (Lifetime::Requests, expiry),
+            Lifetime::Requests,
+            expiry,
             Arc::new(slot),
         )
         .await?;
-        let secret = self.sessions.insert(held);
-        Ok(json_response(
-            StatusCode::CREATED,
-            &json!({ "session": secret, "expiry": expiry.as_secs_f64() }),
-        ))
+
+        let secret = self.sessions.insert(guard);
+        let body = json!({ "session": secret, "expiry": expiry.as_secs_f64() });
+        Ok(json_response(StatusCode::CREATED, &body))
     }
 
     fn read_events(&self, session: &Session) -> Handled {
         let last = self.last_event_id()?.unwrap_or(0);
-        let slot = self.state.room().streams.take(self.caller.key(), 1)?;
+        let slot = self.state.quotas().streams.acquire(self.caller.key(), 1)?;
         let reader = session.read_after(last)?;
+
         self.connection.become_stream(Arc::new(slot));
         Ok(events::stream(
             Arc::clone(self.state),
@@ -269,23 +274,24 @@ impl Exchange<'_> {
         ))
     }
 
-    /// Opens a session with the cluster, sends the request `text` in it, and streams the session's
-    /// messages to the HTTP caller. The session ends when this HTTP connection closes.
-    async fn begin_stream(&self, text: Bytes) -> Handled {
+    /// Sends the request `text` in a new session that lasts as long as this connection, and streams
+    /// the session's events.
+    async fn open_stream(&self, text: Bytes) -> Handled {
         let call = Call::parse(self.budget(), text, None)?;
         if call.class() == Class::Write && self.head.method == Method::GET {
             return Err(Problem::wrong_method(
                 "POST",
-                "this request writes; send it as the body of POST /events",
+                "this request is a write; send it as the body of POST /events",
             ));
         }
         if idempotency_key(&self.head.headers)?.is_some() {
             return Err(Problem::invalid(
-                "each stream is a new session, in which no request repeats; use POST /sessions",
+                "each stream is a new session, so its request cannot be retried; use POST \
+                 /sessions",
             ));
         }
         if self.last_event_id()?.is_some() {
-            let detail = "it has ended with its connection; to resume streams, open a session \
+            let detail = "it ended with its connection; for a resumable stream, open a session \
                           with POST /sessions";
             return Err(Problem::new(
                 StatusCode::GONE,
@@ -293,67 +299,75 @@ impl Exchange<'_> {
                 detail,
             ));
         }
-        let slot = Arc::new(self.state.room().streams.take(self.caller.key(), 1)?);
-        // From here on the slot pays for the connection, so streams that open slowly delay no call.
+
+        let slot = Arc::new(self.state.quotas().streams.acquire(self.caller.key(), 1)?);
+        // Switch to the stream limit now, so that streams that are slow to open can't delay calls.
         self.connection.become_stream(Arc::clone(&slot));
-        let begin = async {
-            let held = Session::open(
-                self.state,
-                &self.caller,
-                (Lifetime::Connection, EXPIRY_DEFAULT),
-                slot,
-            )
-            .await?;
-            let first = event("reply", None, &held.session().call(&call).await?);
-            let first = self
-                .budget()
-                .hold(first)
-                .map_err(|full| full.for_reply(call.class()))?;
-            let reader = held.session().read_after(0)?;
-            Ok(events::stream(
-                Arc::clone(self.state),
-                self.caller.clone(),
-                first,
-                reader,
-                Some(held),
-            ))
-        };
-        let mut response = begin.await.unwrap_or_else(Problem::response);
+
+        let mut response = self
+            .call_and_stream(&call, slot)
+            .await
+            .unwrap_or_else(Problem::response);
         response
             .headers_mut()
             .insert(header::CONNECTION, HeaderValue::from_static("close"));
         Ok(response)
     }
 
+    async fn call_and_stream(&self, call: &Call, slot: Arc<Slot>) -> Handled {
+        let guard = Session::open(
+            self.state,
+            &self.caller,
+            Lifetime::Connection,
+            EXPIRY_DEFAULT,
+            slot,
+        )
+        .await?;
+
+        let first = event("reply", None, &guard.session().call(call).await?);
+        let first = self
+            .budget()
+            .hold(first)
+            .map_err(|full| full.for_reply(call.class()))?;
+
+        let reader = guard.session().read_after(0)?;
+        Ok(events::stream(
+            Arc::clone(self.state),
+            self.caller.clone(),
+            first,
+            reader,
+            Some(guard),
+        ))
+    }
+
     fn last_event_id(&self) -> Result<Option<u64>, Problem> {
-        let Some(value) = self
-            .head
-            .headers
-            .get("last-event-id")
-            .filter(|value| !value.is_empty())
-        else {
-            return Ok(None);
+        let value = match self.head.headers.get("last-event-id") {
+            Some(value) if !value.is_empty() => value,
+            _ => return Ok(None),
         };
-        let id = value.to_str().ok().and_then(|text| text.parse().ok());
-        id.map(Some).ok_or_else(|| {
-            Problem::invalid("Last-Event-ID is the id of an event, which is a number")
-        })
+
+        match value.to_str().ok().and_then(|text| text.parse().ok()) {
+            Some(id) => Ok(Some(id)),
+            None => Err(Problem::invalid("Last-Event-ID must be a numeric event id")),
+        }
     }
 }
 
-/// The expiry time in the body of `POST /sessions`.
+/// Parses the body of `POST /sessions`.
 fn expiry(body: &[u8]) -> Result<Duration, Problem> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Options {
         expiry: Option<f64>,
     }
+
     let invalid = || {
-        let (least, most) = EXPIRY_RANGE.into_inner();
+        let (min, max) = EXPIRY_RANGE.into_inner();
         Problem::invalid(format!(
-            "the body is empty, or {{\"expiry\": SECONDS}} with {least} to {most} seconds"
+            "the body must be empty, or {{\"expiry\": SECONDS}} with {min} to {max} seconds"
         ))
     };
+
     let body = if body.trim_ascii().is_empty() {
         b"{}"
     } else {
@@ -361,10 +375,10 @@ fn expiry(body: &[u8]) -> Result<Duration, Problem> {
     };
     let options: Options = serde_json::from_slice(body).map_err(|_| invalid())?;
     let seconds = options.expiry.unwrap_or(EXPIRY_DEFAULT.as_secs_f64());
-    EXPIRY_RANGE
-        .contains(&seconds)
-        .then(|| Duration::from_secs_f64(seconds))
-        .ok_or_else(invalid)
+    if !EXPIRY_RANGE.contains(&seconds) {
+        return Err(invalid());
+    }
+    Ok(Duration::from_secs_f64(seconds))
 }
 
 fn json_response(status: StatusCode, value: &Value) -> Response<Body> {

@@ -1,4 +1,4 @@
-//! The connections of the server.
+//! The accept loop and per-connection setup.
 
 use std::convert::Infallible;
 use std::io;
@@ -13,6 +13,7 @@ use hovercraft_config::ClientOptions;
 use hovercraft_config::keys::KeySource;
 use hovercraft_platform::network::{is_own_connection, limit_unsent_bytes, limit_write_stalls};
 use hovercraft_platform::process::raise_open_files;
+use hovercraft_runtime::client::ConnectError;
 use hovercraft_tls::Tls;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -24,47 +25,63 @@ use tokio::sync::{Notify, watch};
 use tokio_rustls::TlsAcceptor;
 
 use crate::caller::Caller;
-use crate::limits::Limits;
+use crate::limits::{Limits, TooFewFiles};
 use crate::routes::{Peer, Routes};
 use crate::sites::Sites;
 use crate::state::State;
-use crate::tokens::Tokens;
+use crate::tokens::{TokenFileError, Tokens};
 
-/// Time in which a client must send the header of its next request. Then the connection is closed.
+/// How long a connection may take to send its next request header before it's closed.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum size of a request's header in bytes, and of the buffers of a connection.
+/// Limits a request's header and a connection's buffers, in bytes.
 const HEADER_MAX: usize = 16 << 10;
-/// Maximum number of unsent bytes that the kernel keeps for a connection. By default it keeps
-/// megabytes for each slow reader, outside the server's memory budgets.
+/// Limits the unsent bytes in the kernel, which would otherwise buffer megabytes per slow reader,
+/// outside our budgets.
 const UNSENT_MAX: u32 = 64 << 10;
-/// Time in which a client must complete the handshake of TLS.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for which a client may leave pending bytes unread before the kernel closes the connection.
-/// So a stream ends if its reader has stopped, or if its machine has vanished.
+/// The kernel closes a connection whose data stays unread this long, which ends the streams of
+/// stalled or vanished readers.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum time for which the server waits for requests in flight to finish, after it was asked to
-/// stop.
+/// How long shutdown waits for requests in flight.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause after a failure to accept a connection, for example because there are too many open files.
+/// Backoff after `accept` fails, for example with `EMFILE`.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The callers that a server admits, and how it protects their connections.
+/// Who may use the server, and how their connections are protected.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Access {
-    /// Path of the file that maps each HTTP bearer token to the key file used for that caller's
-    /// requests to the cluster. If `None`, the server authenticates to the cluster with its own
-    /// key.
+    /// The file that maps bearer tokens to client keys. Without it, the server uses its own key.
     pub(crate) tokens: Option<PathBuf>,
-    /// Whether only processes of this user and of root are served, which needs a loopback address.
+    /// Serve only this user and root. Requires a loopback address.
     pub(crate) is_private: bool,
-    /// Files of the certificate chain and of its private key, for TLS.
-    pub(crate) tls: Option<(PathBuf, PathBuf)>,
-    /// Additional host names under which callers may reach the server, and the origins of the web
-    /// pages that may use it.
+    pub(crate) tls: Option<TlsFiles>,
     pub(crate) sites: Sites,
 }
 
-/// An HTTP server with its threads and its clients of the cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct TlsFiles {
+    pub(crate) chain: PathBuf,
+    pub(crate) key: PathBuf,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StartError {
+    #[error(
+        "tokens stand for client keys, but this cluster has `insecure = true` and checks no key"
+    )]
+    TokensWithoutKeys,
+    #[error(transparent)]
+    Limits(#[from] TooFewFiles),
+    #[error(transparent)]
+    Tokens(#[from] TokenFileError),
+    #[error("{0}")]
+    Tls(String),
+    #[error(transparent)]
+    Runtime(io::Error),
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+}
+
 pub(crate) struct Server {
     state: Arc<State>,
     tls: Option<Tls>,
@@ -79,24 +96,16 @@ trait Transport: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Transport for T {}
 
 impl Server {
-    /// Creates a server for the cluster that `options` describe. It raises the limit of open files
-    /// of this process as far as permitted.
-    ///
-    /// # Errors
-    /// A sentence about the file that cannot be used, or about the threads or the client that
-    /// cannot be created.
+    /// Creates a server, raising the process's open file limit as far as allowed.
     pub(crate) fn new(
         app: &'static AnyApp,
         options: ClientOptions,
         access: Access,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, StartError> {
         if access.tokens.is_some() && options.keys == KeySource::Insecure {
-            return Err(
-                "tokens stand for client keys, but this cluster has `insecure = true` and checks \
-                 no key"
-                    .to_owned(),
-            );
+            return Err(StartError::TokensWithoutKeys);
         }
+
         let limits = Limits::within(raise_open_files(), access.tokens.is_some())?;
         let tokens = access
             .tokens
@@ -104,16 +113,17 @@ impl Server {
             .transpose()?;
         let tls = access
             .tls
-            .map(|(chain, key)| Tls::load(&chain, &key, &["http/1.1"]))
-            .transpose()?;
-        let runtime = Runtime::new().map_err(|error| error.to_string())?;
+            .map(|files| Tls::load(&files.chain, &files.key, &["http/1.1"]))
+            .transpose()
+            .map_err(StartError::Tls)?;
+
+        let runtime = Runtime::new().map_err(StartError::Runtime)?;
         let _context = runtime.enter();
         let state = Arc::new(State::new(app, options, access.sites, tokens, limits));
         if !state.has_tokens() {
-            state
-                .shared_client(&Caller::default())
-                .map_err(|error| error.to_string())?;
+            state.shared_client(&Caller::default())?;
         }
+
         Ok(Self {
             state,
             tls,
@@ -123,17 +133,13 @@ impl Server {
         })
     }
 
-    /// Returns a function with which any thread ends [`run`](Self::run).
+    /// Returns a function that stops [`run`](Self::run) from any thread.
     pub(crate) fn stopper(&self) -> impl Fn() + Send + use<> {
         let stop = Arc::clone(&self.stop);
         move || stop.notify_one()
     }
 
-    /// Serves connections until it is stopped, and then waits up to `STOP_TIMEOUT` for the requests
-    /// in flight.
-    ///
-    /// # Errors
-    /// The system cannot watch the listener.
+    /// Serves connections until stopped, then waits up to [`STOP_TIMEOUT`] for requests in flight.
     pub(crate) fn run(self, listener: std::net::TcpListener) -> io::Result<()> {
         let Self {
             state,
@@ -142,32 +148,44 @@ impl Server {
             stop,
             runtime,
         } = self;
+
         let routes = Arc::new(Routes::new(Arc::clone(&state)));
         listener.set_nonblocking(true)?;
+
         runtime.block_on(async {
             let listener = TcpListener::from_std(listener)?;
             loop {
-                let accepted = async { (accept(&listener).await, state.room().connections.admit().await) };
+                let next = async {
+                    let stream = accept(&listener).await;
+                    (stream, state.quotas().connections.admit().await)
+                };
                 let (stream, connection) = tokio::select! {
-                    accepted = accepted => accepted,
+                    accepted = next => accepted,
                     () = stop.notified() => break,
                 };
-                let (Ok(local), Ok(remote)) = (stream.local_addr(), stream.peer_addr()) else { continue };
-                let is_other_user = is_private && !is_own_connection(local, remote);
-                let peer = Peer { connection, local: local.ip(), tls: tls.as_mut().map(Tls::present), is_other_user };
-                let routes = Arc::clone(&routes);
-                let stopping = state.stopping();
-                tokio::spawn(async move {
-                    tokio::select! {
-                        served = serve(&routes, &peer, stream, stopping) => if let Err(error) = served {
-                            tracing::debug!(%error, "connection closed");
-                        },
-                        () = peer.connection.displaced() => {}
-                    }
-                });
+                let (Ok(local), Ok(remote)) = (stream.local_addr(), stream.peer_addr()) else {
+                    continue;
+                };
+
+                let peer = Peer {
+                    connection,
+                    local: local.ip(),
+                    is_other_user: is_private && !is_own_connection(local, remote),
+                    tls: tls.as_mut().map(Tls::present),
+                };
+                tokio::spawn(serve_until_displaced(
+                    Arc::clone(&routes),
+                    peer,
+                    stream,
+                    state.stopping(),
+                ));
             }
+
             drop(listener);
-            if tokio::time::timeout(STOP_TIMEOUT, state.stop()).await.is_err() {
+            if tokio::time::timeout(STOP_TIMEOUT, state.stop())
+                .await
+                .is_err()
+            {
                 tracing::warn!(after = ?STOP_TIMEOUT, "stopped before all requests were answered");
             }
             Ok(())
@@ -175,35 +193,50 @@ impl Server {
     }
 }
 
-/// Answers the requests of one connection.
+async fn serve_until_displaced(
+    routes: Arc<Routes>,
+    peer: Peer,
+    stream: TcpStream,
+    stopping: watch::Receiver<bool>,
+) {
+    tokio::select! {
+        served = serve(&routes, &peer, stream, stopping) => {
+            if let Err(error) = served {
+                tracing::debug!(%error, "connection closed");
+            }
+        }
+        () = peer.connection.displaced() => {}
+    }
+}
+
 async fn serve(
     routes: &Routes,
     peer: &Peer,
     stream: TcpStream,
     mut stopping: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    // Replies are short, and their clients wait for them.
+    // Replies are small, and clients are waiting for them.
     stream.set_nodelay(true)?;
     limit_write_stalls(stream.as_fd(), WRITE_TIMEOUT)?;
     limit_unsent_bytes(stream.as_fd(), UNSENT_MAX)?;
+
     let transport: Box<dyn Transport> = match &peer.tls {
-        Some(tls) => Box::new(
-            tokio::time::timeout(
-                HANDSHAKE_TIMEOUT,
-                TlsAcceptor::from(tls.config()).accept(stream),
-            )
-            .await??,
-        ),
+        Some(tls) => {
+            let handshake = TlsAcceptor::from(tls.config()).accept(stream);
+            Box::new(tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await??)
+        }
         None => Box::new(stream),
     };
+
     let service =
         service_fn(|request| async { Ok::<_, Infallible>(routes.answer(peer, request).await) });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
         .max_header_size(HEADER_MAX);
-    // Without vectored writes hyper copies a body, and the copy would be outside the budget.
+    // Without vectored writes, hyper would copy each body outside the budget.
     http.max_buf_size(HEADER_MAX).writev(true);
+
     let mut connection = pin!(http.serve_connection(TokioIo::new(transport), service));
     tokio::select! {
         served = connection.as_mut() => return served.map_err(io::Error::other),
@@ -213,8 +246,7 @@ async fn serve(
     connection.await.map_err(io::Error::other)
 }
 
-/// Accepts the next connection. Tries again after an error, because errors are temporary or concern
-/// only one connection.
+/// Retries on errors, since they are either transient or specific to one connection.
 async fn accept(listener: &TcpListener) -> TcpStream {
     loop {
         match listener.accept().await {

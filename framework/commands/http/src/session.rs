@@ -1,8 +1,8 @@
-//! The session of one caller.
+//! A cluster session held on behalf of one HTTP caller.
 //!
-//! A service knows a caller by its session, so each one has a client of the cluster to itself. That
-//! client keeps the session alive for as long as this process runs. So this process has to notice
-//! when the caller is gone, and end the session for it.
+//! Services identify callers by session, so each caller gets its own cluster client. That client
+//! would keep the session alive for the life of the process, so we have to notice when the caller
+//! is gone and end the session ourselves.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -26,148 +26,129 @@ use crate::sse::event;
 use crate::state::State;
 use crate::sync::lock;
 
-/// Bytes of messages after which a session's task yields, so that its event stream can write. A
-/// burst of messages would otherwise overflow the backlog before even a fast stream gets to run.
+/// A session's task yields after buffering this much. Otherwise a burst could overflow the backlog
+/// before even a fast stream gets to run.
 const BURST_BYTES: usize = 4 << 20;
 
 /// What a caller must do to keep its session alive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Lifetime {
-    /// The session lasts as long as the HTTP caller keeps sending requests. It ends if no request
-    /// arrives within the session's expiry time.
+    /// Send a request at least once per expiry time.
     Requests,
-    /// The session lasts as long as the caller keeps the HTTP connection of its only event stream
-    /// open.
+    /// Keep the connection of its event stream open.
     Connection,
 }
 
-/// Reason why a session or a stream has ended.
+/// Why a session or stream ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum End {
-    /// The caller has closed the session.
+    /// The caller closed the session.
     Closed,
-    /// The caller has not kept the session alive: it sent no request in time, or its connection
-    /// closed.
+    /// The caller sent no request in time, or disconnected.
     Silent,
-    /// The cluster has ended the session.
     ByCluster,
-    /// The cluster has not confirmed the session for a whole expiry period, or it rejects the key
-    /// with which the session authenticates.
+    /// The cluster didn't confirm the session for a whole expiry time, or rejected its key.
     Lost(LastError),
     Stopping,
-    /// A newer event stream of the same session has replaced this stream.
+    /// A newer stream of the same session took over.
     Replaced,
-    /// The token of this stream is no longer valid.
+    /// The stream's token was revoked.
     Unauthorized,
 }
 
 impl End {
-    /// Returns the reason twice: as a word for programs, and as a sentence for people.
-    fn explain(self) -> (&'static str, String) {
-        let (reason, detail) = match self {
-            Self::Closed => ("closed", "the caller has closed the session"),
-            Self::Silent => ("expired", "the caller has not kept the session alive"),
-            Self::ByCluster => ("expired", "the cluster no longer knows the session"),
-            Self::Lost(LastError::Key(refusal)) => return ("refused", refusal.to_string()),
-            Self::Lost(last_error) => {
-                return (
-                    "lost",
-                    format!("the server has lost the cluster: {last_error}"),
-                );
-            }
-            Self::Stopping => ("stopping", "the server stops"),
-            Self::Replaced => (
-                "replaced",
-                "another stream reads the events of this session",
-            ),
-            Self::Unauthorized => ("refused", "the server no longer accepts the token"),
-        };
-        (reason, detail.to_owned())
+    /// Returns the machine-readable reason.
+    fn reason(self) -> &'static str {
+        match self {
+            Self::Closed => "closed",
+            Self::Silent | Self::ByCluster => "expired",
+            Self::Lost(LastError::Key(_)) | Self::Unauthorized => "refused",
+            Self::Lost(_) => "lost",
+            Self::Stopping => "stopping",
+            Self::Replaced => "replaced",
+        }
     }
 
-    /// Returns the encoded server-sent event `end`, which tells the HTTP caller why its event
-    /// stream ends.
+    fn detail(self) -> String {
+        match self {
+            Self::Closed => "the caller has closed the session".to_owned(),
+            Self::Silent => "the caller has not kept the session alive".to_owned(),
+            Self::ByCluster => "the cluster no longer knows the session".to_owned(),
+            Self::Lost(LastError::Key(refusal)) => refusal.to_string(),
+            Self::Lost(error) => format!("the server lost contact with the cluster: {error}"),
+            Self::Stopping => "the server is shutting down".to_owned(),
+            Self::Replaced => "another stream is reading this session's events".to_owned(),
+            Self::Unauthorized => "the server no longer accepts the token".to_owned(),
+        }
+    }
+
+    /// Encodes the stream's final `end` event.
     pub(crate) fn event(self) -> Bytes {
-        let (reason, detail) = self.explain();
-        event(
-            "end",
-            None,
-            json!({ "reason": reason, "detail": detail })
-                .to_string()
-                .as_bytes(),
-        )
-        .into()
+        let data = json!({ "reason": self.reason(), "detail": self.detail() });
+        event("end", None, data.to_string().as_bytes()).into()
     }
 
     fn problem(self) -> Problem {
         Problem::new(
             StatusCode::GONE,
             "the session has ended",
-            format!("{}; open another one", self.explain().1),
+            format!("{}; open another one", self.detail()),
         )
     }
 }
 
-/// The changing state of a session, which its streams and calls watch: its messages, its current
-/// stream, and its end.
+/// The mutable state of a session, which its streams and calls watch.
 #[derive(Debug)]
 struct Progress {
     backlog: Backlog,
-    /// Number of HTTP event streams that have been opened for this session. Only the newest stream
-    /// continues to deliver events.
+    /// Streams opened so far. Only the latest one delivers events.
     streams: u64,
-    /// Id of the last event delivered by this session's newest HTTP event stream. The watch channel
-    /// closes when that stream ends.
+    /// Id of the last event that the latest stream delivered. The channel closes with the stream.
     delivered: Option<watch::Receiver<u64>>,
     end: Option<End>,
-    /// Whether the cluster has confirmed the end of the session in time. `None` until that is
-    /// known.
+    /// Whether the cluster confirmed the end in time, once that's known.
     is_end_confirmed: Option<bool>,
 }
 
-/// The session of one caller.
 #[derive(Debug)]
 pub(crate) struct Session {
     client: AsyncClient<Bytes>,
     caller: Caller,
     expiry: Duration,
     lifetime: Lifetime,
-    /// Time of the caller's last request.
-    heard: Mutex<Instant>,
-    /// The encoding of the session's last request. The service's messages to the session are shown
-    /// in the same encoding.
+    last_active: Mutex<Instant>,
+    /// The encoding of the latest request, which is also used for events.
     codec: Mutex<&'static Codec>,
     progress: watch::Sender<Progress>,
-    /// The session's reservation under the server's limit on sessions, or on streams if the session
-    /// ends with its stream. It is held for as long as the session's client of the cluster exists.
+    /// Counts against the session limit, or the stream limit for [`Lifetime::Connection`], for as
+    /// long as `client` exists.
     _slot: Arc<Slot>,
 }
 
-/// A guard that ends its session when the guard is dropped. That happens, for example, when an HTTP
-/// request is cancelled because its caller has disconnected.
+/// Ends its session on drop, such as when a request is cancelled because the caller disconnected.
 #[derive(Debug)]
-pub(crate) struct Held(Arc<Session>);
+pub(crate) struct SessionGuard(Arc<Session>);
 
-/// The position of a stream in the events of its session.
+/// A stream's position in its session's events.
 #[derive(Debug)]
 pub(crate) struct Reader {
     progress: watch::Receiver<Progress>,
-    number: u64,
-    /// Id of the last event that the stream has delivered.
+    stream_number: u64,
+    /// Id of the last event delivered.
     last: watch::Sender<u64>,
 }
 
 impl Session {
-    /// Opens a session in the cluster.
     pub(crate) async fn open(
         state: &State,
         caller: &Caller,
-        (lifetime, expiry): (Lifetime, Duration),
+        lifetime: Lifetime,
+        expiry: Duration,
         slot: Arc<Slot>,
-    ) -> Result<Held, Problem> {
+    ) -> Result<SessionGuard, Problem> {
         let options = state.options_for(caller);
         if options.frontend == Frontend::Router {
-            let detail = "a router sends each request to another server, so it has no sessions; \
+            let detail = "a router spreads requests over several servers, so it has no sessions; \
                           use POST /call";
             return Err(Problem::new(
                 StatusCode::NOT_IMPLEMENTED,
@@ -175,56 +156,52 @@ impl Session {
                 detail,
             ));
         }
+
         let options = ClientOptions {
             session_expiry: Some(expiry),
             acts_for: ActsFor::OneCaller,
             ..options
         };
         let client = AsyncClient::connect(&options).map_err(|error| Problem::no_client(&error))?;
-        let backlog = state.room().backlogs.open(caller.key());
         let progress = Progress {
-            backlog,
+            backlog: state.quotas().backlogs.open(caller.key()),
             streams: 0,
             delivered: None,
             end: None,
             is_end_confirmed: None,
         };
-        let heard = Mutex::new(Instant::now());
-        let progress = watch::Sender::new(progress);
-        let caller = caller.clone();
-        let codec = Mutex::new(state.app().codec());
         let session = Arc::new(Self {
             client,
-            caller,
+            caller: caller.clone(),
             expiry,
             lifetime,
-            heard,
-            codec,
-            progress,
+            last_active: Mutex::new(Instant::now()),
+            codec: Mutex::new(state.app().codec()),
+            progress: watch::Sender::new(progress),
             _slot: slot,
         });
+
+        // Open the session in its own task, which finishes even if the caller goes away. We can't
+        // end a session until it's open.
         let stopping = state.stopping();
-        let (opened, is_open) = oneshot::channel();
-        let held = Held(Arc::clone(&session));
-        // A task of its own completes the opening even if the caller leaves. Only then it knows the
-        // session, and can end it.
+        let (opened_tx, opened_rx) = oneshot::channel();
+        let guard = SessionGuard(Arc::clone(&session));
         tokio::spawn(async move {
             let messages = session.client.subscribe();
             if session.client.renew().await {
-                session.hear();
-                _ = opened.send(());
+                session.touch();
+                _ = opened_tx.send(());
                 session.run(messages, stopping, options.timeout).await;
             }
         });
-        match is_open.await {
-            Ok(()) => Ok(held),
-            Err(_) => Err(Problem::not_accepted(held.0.client.last_error())),
+
+        match opened_rx.await {
+            Ok(()) => Ok(guard),
+            Err(_) => Err(Problem::not_accepted(guard.0.client.last_error())),
         }
     }
 
-    /// Collects the messages that the service pushes to this session, until the session ends. Then
-    /// tells the cluster that the session has ended. A stopping server instead lets a session with
-    /// `Lifetime::Requests` expire.
+    /// Buffers the service's events until the session ends, then notifies the cluster.
     async fn run(
         &self,
         mut messages: Subscription,
@@ -237,15 +214,16 @@ impl Session {
                 burst = 0;
                 tokio::task::yield_now().await;
             }
-            let deadline = *lock(&self.heard) + self.expiry;
+
+            let deadline = *lock(&self.last_active) + self.expiry;
             tokio::select! {
-                // Messages leave the client at once, because no budget counts them there.
-                message = messages.next() => match self.take(message) {
+                // Drain the client eagerly, because its queue isn't covered by any budget.
+                message = messages.next() => match self.handle_event(message) {
                     Ok(len) => burst += len,
                     Err(end) => break end,
                 },
                 () = tokio::time::sleep_until(deadline), if self.lifetime == Lifetime::Requests => {
-                    if *lock(&self.heard) + self.expiry <= Instant::now() {
+                    if *lock(&self.last_active) + self.expiry <= Instant::now() {
                         break End::Silent;
                     }
                 }
@@ -253,86 +231,77 @@ impl Session {
                 _ = stopping.wait_for(|is_stopping| *is_stopping) => break End::Stopping,
             }
         };
+
         let end = self.end(end);
-        let began = Instant::now();
+        let started = Instant::now();
         match end {
             End::Closed => self.client.close().await,
-            // The caller was promised its expiry time, after which the cluster ends the session.
+            // The caller was promised the full expiry time, so let the cluster expire the session.
             End::Stopping if self.lifetime == Lifetime::Requests => {}
             _ => self.client.abandon().await,
         }
+
         let is_confirmed =
-            began.elapsed() < timeout && !matches!(self.client.last_error(), LastError::Key(_));
+            started.elapsed() < timeout && !matches!(self.client.last_error(), LastError::Key(_));
         self.progress
             .send_modify(|progress| progress.is_end_confirmed = Some(is_confirmed));
     }
 
-    /// Handles an event from the cluster client that serves this HTTP session. Returns the number
-    /// of bytes added to the buffer for the caller's event stream, or the reason why the session
-    /// ends.
-    fn take(&self, event: Option<Event>) -> Result<usize, End> {
+    /// Returns the number of bytes buffered, or the reason to end the session.
+    fn handle_event(&self, event: Option<Event>) -> Result<usize, End> {
         let codec = *lock(&self.codec);
         match event.ok_or(End::Stopping)? {
-            Event::Message { number, body } => {
-                return Ok(self.keep(number, (codec.show_event)(&body)));
+            Event::Message { number, body } => Ok(self.buffer(number, (codec.show_event)(&body))),
+            Event::Unreadable { number, reason } => Ok(self.buffer(number, Err(reason))),
+            Event::Missed { count } => {
+                self.progress
+                    .send_modify(|progress| progress.backlog.miss(count));
+                Ok(0)
             }
-            Event::Unreadable { number, reason } => return Ok(self.keep(number, Err(reason))),
-            Event::Missed { count } => self
-                .progress
-                .send_modify(|progress| progress.backlog.miss(count)),
-            Event::ContactLost { .. } => return Err(End::Lost(self.client.last_error())),
-            Event::SessionEnded => {
-                let last_error = self.client.last_error();
-                return Err(if matches!(last_error, LastError::Key(_)) {
-                    End::Lost(last_error)
-                } else {
-                    End::ByCluster
-                });
-            }
-            _ => {}
+            Event::ContactLost { .. } => Err(End::Lost(self.client.last_error())),
+            Event::SessionEnded => match self.client.last_error() {
+                error @ LastError::Key(_) => Err(End::Lost(error)),
+                _ => Err(End::ByCluster),
+            },
+            _ => Ok(0),
         }
-        Ok(0)
     }
 
-    /// Queues the service's message `number` as an event for the HTTP caller. If `text` is an
-    /// error, the event says why the message cannot be decoded. Returns the event's length in
-    /// bytes.
-    fn keep(&self, number: u64, text: Result<Bytes, String>) -> usize {
+    /// Buffers an event, or the reason it couldn't be decoded, and returns the encoded size.
+    fn buffer(&self, number: u64, text: Result<Bytes, String>) -> usize {
         let event = match text {
             Ok(text) => event("message", Some(number), &text),
             Err(reason) => {
                 tracing::warn!(
                     number,
                     reason,
-                    "this program cannot decode a message of the service; upgrade it"
+                    "this binary cannot decode an event from the service; upgrade it"
                 );
                 event("unreadable", Some(number), reason.as_bytes())
             }
         };
+
         let len = event.len();
         self.progress.send_modify(|progress| {
-            let open = progress
-                .delivered
-                .as_ref()
-                .filter(|delivered| delivered.has_changed().is_ok());
-            progress
-                .backlog
-                .push(number, event, open.map(|delivered| *delivered.borrow()));
+            let delivered = match &progress.delivered {
+                // `has_changed` fails once the stream has closed.
+                Some(delivered) if delivered.has_changed().is_ok() => Some(*delivered.borrow()),
+                _ => None,
+            };
+            progress.backlog.push(number, event, delivered);
         });
         len
     }
 
-    /// Records that the caller has just been active, which postpones the session's expiry.
-    pub(crate) fn hear(&self) {
-        *lock(&self.heard) = Instant::now();
+    /// Postpones the session's expiry.
+    pub(crate) fn touch(&self) {
+        *lock(&self.last_active) = Instant::now();
     }
 
-    /// Whether a caller has the key with which the session was opened.
     pub(crate) fn belongs_to(&self, caller: &Caller) -> bool {
         self.caller.key() == caller.key()
     }
 
-    /// Sends a request in this session.
     pub(crate) async fn call(&self, call: &Call) -> Result<Bytes, Problem> {
         self.check_open()?;
         *lock(&self.codec) = call.codec();
@@ -343,31 +312,33 @@ impl Session {
         }
     }
 
-    /// Renews the session. Succeeds only if the cluster confirms the renewal, because the caller
-    /// will assume that the session lasts for another full expiry period.
+    /// Renews the session. This waits for the cluster's confirmation, because the caller will rely
+    /// on another full expiry time.
     pub(crate) async fn keep_alive(&self) -> Result<(), Problem> {
         self.check_open()?;
         let is_confirmed = tokio::select! {
             is_confirmed = self.client.renew() => is_confirmed,
             _ = self.ended() => false,
         };
+
         self.check_open()?;
-        if is_confirmed {
-            Ok(())
-        } else {
-            Err(Problem::not_accepted(self.client.last_error()))
+        if !is_confirmed {
+            return Err(Problem::not_accepted(self.client.last_error()));
         }
+        Ok(())
     }
 
-    /// Closes the session for its caller, and waits until the cluster has confirmed that.
+    /// Closes the session and waits for the cluster's confirmation.
     pub(crate) async fn close(&self) -> Result<(), Problem> {
-        match self.end(End::Closed) {
-            End::Closed => {}
-            other => return Err(other.problem()),
+        let end = self.end(End::Closed);
+        if end != End::Closed {
+            return Err(end.problem());
         }
+
         if self.wait(|progress| progress.is_end_confirmed).await {
             return Ok(());
         }
+
         let detail = format!(
             "{}. The session ends after its expiry time at the latest",
             self.client.last_error()
@@ -378,8 +349,8 @@ impl Session {
         )
     }
 
-    /// Starts a stream of the session's events after the id `last`. Any earlier stream ends,
-    /// because its connection may have broken unnoticed.
+    /// Starts a stream after the event `last`. This ends any earlier stream, whose connection may
+    /// have broken unnoticed.
     pub(crate) fn read_after(&self, last: u64) -> Result<Reader, Problem> {
         let newest = self.progress.borrow().backlog.newest();
         if last > newest {
@@ -387,33 +358,34 @@ impl Session {
                 "Last-Event-ID is {last}, but this session has had {newest} messages"
             )));
         }
-        let mut number = 0;
+
+        let mut stream_number = 0;
         let (last, delivered) = watch::channel(last);
         self.progress.send_modify(|progress| {
             progress.delivered = Some(delivered);
             progress.streams += 1;
-            number = progress.streams;
+            stream_number = progress.streams;
         });
+
         Ok(Reader {
             progress: self.progress.subscribe(),
-            number,
+            stream_number,
             last,
         })
     }
 
-    /// Completes when the session has ended.
     pub(crate) async fn ended(&self) -> End {
         self.wait(|progress| progress.end).await
     }
 
     fn check_open(&self) -> Result<(), Problem> {
-        self.progress
-            .borrow()
-            .end
-            .map_or(Ok(()), |end| Err(end.problem()))
+        match self.progress.borrow().end {
+            Some(end) => Err(end.problem()),
+            None => Ok(()),
+        }
     }
 
-    /// Ends the session, unless it has already ended. Returns the reason that was recorded first.
+    /// Ends the session and returns the reason. The first reason recorded wins.
     fn end(&self, mut end: End) -> End {
         self.progress
             .send_modify(|progress| end = *progress.end.get_or_insert(end));
@@ -426,42 +398,52 @@ impl Session {
         progress
             .ok()
             .and_then(|progress| get(&progress))
-            .expect("this session has the sender")
+            .expect("the session owns the sender")
     }
 }
 
-impl Held {
+impl SessionGuard {
     pub(crate) const fn session(&self) -> &Arc<Session> {
         &self.0
     }
 }
 
-impl Drop for Held {
+impl Drop for SessionGuard {
     fn drop(&mut self) {
         self.0.end(End::Silent);
     }
 }
 
 impl Reader {
-    /// Returns the next event, or why the stream ends. A dropped future loses no event.
+    /// Returns the next event, or why the stream ended. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Bytes, End> {
-        let mut is_over = false;
+        let mut is_closed = false;
         loop {
-            {
-                let progress = self.progress.borrow_and_update();
-                if progress.streams != self.number {
-                    return Err(End::Replaced);
-                }
-                let last = *self.last.borrow();
-                if let Some((id, event)) = progress.backlog.after(last) {
-                    self.last.send_replace(id);
-                    return Ok(event);
-                }
-                if let Some(end) = progress.end.or(is_over.then_some(End::Stopping)) {
-                    return Err(end);
-                }
+            if let Some(event) = self.try_next()? {
+                return Ok(event);
             }
-            is_over = self.progress.changed().await.is_err();
+            if is_closed {
+                return Err(End::Stopping);
+            }
+            is_closed = self.progress.changed().await.is_err();
+        }
+    }
+
+    fn try_next(&mut self) -> Result<Option<Bytes>, End> {
+        let progress = self.progress.borrow_and_update();
+        if progress.streams != self.stream_number {
+            return Err(End::Replaced);
+        }
+
+        let last = *self.last.borrow();
+        if let Some((id, event)) = progress.backlog.after(last) {
+            self.last.send_replace(id);
+            return Ok(Some(event));
+        }
+
+        match progress.end {
+            Some(end) => Err(end),
+            None => Ok(None),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Protection against web pages. A browser sends the requests of any page with the rights of its
-//! user, also to loopback. Its headers tell the server which page has asked.
+//! Protects against requests from web pages. A browser lets any page send requests, even to
+//! loopback, but its headers reveal which page they came from.
 
 use std::net::IpAddr;
 
@@ -10,43 +10,40 @@ use hyper::http::uri::Authority;
 
 use crate::problem::Problem;
 
-/// The host names under which the HTTP server may be addressed, and the origins of the web pages
-/// that may send it requests.
+/// The allowed host names and page origins, in addition to the server's own.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sites {
     hosts: Vec<String>,
     origins: Vec<String>,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InvalidSite {
+    #[error("`{0}` is not a host name; expected something like api.example.com")]
+    Host(String),
+    #[error("`{0}` is not an origin; expected something like https://app.example.com:8443")]
+    Origin(String),
+}
+
 impl Sites {
-    /// Creates a policy that accepts these host names and these origins of web pages, in addition
-    /// to the server's own.
-    ///
-    /// # Errors
-    /// A sentence about the first host name or origin that is malformed.
-    pub(crate) fn new(hosts: &[String], origins: &[String]) -> Result<Self, String> {
-        let host = |host: &String| {
-            name_of(host)
-                .ok_or_else(|| format!("`{host}` is no host name; write it as in api.example.com"))
-        };
-        let origin = |origin: &String| match origin.trim_end_matches('/').split_once("://") {
-            Some((scheme, rest)) if name_of(rest).is_some() => {
+    pub(crate) fn new(hosts: &[String], origins: &[String]) -> Result<Self, InvalidSite> {
+        let parse_host =
+            |host: &String| host_name(host).ok_or_else(|| InvalidSite::Host(host.clone()));
+        let parse_origin = |origin: &String| match origin.trim_end_matches('/').split_once("://") {
+            Some((scheme, rest)) if host_name(rest).is_some() => {
                 Ok(format!("{scheme}://{rest}").to_ascii_lowercase())
             }
-            _ => Err(format!(
-                "`{origin}` is no origin; write it as in https://app.example.com:8443"
-            )),
+            _ => Err(InvalidSite::Origin(origin.clone())),
         };
-        let hosts = hosts.iter().map(host).collect::<Result<_, _>>()?;
+
         Ok(Self {
-            hosts,
-            origins: origins.iter().map(origin).collect::<Result<_, _>>()?,
+            hosts: hosts.iter().map(parse_host).collect::<Result<_, _>>()?,
+            origins: origins.iter().map(parse_origin).collect::<Result<_, _>>()?,
         })
     }
 
-    /// Refuses a request for an unknown host name, or from a web page that is not permitted.
-    /// Returns the origin of the page, if any, which may then read the response. `local` is the
-    /// address at which the request has arrived.
+    /// Rejects a request for an unknown host or from a disallowed page. Returns the origin, if any,
+    /// that may read the response. `local` is the address that the request arrived at.
     pub(crate) fn check(
         &self,
         request: &Parts,
@@ -55,22 +52,24 @@ impl Sites {
     ) -> Result<Option<HeaderValue>, Problem> {
         let text =
             |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).to_ascii_lowercase();
-        let stated = request.uri.authority().map(Authority::to_string);
+        let authority = request.uri.authority().map(Authority::to_string);
         let hosts: Vec<String> = request
             .headers
             .get_all(HOST)
             .iter()
             .map(text)
-            .chain(stated)
+            .chain(authority)
             .collect();
-        // The owner of a page can point the page's own name at this server (DNS rebinding). The
-        // browser then lets the page read the replies, and only the host shows the difference.
+
+        // With DNS rebinding, a page's own name points at this server. The browser then lets the
+        // page read our replies, and only the host name gives it away.
         if let Some(host) = hosts.iter().find(|host| !self.is_own(host, local, tls)) {
             let detail = format!(
                 "this server is not `{host}`; if that is its name, start it with --allow-host"
             );
             return Err(Problem::forbidden("foreign host", detail));
         }
+
         let scheme = if tls.is_some() { "https" } else { "http" };
         let own = hosts.first().map(|host| format!("{scheme}://{host}"));
         let mut origins = request.headers.get_all(ORIGIN).iter().map(text);
@@ -78,44 +77,47 @@ impl Sites {
             origins.find(|origin| !self.origins.contains(origin) && own.as_ref() != Some(origin))
         {
             let detail = format!(
-                "pages of `{origin}` may not use this server; if they should, start it with \
+                "pages from `{origin}` may not use this server; to allow them, start it with \
                  --allow-origin"
             );
             return Err(Problem::forbidden("foreign origin", detail));
         }
+
         let origin = request.headers.get(ORIGIN).cloned();
-        // Requests for images, scripts and frames have no origin.
+        // Requests for images, scripts and frames carry no `Origin`.
         let site = request.headers.get("sec-fetch-site");
         if origin.is_none() && site.is_some_and(|site| site != "same-origin" && site != "none") {
             return Err(Problem::forbidden(
                 "foreign origin",
-                "pages of other sites may not embed this server",
+                "pages from other sites may not embed this server",
             ));
         }
         Ok(origin)
     }
 
-    /// Whether `host` names this server. The port does not count, because tunnels change it.
+    /// Whether `host` refers to this server. The port is ignored, because tunnels change it.
     fn is_own(&self, host: &str, local: IpAddr, tls: Option<&Certified>) -> bool {
-        let Some(name) = name_of(host) else {
+        let Some(name) = host_name(host) else {
             return false;
         };
+
         let address = name.parse::<IpAddr>().ok().map(|ip| ip.to_canonical());
-        // 0.0.0.0 also reaches this server, but browsers do not say there which site has asked.
+        // 0.0.0.0 also reaches this server, but browsers don't identify the requesting site there.
         let is_here = address.is_some_and(|ip| ip.is_loopback() || ip == local.to_canonical());
         is_here
             || name == "localhost"
             || self.hosts.contains(&name)
-            || tls.is_some_and(|tls| tls.names(&name))
+            || tls.is_some_and(|tls| tls.is_valid_for(&name))
     }
 }
 
-/// The name or address in `host[:port]`, in lower case and without brackets.
-fn name_of(host: &str) -> Option<String> {
-    let authority = host
-        .parse::<Authority>()
-        .ok()
-        .filter(|_| !host.contains(['@', '*']))?;
+/// Extracts the host from `host[:port]`, in lowercase and without brackets.
+fn host_name(host: &str) -> Option<String> {
+    if host.contains(['@', '*']) {
+        return None;
+    }
+
+    let authority = host.parse::<Authority>().ok()?;
     Some(
         authority
             .host()

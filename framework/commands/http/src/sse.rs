@@ -1,15 +1,16 @@
-//! The encoding of server-sent events.
+//! Encoding of server-sent events.
 
 use bytes::Bytes;
 
-/// A comment line of server-sent events, which HTTP clients ignore.
+/// A comment line, which clients ignore.
 pub(crate) const COMMENT: Bytes = Bytes::from_static(b":\n\n");
 
 /// Encodes a server-sent event. Each line of `data` becomes one `data:` field.
 pub(crate) fn event(name: &str, id: Option<u64>, data: &[u8]) -> Vec<u8> {
     let mut text = format!("event: {name}\n").into_bytes();
-    // Room for the id and one line, so that a long event is allocated once.
+    // Enough for the id and one line, so that a large event is only allocated once.
     text.reserve(data.len() + 40);
+
     if let Some(id) = id {
         text.extend_from_slice(format!("id: {id}\n").as_bytes());
     }

@@ -1,4 +1,4 @@
-//! What all connections, sessions and checks share: the service, the callers' keys, and the limits.
+//! State shared by all connections, sessions and health checks.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -23,10 +23,8 @@ use crate::sites::Sites;
 use crate::sync::lock;
 use crate::tokens::Tokens;
 
-/// The HTTP server's separate limits on concurrent work, such as connections, calls to the service
-/// and event streams.
 #[derive(Debug)]
-pub(crate) struct Room {
+pub(crate) struct Quotas {
     pub(crate) connections: Arc<Connections>,
     pub(crate) calls: Arc<Slots>,
     pub(crate) streams: Arc<Slots>,
@@ -40,13 +38,12 @@ pub(crate) struct State {
     options: ClientOptions,
     sites: Sites,
     tokens: Option<Mutex<Tokens>>,
-    /// The clients for calls outside sessions, one for each key file.
+    /// Clients for calls outside sessions.
     clients: Mutex<BTreeMap<KeyFile, AsyncClient<Bytes>>>,
-    room: Room,
-    /// The body of `GET /openapi.json`, which all responses share.
+    quotas: Quotas,
+    /// The cached body of `GET /openapi.json`.
     description: OnceLock<Bytes>,
-    /// Signals that the server is stopping. Each connection and each session holds a receiver of
-    /// this channel for as long as it runs.
+    /// The shutdown signal. Every running connection and session holds a receiver.
     stopping: watch::Sender<bool>,
 }
 
@@ -58,7 +55,7 @@ impl State {
         tokens: Option<Tokens>,
         limits: Limits,
     ) -> Self {
-        let room = Room {
+        let quotas = Quotas {
             connections: Connections::new(limits.connections),
             calls: Slots::new("calls in flight", limits.calls),
             streams: Slots::new("streams", limits.streams),
@@ -72,7 +69,7 @@ impl State {
             sites,
             tokens: tokens.map(Mutex::new),
             clients: Mutex::default(),
-            room,
+            quotas,
             description: OnceLock::new(),
             stopping: watch::Sender::new(false),
         }
@@ -86,28 +83,27 @@ impl State {
         &self.sites
     }
 
-    pub(crate) const fn room(&self) -> &Room {
-        &self.room
+    pub(crate) const fn quotas(&self) -> &Quotas {
+        &self.quotas
     }
 
-    /// Returns a caller for each key with which this server acts, in a stable order.
+    /// Returns one caller for each key in use, in a stable order.
     pub(crate) fn one_caller_per_key(&self) -> Vec<Caller> {
-        self.tokens.as_ref().map_or_else(
-            || vec![Caller::default()],
-            |tokens| lock(tokens).one_caller_per_key(),
-        )
+        match &self.tokens {
+            Some(tokens) => lock(tokens).one_caller_per_key(),
+            None => vec![Caller::default()],
+        }
     }
 
     pub(crate) const fn has_tokens(&self) -> bool {
         self.tokens.is_some()
     }
 
-    /// Maximum length of an encoded request in bytes.
+    /// Size limit for an encoded request, in bytes.
     pub(crate) const fn request_max(&self) -> usize {
         self.options.request_max
     }
 
-    /// Returns the body of `GET /openapi.json`.
     pub(crate) fn description(&self) -> Bytes {
         self.description
             .get_or_init(|| {
@@ -116,23 +112,21 @@ impl State {
             .clone()
     }
 
-    /// Returns the sender of a request with these headers.
     pub(crate) fn authenticate(&self, headers: &HeaderMap) -> Result<Caller, Problem> {
-        self.tokens.as_ref().map_or_else(
-            || Ok(Caller::default()),
-            |tokens| lock(tokens).authenticate(headers),
-        )
+        match &self.tokens {
+            Some(tokens) => lock(tokens).authenticate(headers),
+            None => Ok(Caller::default()),
+        }
     }
 
-    /// Whether the bearer token of an already authenticated `caller` is still valid. Always true on
-    /// a server without tokens.
+    /// Whether a previously authenticated caller's token is still valid.
     pub(crate) fn admits(&self, caller: &Caller) -> bool {
         self.tokens
             .as_ref()
             .is_none_or(|tokens| lock(tokens).admits(caller))
     }
 
-    /// Options of a client with the key of this caller. The nodes enforce the rights of that key.
+    /// Returns client options with the caller's key, whose permissions the nodes enforce.
     pub(crate) fn options_for(&self, caller: &Caller) -> ClientOptions {
         let mut options = self.options.clone();
         if let Some(key) = caller.key() {
@@ -141,8 +135,8 @@ impl State {
         options
     }
 
-    /// Returns the client for this caller's calls outside sessions. All callers with the same key
-    /// file share it, so the service sees no client identity in these calls.
+    /// Returns the client for calls outside sessions. Callers with the same key share it, so the
+    /// service sees no client identity in these calls.
     pub(crate) fn shared_client(
         &self,
         caller: &Caller,
@@ -151,9 +145,12 @@ impl State {
         if let Some(client) = clients.get(caller.key()) {
             return Ok(client.clone());
         }
+
+        // Drop the clients of keys that were removed from the token file.
         if let Some(tokens) = self.tokens.as_ref().map(lock) {
-            clients.retain(|key, _| key.as_ref().is_some_and(|key| tokens.names(key)));
+            clients.retain(|key, _| key.as_ref().is_some_and(|key| tokens.uses_key(key)));
         }
+
         let client = AsyncClient::connect(&ClientOptions {
             acts_for: ActsFor::Anyone,
             ..self.options_for(caller)
@@ -162,16 +159,16 @@ impl State {
         Ok(client)
     }
 
-    /// Returns the body of `GET /limits`: each limit of the server, and how much of it is in use.
+    /// Returns the body of `GET /limits`.
     pub(crate) fn report(&self) -> Value {
-        let Room {
+        let Quotas {
             connections,
             calls,
             streams,
             sessions,
             bodies,
             backlogs,
-        } = &self.room;
+        } = &self.quotas;
         json!({
             "connections": connections.report(),
             "calls": calls.report(),
@@ -182,23 +179,23 @@ impl State {
         })
     }
 
-    /// Returns a watch receiver whose value changes when the HTTP server begins to shut down. The
-    /// shutdown waits until this receiver has been dropped.
+    /// Subscribes to the shutdown signal. Shutdown waits until the receiver is dropped.
     pub(crate) fn stopping(&self) -> watch::Receiver<bool> {
         self.stopping.subscribe()
     }
 
-    /// Ends all connections and sessions, and waits for that.
+    /// Shuts down all connections and sessions, and waits for them.
     pub(crate) async fn stop(&self) {
         self.stopping.send_replace(true);
         self.stopping.closed().await;
+
         let clients = std::mem::take(&mut *lock(&self.clients));
-        for closing in clients
+        let closing: Vec<_> = clients
             .values()
             .map(|client| tokio::spawn(client.close()))
-            .collect::<Vec<_>>()
-        {
-            _ = closing.await;
+            .collect();
+        for task in closing {
+            _ = task.await;
         }
     }
 }

@@ -1,11 +1,11 @@
-//! Bearer tokens, each of which stands for a client key.
+//! Bearer tokens, which map to client keys.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hovercraft_config::file_watch::FileWatch;
-use hovercraft_config::keys::KeySource;
+use hovercraft_config::keys::{KeyError, KeySource};
 use hyper::header::AUTHORIZATION;
 use hyper::{HeaderMap, StatusCode};
 
@@ -13,35 +13,60 @@ use crate::caller::Caller;
 use crate::problem::Problem;
 use crate::secret::Fingerprint;
 
-/// Minimum length of a bearer token in bytes. The server does not limit the rate of guesses, so a
-/// token has to be long.
+/// Guesses aren't rate-limited, so tokens have to be long.
 const TOKEN_LEN_MIN: usize = 16;
 
-/// Maps the fingerprint of each bearer token to the file of the client key that the token stands
-/// for.
+/// The key file for each token.
 type Table = BTreeMap<Fingerprint, Arc<Path>>;
 
-/// The file that lists the valid HTTP bearer tokens. It is reloaded when it changes.
+/// The token file, reloaded when it changes.
 #[derive(Debug)]
 pub(crate) struct Tokens {
     file: FileWatch,
     keys_max: usize,
-    /// The valid tokens, or `None` while the file is unusable. The old tokens do not count then,
-    /// because the change may have been meant to remove one.
+    /// `None` while the file is unusable. We don't fall back to the old tokens, because the edit
+    /// may have been meant to revoke one.
     table: Option<Table>,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TokenFileError {
+    #[error("{0}")]
+    Read(String),
+    #[error("{}: {error}", path.display())]
+    Parse { path: PathBuf, error: ParseError },
+    #[error(transparent)]
+    Key(#[from] KeyError),
+}
+
+/// Never quotes the offending line, because tokens are secret.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ParseError {
+    #[error("line {line} has one word; write a token, a space, and the path of a key file")]
+    MissingKey { line: usize },
+    #[error(
+        "the token in line {line} has fewer than {TOKEN_LEN_MIN} characters; generate one with \
+         `openssl rand -hex 16`"
+    )]
+    ShortToken { line: usize },
+    #[error("the token in line {line} occurs twice; remove one of the lines")]
+    DuplicateToken { line: usize },
+    #[error(
+        "it names {keys} key files, but this server supports only {keys_max}; raise `ulimit -n`, \
+         or use several servers"
+    )]
+    TooManyKeys { keys: usize, keys_max: usize },
+}
+
 impl Tokens {
-    /// Reads the file of tokens, and checks that each key file that it names can be loaded. It may
-    /// name at most `keys_max` key files.
-    pub(crate) fn load(path: &Path, keys_max: usize) -> Result<Self, String> {
+    /// Reads the token file, and checks that every key file in it can be loaded.
+    pub(crate) fn load(path: &Path, keys_max: usize) -> Result<Self, TokenFileError> {
         let file = FileWatch::new(path);
         let table = read(path, keys_max)?;
         for key in table.values() {
-            KeySource::File(key.to_path_buf())
-                .load()
-                .map_err(|error| error.to_string())?;
+            KeySource::File(key.to_path_buf()).load()?;
         }
+
         Ok(Self {
             file,
             keys_max,
@@ -49,7 +74,6 @@ impl Tokens {
         })
     }
 
-    /// Returns the caller whose token is in these headers.
     pub(crate) fn authenticate(&mut self, headers: &HeaderMap) -> Result<Caller, Problem> {
         let unauthorized =
             |detail| Problem::new(StatusCode::UNAUTHORIZED, "no valid token", detail);
@@ -60,37 +84,38 @@ impl Tokens {
             credentials.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
         else {
             return Err(unauthorized(
-                "this server needs the header `Authorization: Bearer TOKEN`",
+                "this server requires the header `Authorization: Bearer TOKEN`",
             ));
         };
+
         let token = Fingerprint::of(token.trim());
         let Some(table) = self.table() else {
             return Err(Problem::unavailable(
                 "the server cannot read its tokens",
-                "its log names the cause",
+                "see the server's log for the cause",
             ));
         };
+
         let key = table
             .get(&token)
             .ok_or_else(|| unauthorized("this server does not know the token"))?;
         Ok(Caller::with_token(token, Arc::clone(key)))
     }
 
-    /// Whether the bearer token of `caller` is still valid, and still maps to the same key file.
+    /// Whether `caller`'s token is still valid and still maps to the same key file.
     pub(crate) fn admits(&mut self, caller: &Caller) -> bool {
         let key = caller.token().and_then(|token| self.table()?.get(&token));
         key.is_some() && key == caller.key().as_ref()
     }
 
-    /// Whether any valid bearer token maps to the key file `key`.
-    pub(crate) fn names(&self, key: &Path) -> bool {
+    pub(crate) fn uses_key(&self, key: &Path) -> bool {
         self.table
             .iter()
             .flat_map(Table::values)
-            .any(|named| **named == *key)
+            .any(|used| **used == *key)
     }
 
-    /// Returns a caller for each key file, in the order of their paths.
+    /// Returns one caller per key file, ordered by path.
     pub(crate) fn one_caller_per_key(&mut self) -> Vec<Caller> {
         let by_key: BTreeMap<_, _> = self
             .table()
@@ -106,71 +131,61 @@ impl Tokens {
 
     fn table(&mut self) -> Option<&Table> {
         if self.file.has_changed() {
-            self.table = read(self.file.path(), self.keys_max)
-                .inspect(|table| {
-                    tracing::info!(tokens = table.len(), "the file of tokens was read again")
-                })
-                .inspect_err(|error| {
-                    tracing::error!("no token is accepted until this is corrected: {error}")
-                })
-                .ok();
+            self.table = match read(self.file.path(), self.keys_max) {
+                Ok(table) => {
+                    tracing::info!(tokens = table.len(), "reloaded the token file");
+                    Some(table)
+                }
+                Err(error) => {
+                    tracing::error!("no token is accepted until this is corrected: {error}");
+                    None
+                }
+            };
         } else if self.table.is_none() {
-            // The cause may lie outside the file, as with the permissions of its directory.
+            // Retry anyway: the problem may lie outside the file, such as in its directory's
+            // permissions.
             self.table = read(self.file.path(), self.keys_max).ok();
         }
         self.table.as_ref()
     }
 }
 
-fn read(path: &Path, keys_max: usize) -> Result<Table, String> {
+fn read(path: &Path, keys_max: usize) -> Result<Table, TokenFileError> {
+    let text =
+        hovercraft_config::trusted::read_credentials(path, true).map_err(TokenFileError::Read)?;
     let directory = path.parent().unwrap_or(Path::new(""));
-    parse(
-        &hovercraft_config::trusted::read_credentials(path, true)?,
-        directory,
-        keys_max,
-    )
-    .map_err(|why| format!("{}: {why}", path.display()))
+    parse(&text, directory, keys_max).map_err(|error| TokenFileError::Parse {
+        path: path.to_owned(),
+        error,
+    })
 }
 
-/// Parses `text`, in which each line has a bearer token and the path of a client's key file.
-/// Relative paths start at `directory`, and at most `keys_max` different key files are allowed.
-/// Error messages never quote a line, because tokens are secret.
-fn parse(text: &str, directory: &Path, keys_max: usize) -> Result<Table, String> {
+/// Parses lines of the form `TOKEN KEY_FILE`, resolving relative paths against `directory`.
+fn parse(text: &str, directory: &Path, keys_max: usize) -> Result<Table, ParseError> {
     let mut table = Table::new();
-    for (line, number) in text.lines().map(str::trim).zip(1..) {
-        if line.is_empty() || line.starts_with('#') {
+    for (entry, line) in text.lines().map(str::trim).zip(1..) {
+        if entry.is_empty() || entry.starts_with('#') {
             continue;
         }
-        let Some((token, key)) = line.split_once(char::is_whitespace) else {
-            return Err(format!(
-                "line {number} has one word; write a token, a space, and the path of a key file"
-            ));
+
+        let Some((token, key)) = entry.split_once(char::is_whitespace) else {
+            return Err(ParseError::MissingKey { line });
         };
         if token.len() < TOKEN_LEN_MIN {
-            return Err(format!(
-                "the token in line {number} has fewer than {TOKEN_LEN_MIN} characters; draw one \
-                 with `openssl rand -hex 16`"
-            ));
+            return Err(ParseError::ShortToken { line });
         }
-        if table
-            .insert(
-                Fingerprint::of(token),
-                directory.join(key.trim_start()).into(),
-            )
-            .is_some()
-        {
-            return Err(format!(
-                "the token in line {number} occurs twice; remove one of the lines"
-            ));
+
+        let key = directory.join(key.trim_start());
+        if table.insert(Fingerprint::of(token), key.into()).is_some() {
+            return Err(ParseError::DuplicateToken { line });
         }
     }
-    match table.values().collect::<BTreeSet<_>>().len() {
-        keys if keys > keys_max => Err(format!(
-            "it names {keys} key files, and this server has room for {keys_max}; raise `ulimit \
-             -n`, or use several servers"
-        )),
-        _ => Ok(table),
+
+    let keys = table.values().collect::<BTreeSet<_>>().len();
+    if keys > keys_max {
+        return Err(ParseError::TooManyKeys { keys, keys_max });
     }
+    Ok(table)
 }
 
 #[cfg(test)]
@@ -191,13 +206,14 @@ mod tests {
             *table[&Fingerprint::of("0123456789abcdeg")],
             *Path::new("/b.key")
         );
+
         for (line, why) in [
             ("0123456789abcdei", "line 6 has one word"),
             ("0123456789abcde /b.key", "fewer than 16"),
             ("0123456789abcdef /b.key", "occurs twice"),
             ("0123456789abcdei c.key", "names 3 key files"),
         ] {
-            let error = parse(&format!("{good}{line}")).unwrap_err();
+            let error = parse(&format!("{good}{line}")).unwrap_err().to_string();
             assert!(error.contains(why) && !error.contains("0123"), "{error}");
         }
     }

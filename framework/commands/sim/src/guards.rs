@@ -1,25 +1,23 @@
-//! `sim swarm --guards`: counts the runs in which each [safety guard](r2p2::guard) decides.
+//! `sim swarm --guards`: counts the runs in which each [safety guard](r2p2::guard) was decisive.
 
 use std::collections::BTreeMap;
 
 use hovercraft_commands::output::{Table, grouped};
 use r2p2::guard::{self, Guard};
 
-/// The number of runs in which each guard has decided.
 #[derive(Debug, Default)]
 pub(crate) struct GuardCounts {
     by_name: BTreeMap<&'static str, u64>,
 }
 
 impl GuardCounts {
-    /// Adds the run that this thread has just finished.
+    /// Adds the run that just finished on this thread.
     pub(crate) fn add_run(&mut self) {
         for guard in guard::take_decided() {
             *self.by_name.entry(guard.name()).or_default() += 1;
         }
     }
 
-    /// Returns all guards with their counts, rarest first.
     fn rarest_first(&self) -> Vec<(&'static Guard, u64)> {
         let count = |guard: &Guard| self.by_name.get(guard.name()).copied().unwrap_or(0);
         let mut guards: Vec<_> = guard::all().map(|guard| (guard, count(guard))).collect();

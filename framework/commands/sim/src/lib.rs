@@ -1,34 +1,33 @@
-//! `hovercraft sim`: simulates whole clusters in virtual time. One seed determines the run; every
-//! invariant is checked.
+//! The `sim` command, which simulates whole clusters in virtual time. A run is determined by its
+//! seed, and checked against every invariant.
 //!
-//! | file | contents |
+//! | Module | Contents |
 //! |---|---|
-//! | `one` | `sim run` and `sim replay` |
-//! | `look` | their `--html` and `--pcap` |
-//! | `many` | `sim swarm` |
-//! | `saved` | the file of a long swarm |
-//! | `mutants` | `sim mutants`, in test builds with the feature `mutations` |
-//! | `guards` | `sim swarm --guards`, in the same builds |
-//! | `target` | the service of the simulated clusters |
-//! | `departures` | options that select a run, or change what its seed draws |
-//! | `smaller` | shrinking of a failed run |
-//! | `report` | output for one run |
-//! | `summary` | output for a swarm |
+//! | `single` | `sim run` and `sim replay` |
+//! | `recording` | `sim replay --html` and `--pcap` |
+//! | `swarm` | `sim swarm` |
+//! | `saved` | The progress file of a long swarm |
+//! | `mutants` | `sim mutants`, with the `mutations` feature |
+//! | `guards` | `sim swarm --guards`, with the same feature |
+//! | `target` | Selecting the service to simulate |
+//! | `overrides` | Selecting a run, and overriding what its seed generates |
+//! | `shrink` | Shrinking a failed run |
+//! | `report`, `summary` | Output for a run and for a swarm |
 
 #![forbid(unsafe_code)]
 
-mod departures;
 #[cfg(feature = "mutations")]
 mod guards;
-mod look;
-mod many;
 #[cfg(feature = "mutations")]
 mod mutants;
-mod one;
+mod overrides;
+mod recording;
 mod report;
 mod saved;
-mod smaller;
+mod shrink;
+mod single;
 mod summary;
+mod swarm;
 mod target;
 
 use std::process::ExitCode;
@@ -40,11 +39,10 @@ pub use self::target::Simulations;
 /// Simulate whole clusters in virtual time: real node and client code, injected faults, one seed
 /// per run.
 ///
-/// The seed determines the size of the cluster, the mode, limits, workload and faults. In the first
-/// phase faults occur, and all invariants are checked after every step. In the second phase the
-/// faults stop, a majority must recover, and every client must get a reply. Finally the history of
-/// the clients must be linearizable. A failed run is reduced to a smaller one with the same
-/// failure.
+/// The seed determines the cluster size, mode, limits, workload and faults. A run first injects
+/// faults, checking all invariants after every step. Then the faults stop, and a majority must
+/// recover and answer every client. Finally, the clients' history must be linearizable. A failed
+/// run is shrunk to a smaller one with the same failure.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Exit codes: 0 no failure, 1 an invariant was violated or an error was logged, 2 \
@@ -68,9 +66,9 @@ struct Args {
 
 #[derive(clap::Subcommand, Debug)]
 enum Command {
-    Run(one::Run),
-    Replay(one::Replay),
-    Swarm(many::Swarm),
+    Run(single::Run),
+    Replay(single::Replay),
+    Swarm(swarm::Swarm),
     #[cfg(feature = "mutations")]
     Mutants(mutants::Mutants),
 }

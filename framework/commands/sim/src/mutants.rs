@@ -1,5 +1,5 @@
-//! `sim mutants`: checks that the swarm detects deliberate mistakes in the protocol. A simulator
-//! that never fails proves nothing.
+//! `sim mutants`: checks that the swarm finds injected bugs, since a simulator that never fails
+//! proves nothing.
 
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
@@ -18,23 +18,22 @@ use simulator::swarm::search::mutants::{self, Hunt};
 
 use crate::target::{Target, TargetArgs};
 
-/// Check that the simulator detects deliberate mistakes in the protocol.
+/// Check that the simulator detects injected protocol bugs.
 ///
-/// Each core takes one mutation after another, and simulates runs with it until one fails that
-/// passes without it. The first run is the one that has found the mutation before. Exit code 0 only
-/// if every mutation is detected.
+/// For each mutant, simulates runs on one core until a run fails that passes without it, starting
+/// with the run that found it before. Exits with 0 only if every mutant is detected.
 #[derive(clap::Args, Debug)]
 pub(crate) struct Mutants {
-    /// Time limit per mutation in seconds, at least 1.
+    /// Time limit per mutant in seconds, at least 1.
     #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u32).range(1..))]
     seconds_per_mutant: u32,
-    /// Seed from which the seeds of all runs derive.
+    /// Seed that all run seeds are derived from.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Do not begin with the recorded run, to see how soon the swarm finds each mutation.
+    /// Skip the recorded run, to see how quickly the swarm finds each mutant.
     #[arg(long)]
     fresh: bool,
-    /// Test only this mutation; repeat the option for several.
+    /// Test only this mutant. May be repeated.
     #[arg(long, value_name = "NAME")]
     only: Vec<Mutation>,
     #[command(flatten)]
@@ -44,11 +43,9 @@ pub(crate) struct Mutants {
     json: bool,
 }
 
-/// Result of the search for a run that detects one mutation (a deliberate bug), and the wall-clock
-/// time that it took.
-struct Ended {
+struct TimedHunt {
     hunt: Hunt,
-    real: Duration,
+    wall_time: Duration,
 }
 
 impl Mutants {
@@ -59,13 +56,15 @@ impl Mutants {
         } else {
             self.only.clone()
         };
-        let ended = self.hunt(target.simulation, &mutations);
-        let missed = ended
+
+        let hunts = self.hunt_all(target.simulation, &mutations);
+        let missed = hunts
             .iter()
-            .filter(|ended| ended.hunt.found.is_none())
+            .filter(|timed| timed.hunt.found.is_none())
             .count();
+
         if self.json {
-            let mutations: Vec<Value> = ended.iter().map(|ended| ended.to_json(target)).collect();
+            let mutations: Vec<Value> = hunts.iter().map(|timed| timed.to_json(target)).collect();
             say(json!({ "seed": self.seed, "mutations": mutations, "missed": missed }));
         } else {
             let mut table = Table::new(&[
@@ -77,67 +76,80 @@ impl Mutants {
                 "real",
                 "replay with: hovercraft",
             ]);
-            ended.iter().for_each(|ended| table.row(ended.row(target)));
+            for timed in &hunts {
+                table.row(timed.row(target));
+            }
             say(table);
             say(format!(
                 "{} of {} mutations detected (swarm with seed {})",
-                ended.len() - missed,
-                ended.len(),
+                hunts.len() - missed,
+                hunts.len(),
                 self.seed
             ));
         }
         Ok(ExitCode::from(if missed == 0 { 0 } else { EXIT_FAILED }))
     }
 
-    /// Searches for a failing run of each mutation. Returns the results in the order of
-    /// `mutations`.
-    fn hunt(&self, simulation: &Simulation, mutations: &[Mutation]) -> Vec<Ended> {
+    /// Searches for a failing run for each of `mutations`, and returns the results in the same
+    /// order.
+    fn hunt_all(&self, simulation: &Simulation, mutations: &[Mutation]) -> Vec<TimedHunt> {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        let limit = Duration::from_secs(self.seconds_per_mutant.into());
         let clock = Clock::new();
         let next = AtomicUsize::new(0);
-        let ended = Mutex::new(Vec::new());
+        let hunts = Mutex::new(Vec::new());
+
+        let work = || {
+            while let Some(&mutation) = mutations.get(next.fetch_add(1, Ordering::Relaxed)) {
+                let timed = self.hunt(simulation, mutation, &clock);
+                let mut hunts = hunts
+                    .lock()
+                    .expect("no thread panics while it holds the lock");
+                if !self.json {
+                    clear_progress();
+                    let done = hunts.len() + 1;
+                    tell(format_args!(
+                        "{done:>3}/{} {}",
+                        mutations.len(),
+                        timed.line()
+                    ));
+                }
+                hunts.push(timed);
+            }
+        };
         std::thread::scope(|scope| {
             for _ in 0..threads {
-                scope.spawn(|| {
-                    while let Some(&mutation) = mutations.get(next.fetch_add(1, Ordering::Relaxed))
-                    {
-                        let began = clock.now();
-                        let real = || clock.now().since(began);
-                        let first = simulation
-                            .recorded_seed(mutation.name())
-                            .filter(|_| !self.fresh);
-                        let hunt = mutants::hunt(simulation, mutation, first, self.seed, |runs| {
-                            self.progress(clock.now(), mutation, runs);
-                            real() < limit
-                        });
-                        let hunted = Ended { hunt, real: real() };
-                        let mut ended = ended
-                            .lock()
-                            .expect("no thread panics while it holds the lock");
-                        ended.push(hunted);
-                        if let (false, Some(hunted)) = (self.json, ended.last()) {
-                            clear_progress();
-                            tell(format_args!(
-                                "{:>3}/{} {}",
-                                ended.len(),
-                                mutations.len(),
-                                hunted.line()
-                            ));
-                        }
-                    }
-                });
+                scope.spawn(work);
             }
         });
-        let mut ended = ended
+
+        let mut hunts = hunts
             .into_inner()
             .expect("no thread panicked while it held the lock");
-        ended.sort_by_key(|ended| {
+        hunts.sort_by_key(|timed| {
             mutations
                 .iter()
-                .position(|mutation| *mutation == ended.hunt.mutation)
+                .position(|mutation| *mutation == timed.hunt.mutation)
         });
-        ended
+        hunts
+    }
+
+    fn hunt(&self, simulation: &Simulation, mutation: Mutation, clock: &Clock) -> TimedHunt {
+        let limit = Duration::from_secs(self.seconds_per_mutant.into());
+        let started = clock.now();
+        let first = if self.fresh {
+            None
+        } else {
+            simulation.recorded_seed(mutation.name())
+        };
+
+        let hunt = mutants::hunt(simulation, mutation, first, self.seed, |runs| {
+            self.progress(clock.now(), mutation, runs);
+            clock.now().since(started) < limit
+        });
+        TimedHunt {
+            hunt,
+            wall_time: clock.now().since(started),
+        }
     }
 
     fn progress(&self, now: Instant, mutation: Mutation, runs: u64) {
@@ -152,14 +164,12 @@ impl Mutants {
     }
 }
 
-impl Ended {
+impl TimedHunt {
     fn found_by(&self) -> String {
-        self.hunt
-            .found
-            .as_ref()
-            .map_or("NOT DETECTED".to_owned(), |report| {
-                mutants::kind(&report.verdict)
-            })
+        match &self.hunt.found {
+            Some(report) => mutants::kind(&report.verdict),
+            None => "NOT DETECTED".to_owned(),
+        }
     }
 
     fn line(&self) -> String {
@@ -168,7 +178,7 @@ impl Ended {
             self.hunt.mutation,
             self.found_by(),
             grouped(self.hunt.runs),
-            self.real
+            self.wall_time
         )
     }
 
@@ -186,7 +196,7 @@ impl Ended {
             self.found_by(),
             grouped(self.hunt.runs),
             format!("{:.1} s", self.hunt.time.as_secs_f64()),
-            format!("{:.1} s", self.real.as_secs_f64()),
+            format!("{:.1} s", self.wall_time.as_secs_f64()),
             replay.trim_start_matches("hovercraft ").to_owned(),
         ]
     }
@@ -206,7 +216,7 @@ impl Ended {
             "replay": self.replay(target),
             "runs": hunt.runs,
             "virtual_seconds": hunt.time.as_secs_f64(),
-            "real_seconds": self.real.as_secs_f64(),
+            "real_seconds": self.wall_time.as_secs_f64(),
         })
     }
 }

@@ -10,16 +10,12 @@ use simulator::swarm::{Case, Report, Verdict};
 
 use crate::target::Target;
 
-/// Exit code for a simulated run that violated an invariant.
 const EXIT_SAFETY: u8 = 1;
-/// Exit code for a simulated run in which the cluster did not recover after the injected faults.
 const EXIT_LIVENESS: u8 = 3;
-/// Exit code for a simulated run that panicked.
 const EXIT_PANIC: u8 = 4;
-/// Exit code for a simulated run whose history of operations was too complex to check.
 pub(crate) const EXIT_UNDECIDED: u8 = 5;
 
-/// Number of last events that are printed.
+/// How many of a run's last events to print.
 const RECENT: usize = 30;
 
 pub(crate) fn exit_code(verdict: &Verdict) -> ExitCode {
@@ -32,18 +28,30 @@ pub(crate) fn exit_code(verdict: &Verdict) -> ExitCode {
     })
 }
 
-/// Prints the result of a simulation run. Also prints the run's last events if `recent` is set, or
-/// if the run failed or is undecided.
-pub(crate) fn tell(target: Target<'_>, case: &Case, report: &Report, recent: bool) {
-    if recent || report.verdict != Verdict::Clean {
-        say(format!(
-            "last events (the run took {:.3} ms of virtual time):",
-            report.time.as_secs_f64() * 1e3
-        ));
-        for line in &report.recent[report.recent.len().saturating_sub(RECENT)..] {
-            say(line);
-        }
+/// Prints a run's result, preceded by its last events unless it was clean.
+pub(crate) fn print(target: Target<'_>, case: &Case, report: &Report) {
+    if report.verdict != Verdict::Clean {
+        print_events(report);
     }
+    print_result(target, case, report);
+}
+
+pub(crate) fn print_with_events(target: Target<'_>, case: &Case, report: &Report) {
+    print_events(report);
+    print_result(target, case, report);
+}
+
+fn print_events(report: &Report) {
+    say(format!(
+        "last events (the run took {:.3} ms of virtual time):",
+        report.time.as_secs_f64() * 1e3
+    ));
+    for line in &report.recent[report.recent.len().saturating_sub(RECENT)..] {
+        say(line);
+    }
+}
+
+fn print_result(target: Target<'_>, case: &Case, report: &Report) {
     say(format!(
         "trace {:016x}: {} datagrams delivered, {} operations, {} answered",
         report.trace,
@@ -51,26 +59,23 @@ pub(crate) fn tell(target: Target<'_>, case: &Case, report: &Report, recent: boo
         grouped(report.operations),
         grouped(report.answered)
     ));
+
     if !report.log.is_empty() {
         say("last calls of the service:");
-        report.log.iter().for_each(say);
+        for line in &report.log {
+            say(line);
+        }
     }
+
     say(&report.verdict);
     if report.verdict != Verdict::Clean {
-        say(format!(
-            "seed {}; replay with: {}",
-            report.seed,
-            target.replay_command(case)
-        ));
-        say(format!(
-            "diagram of the run: {} --html run.html",
-            target.replay_command(case)
-        ));
+        let replay = target.replay_command(case);
+        say(format!("seed {}; replay with: {replay}", report.seed));
+        say(format!("diagram of the run: {replay} --html run.html"));
     }
 }
 
-/// Prints the smallest run that fails in the same way.
-pub(crate) fn tell_shrunk(target: Target<'_>, case: &Case, shrunk: &Shrunk) {
+pub(crate) fn print_shrunk(target: Target<'_>, case: &Case, shrunk: &Shrunk) {
     let before = case.options();
     let after = shrunk.case.options();
     let Shrunk {
@@ -85,13 +90,14 @@ pub(crate) fn tell_shrunk(target: Target<'_>, case: &Case, shrunk: &Shrunk) {
         ));
         return;
     }
+
+    let caveat = if *complete {
+        ""
+    } else {
+        " (search stopped early)"
+    };
     say(format!(
-        "smaller run with the same failure, found after {tried} runs{}:",
-        if *complete {
-            ""
-        } else {
-            " (search stopped early)"
-        }
+        "smaller run with the same failure, found after {tried} runs{caveat}:"
     ));
     say(target.simulation.describe(&shrunk.case));
     say(format!(
@@ -108,6 +114,7 @@ pub(crate) fn tell_shrunk(target: Target<'_>, case: &Case, shrunk: &Shrunk) {
         after.schedule.fault_time,
         before.schedule.fault_time
     ));
+
     say(&report.verdict);
     say(format!(
         "replay with: {}",
@@ -121,7 +128,15 @@ pub(crate) fn to_json(
     report: &Report,
     shrunk: Option<&Shrunk>,
 ) -> Value {
-    let detail = (report.verdict != Verdict::Clean).then(|| report.verdict.to_string());
+    let detail = match &report.verdict {
+        Verdict::Clean => None,
+        verdict => Some(verdict.to_string()),
+    };
+    let messages: Map<_, _> = report
+        .traffic
+        .iter()
+        .map(|(kind, fates)| (kind.to_owned(), json!(fates)))
+        .collect();
     json!({
         "seed": report.seed,
         "verdict": report.verdict.name(),
@@ -133,7 +148,7 @@ pub(crate) fn to_json(
         "virtual_seconds": report.time.as_secs_f64(),
         "operations": report.operations,
         "answered": report.answered,
-        "messages": report.traffic.iter().map(|(kind, fates)| (kind.to_owned(), json!(fates))).collect::<Map<_, _>>(),
+        "messages": messages,
         "counters": report.tally,
         "faults": injected_faults(report).into_iter().collect::<BTreeMap<_, _>>(),
         "recent": report.recent,
@@ -146,7 +161,6 @@ pub(crate) fn to_json(
     })
 }
 
-/// Number of injected faults of each kind.
 pub(crate) fn injected_faults(report: &Report) -> [(&'static str, u64); 18] {
     let faults = &report.faults;
     [

@@ -1,4 +1,4 @@
-//! A long swarm that can be continued: its progress and the runs that failed, in one JSON file.
+//! The JSON file that lets a long swarm be resumed.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -11,11 +11,10 @@ use simulator::swarm::{Case, Report};
 
 use crate::target::Target;
 
-/// Maximum number of failed runs in the file. Further ones are only counted.
+/// Failed runs beyond this many are only counted.
 const FAILED_MAX: usize = 1_000;
 
-/// Progress and failures of a swarm (a series of simulated runs), saved in a file so that it can be
-/// resumed.
+/// A swarm's progress and failures.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Saved {
     #[serde(skip)]
@@ -23,9 +22,9 @@ pub(crate) struct Saved {
     seed: u64,
     /// The options that select the runs, including `--app`.
     overrides: String,
-    /// Number of the first run that has not ended. All runs with lower numbers have.
+    /// The lowest run number that hasn't finished, where a resumed swarm continues.
     next: u64,
-    /// Numbers of the runs after `next` that have already ended.
+    /// Runs after `next` that have already finished.
     #[serde(skip)]
     ended: BTreeSet<u64>,
     failed_count: u64,
@@ -33,8 +32,7 @@ pub(crate) struct Saved {
 }
 
 impl Saved {
-    /// Reads the saved progress of a long series of simulated runs from `path`. Starts a new series
-    /// if the file does not exist.
+    /// Loads the swarm from `path`, or starts a new one if the file doesn't exist.
     pub(crate) fn open(
         path: &Path,
         seed: Option<u64>,
@@ -58,15 +56,17 @@ impl Saved {
             }
             Err(error) => return Err(Failure::new(format!("cannot read {shown}: {error}"))),
         };
+
         let malformed = |_| {
             Failure::usage(format!(
-                "{shown} is not the file of a swarm; choose another name"
+                "{shown} is not a saved swarm; choose another file name"
             ))
         };
         let saved = Self {
             path,
             ..serde_json::from_str(&text).map_err(malformed)?
         };
+
         if seed.is_some_and(|seed| seed != saved.seed) || saved.overrides != overrides {
             return Err(
                 Failure::usage(format!("{shown} belongs to another swarm")).todo(format!(
@@ -82,8 +82,6 @@ impl Saved {
         self.seed
     }
 
-    /// Number of the first simulation run that has not ended, from which an interrupted series of
-    /// runs continues.
     pub(crate) fn next(&self) -> u64 {
         self.next
     }
@@ -92,8 +90,8 @@ impl Saved {
         self.failed_count
     }
 
-    /// Notes the end of a run. A failed run is saved at once.
-    pub(crate) fn ended(
+    /// Records a finished run, and saves immediately if it failed.
+    pub(crate) fn record(
         &mut self,
         target: Target<'_>,
         number: u64,
@@ -103,14 +101,16 @@ impl Saved {
         while self.ended.remove(&self.next) {
             self.next += 1;
         }
+
         let Some((case, report)) = failed else {
             return Ok(());
         };
         let replay = target.replay_command(case);
-        // A continued swarm repeats the runs that had ended behind one that was interrupted.
+        // Resuming repeats the runs that had finished after the interrupted one.
         if self.failed.iter().any(|known| known["replay"] == replay) {
             return Ok(());
         }
+
         self.failed_count += 1;
         if self.failed.len() < FAILED_MAX {
             self.failed.push(json!({
@@ -122,13 +122,12 @@ impl Saved {
         self.save()
     }
 
-    /// Replaces the file. If that is interrupted, the old file stays.
+    /// Replaces the file atomically.
     pub(crate) fn save(&self) -> Result<(), Failure> {
         let json = json!(self);
         let part = self.path.with_extension("part");
-        let written = hovercraft_config::trusted::write(&part, format!("{json:#}\n"))
-            .and_then(|()| std::fs::rename(&part, &self.path));
-        written
+        hovercraft_config::trusted::write(&part, format!("{json:#}\n"))
+            .and_then(|()| std::fs::rename(&part, &self.path))
             .map_err(|error| Failure::new(format!("cannot write {}: {error}", self.path.display())))
     }
 }
@@ -148,11 +147,13 @@ mod tests {
         let mut saved = Saved::open(&path, None, "", 7).expect("the file is new");
         let case = Case::of(3);
         let report = registers.run(&Case::of(swarm::seed_of(1, 1)));
-        saved.ended(target, 1, None).expect("nothing is written");
+
+        saved.record(target, 1, None).expect("nothing is written");
         assert_eq!(saved.next(), 0);
         saved
-            .ended(target, 0, Some((&case, &report)))
+            .record(target, 0, Some((&case, &report)))
             .expect("the directory is writable");
+
         let again = Saved::open(&path, None, "", 8).expect("the file is valid");
         assert_eq!(
             (
@@ -163,11 +164,13 @@ mod tests {
             ),
             (7, 2, 1, 1)
         );
+
         assert!(Saved::open(&path, Some(8), "", 8).is_err(), "another seed");
         assert!(
             Saved::open(&path, None, " --app locks", 8).is_err(),
             "another service"
         );
+
         std::fs::write(&path, "[]").expect("the directory is writable");
         assert!(Saved::open(&path, None, "", 8).is_err(), "not a swarm");
         std::fs::remove_file(&path).expect("the file exists");

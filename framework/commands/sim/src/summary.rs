@@ -13,7 +13,6 @@ use simulator::swarm::search::coverage::STATES;
 
 use crate::report;
 
-/// Totals over the runs of a swarm (a series of simulated runs).
 #[derive(Debug, Default)]
 pub(crate) struct Summary {
     pub(crate) runs: u64,
@@ -23,13 +22,11 @@ pub(crate) struct Summary {
     answered: u64,
     pub(crate) virtual_time: Duration,
     modes: BTreeMap<&'static str, u64>,
-    /// Number of injected faults, by kind of fault.
     faults: BTreeMap<&'static str, Count>,
-    /// For each kind of message, how often it had each of the [`FATES`], such as delivered or lost.
+    /// For each kind of message, how often it met each of the [`FATES`].
     messages: BTreeMap<&'static str, [Count; 5]>,
-    /// Totals of the nodes' counters, by the name of the counter.
     tally: BTreeMap<&'static str, Count>,
-    /// Time without replies after the death of each leader.
+    /// How long clients went without replies after each leader failure.
     failovers: Vec<Duration>,
     /// Seeds of runs whose history was too complex to check.
     pub(crate) undecided: Vec<u64>,
@@ -38,7 +35,13 @@ pub(crate) struct Summary {
     pub(crate) guards: crate::guards::GuardCounts,
 }
 
-/// Number of occurrences, and number of runs with at least one.
+/// How long clients went without replies after leader failures.
+pub(crate) struct Failovers {
+    pub(crate) count: usize,
+    pub(crate) percentiles: [(&'static str, Duration); 4],
+}
+
+/// A total, and the number of runs that contributed to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 struct Count {
     #[serde(rename = "count")]
@@ -49,11 +52,12 @@ struct Count {
 impl Count {
     fn add(&mut self, count: u64) {
         self.sum += count;
-        self.runs += u64::from(count > 0);
+        if count > 0 {
+            self.runs += 1;
+        }
     }
 
-    /// Returns the total and the number of runs as two table cells. A total of zero is printed as
-    /// "never", to stand out.
+    /// Formats the count as table cells. Zero is shown as "never", so that it stands out.
     fn cells(self) -> [String; 2] {
         if self.sum == 0 {
             ["never".to_owned(), String::new()]
@@ -63,16 +67,19 @@ impl Count {
     }
 }
 
-/// Possible fates of a message, in the order of the table.
+/// What can happen to a message, in column order.
 const FATES: [&str; 5] = ["delivered", "reordered", "lost", "duplicated", "corrupted"];
 
 impl Summary {
-    /// Adds the run that this thread has just finished.
+    /// Adds the run that just finished on this thread.
     pub(crate) fn add(&mut self, report: &Report) {
         #[cfg(feature = "mutations")]
         self.guards.add_run();
+
         self.runs += 1;
-        self.failed += u64::from(report.has_failed());
+        if report.has_failed() {
+            self.failed += 1;
+        }
         self.delivered += report.delivered;
         self.operations += report.operations;
         self.answered += report.answered;
@@ -80,6 +87,7 @@ impl Summary {
         self.exercised.merge(&report.exercised);
         self.failovers.extend(&report.failovers);
         *self.modes.entry(report.mode.name()).or_default() += 1;
+
         for (name, count) in report::injected_faults(report) {
             self.faults.entry(name).or_default().add(count);
         }
@@ -101,25 +109,24 @@ impl Summary {
         }
     }
 
-    /// Number of failovers, and percentiles of the time until clients got replies again. `None`
-    /// without failovers.
-    pub(crate) fn failovers(&self) -> Option<(usize, [(&'static str, Duration); 4])> {
+    pub(crate) fn failovers(&self) -> Option<Failovers> {
         let mut gaps = self.failovers.clone();
         gaps.sort_unstable();
         let last = gaps.len().checked_sub(1)?;
-        let shares = [("p50", 50), ("p90", 90), ("p99", 99), ("longest", 100)];
-        Some((
-            gaps.len(),
-            shares.map(|(name, share)| (name, gaps[last * share / 100])),
-        ))
+
+        let percentiles = [("p50", 50), ("p90", 90), ("p99", 99), ("longest", 100)];
+        Some(Failovers {
+            count: gaps.len(),
+            percentiles: percentiles.map(|(name, percent)| (name, gaps[last * percent / 100])),
+        })
     }
 
-    /// Tables of injected faults, messages and reached states.
     pub(crate) fn tables(&self) -> [Table; 3] {
         let mut faults = Table::new(&["injected fault", "total", "runs"]);
         for (name, count) in &self.faults {
             faults.row([(*name).to_owned()].into_iter().chain(count.cells()));
         }
+
         let mut messages = Table::new(&[&["message"], &FATES[..], &["runs"]].concat());
         for (kind, _) in KINDS {
             let counts = self.messages.get(kind).copied().unwrap_or_default();
@@ -132,6 +139,7 @@ impl Summary {
                     .chain([runs]),
             );
         }
+
         let mut states = Table::new(&["reached state", "total", "runs"]);
         for (mode, runs) in &self.modes {
             states.row([format!("mode {mode}"), String::new(), grouped(*runs)]);
@@ -140,6 +148,7 @@ impl Summary {
             let count = self.tally.get(counter).copied().unwrap_or_default();
             states.row([(*name).to_owned()].into_iter().chain(count.cells()));
         }
+
         [faults, messages, states]
     }
 
@@ -151,6 +160,13 @@ impl Summary {
             .iter()
             .map(|(kind, counts)| (kind, by_fate(*counts)))
             .collect();
+
+        let failovers = self.failovers().map(|failovers| {
+            let micros = failovers
+                .percentiles
+                .map(|(name, gap)| (name, gap.as_micros()));
+            json!({ "count": failovers.count, "micros": BTreeMap::from(micros) })
+        });
         json!({
             "seed": swarm_seed,
             "runs": self.runs,
@@ -159,10 +175,7 @@ impl Summary {
             "operations": self.operations,
             "answered": self.answered,
             "virtual_seconds": self.virtual_time.as_secs_f64(),
-            "failovers": self.failovers().map(|(count, shares)| {
-                let shares: BTreeMap<_, _> = shares.into_iter().map(|(name, gap)| (name, gap.as_micros())).collect();
-                json!({ "count": count, "micros": shares })
-            }),
+            "failovers": failovers,
             "faults": self.faults,
             "messages": messages,
             "counters": self.tally,
@@ -186,11 +199,13 @@ mod tests {
         let report = crate::target::registers().run(&swarm::Case::of(
             seed.expect("some seed draws three nodes or more"),
         ));
+
         let mut summary = Summary::default();
         summary.add(&report);
         summary.add(&report);
         assert_eq!((summary.runs, summary.delivered), (2, 2 * report.delivered));
         assert_eq!(summary.faults.len(), report::injected_faults(&report).len());
+
         let [_, messages, states] = summary.tables().map(|table| table.to_string());
         assert!(
             messages
@@ -200,6 +215,7 @@ mod tests {
         );
         assert_eq!(messages.lines().count(), 1 + KINDS.len());
         assert_eq!(states.lines().count(), 1 + 1 + STATES.len());
+
         let json = summary.to_json(1);
         assert_eq!(json["messages"]["append"]["delivered"]["runs"], 2);
         assert_eq!(

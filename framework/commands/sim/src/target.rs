@@ -1,4 +1,4 @@
-//! The service whose clusters `sim` simulates.
+//! Selects the service to simulate.
 
 use std::sync::OnceLock;
 
@@ -9,45 +9,46 @@ use hovercraft_commands::output::Failure;
 use simulator::Simulation;
 use simulator::swarm::{Case, Overrides};
 
-/// The simulations of a program.
+/// The simulations that a binary offers.
 #[derive(Default)]
 pub struct Simulations {
-    /// The simulation that `sim` runs without `--app`. With `None` it is that of the first service.
+    /// What `sim` runs without `--app`. Defaults to the first service's simulation.
     pub default: Option<Simulation>,
-    /// Names of services, each with its simulation.
+    /// The simulation of each service, by name.
     pub of_apps: Vec<(String, Simulation)>,
 }
 
-/// The simulations that the `sim` command can run for this program's services. The parser of
-/// `--app` needs them before any command runs.
+/// Global, because the `--app` parser needs it before any command runs.
 static SIMULATIONS: OnceLock<Simulations> = OnceLock::new();
 
 impl Simulations {
-    /// Registers these simulations globally, as the ones that the `sim` command of this process can
-    /// run.
+    /// Makes these simulations available to the `sim` command.
     ///
     /// # Panics
-    /// If it is called a second time in this process.
+    /// Panics if called more than once in a process.
     pub fn install(self) {
-        assert!(SIMULATIONS.set(self).is_ok(), "a process runs one program");
+        assert!(
+            SIMULATIONS.set(self).is_ok(),
+            "simulations are already installed"
+        );
     }
 }
 
-/// Returns the simulation of the service with this name, or with `None` the default simulation.
+/// Returns the named service's simulation, or the default one.
 fn simulation_of(app: Option<&str>) -> Option<&'static Simulation> {
     let simulations = SIMULATIONS.get()?;
+    if app.is_none()
+        && let Some(default) = &simulations.default
+    {
+        return Some(default);
+    }
+
+    let app = app.or(catalog().default_app())?;
     simulations
-        .default
-        .as_ref()
-        .filter(|_| app.is_none())
-        .or_else(|| {
-            let app = app.or(catalog().default_app())?;
-            simulations
-                .of_apps
-                .iter()
-                .find(|(name, _)| name == app)
-                .map(|(_, simulation)| simulation)
-        })
+        .of_apps
+        .iter()
+        .find(|(name, _)| name == app)
+        .map(|(_, simulation)| simulation)
 }
 
 /// Returns the services that have a simulation.
@@ -58,7 +59,7 @@ fn simulated() -> impl Iterator<Item = &'static AnyApp> {
         .filter(|app| simulation_of(Some(&app.name)).is_some())
 }
 
-/// Returns the help of `--app`, whose default depends on the application.
+/// The help for `--app` is computed, because its default depends on the binary.
 fn app_help() -> String {
     let has_own_default = SIMULATIONS
         .get()
@@ -67,17 +68,22 @@ fn app_help() -> String {
         Some(app) if !has_own_default => app,
         _ => "a built-in test service",
     };
-    format!("Service of the simulated clusters [default: {default}]")
+    format!("Service to simulate [default: {default}]")
 }
 
 /// Option that selects the service.
 #[derive(clap::Args, Debug)]
 pub(crate) struct TargetArgs {
-    #[arg(long, help = app_help(), value_parser = Catalog::names(simulated()), hide = simulated().count() < 2)]
+    #[arg(
+        long,
+        help = app_help(),
+        value_parser = Catalog::names(simulated()),
+        hide = simulated().count() < 2
+    )]
     app: Option<String>,
 }
 
-/// The simulation of the selected service, with the value of `--app` that selects it.
+/// A simulation, and the `--app` value that selected it.
 #[derive(Clone, Copy)]
 pub(crate) struct Target<'a> {
     pub(crate) simulation: &'a Simulation,
@@ -85,18 +91,15 @@ pub(crate) struct Target<'a> {
 }
 
 impl TargetArgs {
-    /// Returns the selected service.
     pub(crate) fn target(&self) -> Result<Target<'_>, Failure> {
         let app = self.app.as_deref();
-        let simulation = simulation_of(app);
-        let simulation =
-            simulation.ok_or_else(|| Failure::usage("this program has no service to simulate"))?;
+        let simulation = simulation_of(app)
+            .ok_or_else(|| Failure::usage("this binary has no service to simulate"))?;
         Ok(Target { simulation, app })
     }
 }
 
 impl<'a> Target<'a> {
-    /// Selects `simulation` as the service to simulate, as if no `--app` option was given.
     #[cfg(test)]
     pub(crate) const fn new(simulation: &'a Simulation) -> Self {
         Self {
@@ -105,8 +108,7 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// Returns the options that select the runs of a swarm besides its seed, with a space before
-    /// each.
+    /// Formats the options that identify a swarm, apart from its seed, each with a leading space.
     pub(crate) fn swarm_options(&self, overrides: &Overrides) -> String {
         let app = self
             .app
@@ -115,7 +117,6 @@ impl<'a> Target<'a> {
         format!("{app}{overrides}")
     }
 
-    /// Returns the command that repeats a run.
     pub(crate) fn replay_command(&self, case: &Case) -> String {
         let app = self
             .app
@@ -126,6 +127,7 @@ impl<'a> Target<'a> {
             program_name(),
             self.simulation.arguments(case)
         );
+
         #[cfg(feature = "mutations")]
         if let Some(mutation) = hovercraft_core::mutation::active() {
             return format!("{command} --mutation {mutation}");
@@ -134,7 +136,6 @@ impl<'a> Target<'a> {
     }
 }
 
-/// Returns a simulation for tests of the commands.
 #[cfg(test)]
 pub(crate) fn registers() -> Simulation {
     use simulator::rand::Rng;

@@ -1,7 +1,8 @@
 //! `hovercraft top`: a live view of a cluster in the terminal.
 //!
-//! Threads for reports, keys and signals send messages to the main thread, which changes the
-//! `model` and draws the `view`. So a silent node never delays a key.
+//! Separate threads poll the nodes and read keys and signals, and send messages to the main thread,
+//! which updates the `model` and draws the `view`. An unresponsive node therefore never delays
+//! input.
 
 #![forbid(unsafe_code)]
 
@@ -35,13 +36,12 @@ use signal_hook::iterator::Signals;
 
 use self::model::{Action, Model};
 
-/// Time limit for a leader transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Watch a cluster live: health, throughput, latency, queues and drops.
 ///
-/// Rates and percentiles cover the last interval. Latency is the time from the arrival of a request
-/// to its reply, on the node that answers. For scripts, use `hovercraft status --json`.
+/// Rates and percentiles cover the last interval. Latency is measured on the replying node, from a
+/// request's arrival to its reply. For scripts, use `hovercraft status --json`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Keys:\n  \
         up, down   select a node, or scroll its counters\n  \
@@ -58,8 +58,13 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Time between two updates, in seconds.
-    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = hovercraft_commands::command::parse_timeout)]
+    /// Refresh interval, in seconds.
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value = "1",
+        value_parser = hovercraft_commands::command::parse_timeout
+    )]
     interval: Duration,
 }
 
@@ -72,7 +77,7 @@ enum Message {
     End(Result<ExitCode, Failure>),
 }
 
-/// Returns the command `top`.
+/// Returns the `top` command.
 pub fn command() -> Command {
     Command::new("top", |args| run(&args))
 }
@@ -83,17 +88,18 @@ fn run(args: &Args) -> Result<ExitCode, Failure> {
         return Err(Failure::usage("`top` needs a terminal")
             .todo("In scripts, use `hovercraft status --json`."));
     }
+
     let (sender, messages) = mpsc::sync_channel(0);
     listen(Observer::new(&config)?, args.interval, &sender)
         .and_then(|()| show(&config.client_options(), &sender, &messages))
         .map_err(|error| Failure::new(format!("cannot use the terminal: {error}")))?
 }
 
-/// Starts the threads that send status reports, key presses and signals to `sender`. They end with
-/// the process.
+/// Spawns the threads that forward status reports, keys and signals. They run until the process
+/// exits.
 #[expect(
     clippy::disallowed_methods,
-    reason = "the user has chosen the time between two updates"
+    reason = "sleeps for the refresh interval that the user chose"
 )]
 fn listen(
     mut observer: Observer,
@@ -102,49 +108,53 @@ fn listen(
 ) -> io::Result<()> {
     let mut signals = Signals::new([SIGWINCH, SIGINT, SIGTERM])?;
     let quit = || Message::End(Ok(ExitCode::SUCCESS));
-    let [reports, keys, signalled] = [(); 3].map(|()| sender.clone());
+
+    let reports_tx = sender.clone();
     thread::Builder::new().spawn(move || {
         loop {
             let clock = Clock::new();
-            _ = reports.send(
-                observer
-                    .observe()
-                    .map_or_else(|failure| Message::End(Err(failure)), Message::Observed),
-            );
+            let message = match observer.observe() {
+                Ok(observed) => Message::Observed(observed),
+                Err(failure) => Message::End(Err(failure)),
+            };
+            _ = reports_tx.send(message);
             thread::sleep((Instant::ZERO + interval).since(clock.now()));
         }
     })?;
+
+    let keys_tx = sender.clone();
     thread::Builder::new().spawn(move || {
-        io::stdin()
-            .keys()
-            .map_while(Result::ok)
-            .for_each(|key| _ = keys.send(Message::Key(key)));
-        _ = keys.send(quit());
+        for key in io::stdin().keys().map_while(Result::ok) {
+            _ = keys_tx.send(Message::Key(key));
+        }
+        _ = keys_tx.send(quit());
     })?;
+
+    let signals_tx = sender.clone();
     thread::Builder::new().spawn(move || {
         for signal in signals.forever() {
-            _ = signalled.send(if signal == SIGWINCH {
-                Message::Resized
-            } else {
-                quit()
-            });
+            let message = match signal {
+                SIGWINCH => Message::Resized,
+                _ => quit(),
+            };
+            _ = signals_tx.send(message);
         }
     })?;
     Ok(())
 }
 
-/// Redraws the screen after each message until the user quits or an error occurs, and then restores
-/// the terminal.
+/// Redraws after each message until the user quits or an error occurs. The terminal is restored on
+/// return.
 fn show(
     options: &ClientOptions,
     sender: &SyncSender<Message>,
     messages: &Receiver<Message>,
 ) -> io::Result<Result<ExitCode, Failure>> {
-    let mut terminal = Terminal::new(TermionBackend::new(
-        io::stdout().into_raw_mode()?.into_alternate_screen()?,
-    ))?;
+    let screen = io::stdout().into_raw_mode()?.into_alternate_screen()?;
+    let mut terminal = Terminal::new(TermionBackend::new(screen))?;
     let has_colours = std::env::var_os("NO_COLOR").is_none();
     let mut model = Model::default();
+
     loop {
         terminal.draw(|frame| view::draw(frame, &model, has_colours))?;
         match messages.recv().map_err(io::Error::other)? {
@@ -158,10 +168,9 @@ fn show(
                     let options = options.clone();
                     let sender = sender.clone();
                     thread::Builder::new().spawn(move || {
-                        let result = transfer(&options, NodeId(to as u16));
-                        _ = sender.send(Message::Transferred(
-                            result.unwrap_or_else(|error| error.to_string()),
-                        ));
+                        let notice = transfer(&options, NodeId(to as u16))
+                            .unwrap_or_else(|error| error.to_string());
+                        _ = sender.send(Message::Transferred(notice));
                     })?;
                 }
                 None => {}

@@ -1,4 +1,4 @@
-//! The state of the view, and how reports and keys change it.
+//! The UI state, and how reports and keys update it.
 
 use std::collections::VecDeque;
 
@@ -7,10 +7,10 @@ use hovercraft_commands::reports::REPLIES;
 use hovercraft_core::node::CounterValue;
 use ratatui::termion::event::Key;
 
-/// Number of throughputs and of events that are kept. No terminal shows more.
+/// How many throughput samples and events to keep; more than any terminal can show.
 const HISTORY_MAX: usize = 512;
 
-/// An effect of a key press that the model cannot carry out itself.
+/// What a key press asks the caller to do.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) enum Action {
     Quit,
@@ -21,71 +21,28 @@ pub(crate) enum Action {
 pub(crate) struct Model {
     pub(crate) interval: Interval,
     pub(crate) findings: Vec<Finding>,
-    /// Ids of all nodes, in ascending order. Empty before the first reports.
+    /// Sorted node ids. Empty until the first reports arrive.
     pub(crate) ids: Vec<u32>,
-    /// Replies per second, the newest first.
+    /// Replies per second, newest first.
     pub(crate) throughputs: VecDeque<u64>,
-    /// Changes of the leader and of the nodes, the newest first.
+    /// Leader and availability changes, newest first.
     pub(crate) events: VecDeque<String>,
-    /// Id of the selected node.
     pub(crate) selected: u32,
-    /// The number of counters that are scrolled out of the detail view of the selected node. `None`
-    /// while the overview is shown.
+    /// The scroll offset of the node view, or `None` in the overview.
     pub(crate) open: Option<usize>,
-    /// The target of a leader transfer that waits for the user's confirmation.
-    pub(crate) asks: Option<u32>,
+    /// The target of a leader transfer awaiting confirmation.
+    pub(crate) confirming: Option<u32>,
     pub(crate) notice: Option<String>,
 }
 
 impl Model {
     pub(crate) fn update(&mut self, unix_us: u64, new: Interval) {
-        let old = &self.interval;
-        let lost = new
-            .silent
-            .iter()
-            .filter(|id| !old.silent.contains(id))
-            .map(|id| format!("n{id} does not answer"));
-        let back = old
-            .silent
-            .iter()
-            .filter(|id| new.node(**id).is_some())
-            .map(|id| format!("n{id} answers again"));
-        let leader =
-            |interval: &Interval| interval.leader().map(|leader| (leader.node, leader.term));
-        let change = (leader(&new) != leader(old)).then(|| {
-            let Some(leader) = new.leader() else {
-                return "no leader".to_owned();
-            };
-            let why = match leader
-                .election
-                .as_ref()
-                .map(|election| &*election.suspected_because)
-            {
-                Some("asked to") => " (transfer)",
-                Some("silence") => " (timeout)",
-                Some("connection ended") => " (crash)",
-                _ => "",
-            };
-            format!("n{} leads term {}{why}", leader.node, leader.term)
-        });
-        let second = unix_us / 1_000_000;
-        for event in lost.chain(back).chain(change) {
-            self.events.push_front(format!(
-                "{:02}:{:02}:{:02} {event}",
-                second / 3600 % 24,
-                second / 60 % 60,
-                second % 60
-            ));
-        }
-        self.events.truncate(HISTORY_MAX);
-        self.throughputs.push_front(
-            new.nodes
-                .iter()
-                .map(|node| node.rate(REPLIES))
-                .sum::<f64>()
-                .round() as u64,
-        );
+        self.log_changes(unix_us, &new);
+
+        let throughput: f64 = new.nodes.iter().map(|node| node.rate(REPLIES)).sum();
+        self.throughputs.push_front(throughput.round() as u64);
         self.throughputs.truncate(HISTORY_MAX);
+
         self.ids = new
             .nodes
             .iter()
@@ -94,22 +51,55 @@ impl Model {
             .collect();
         self.ids.sort_unstable();
         if !self.ids.contains(&self.selected) {
-            (self.selected, self.open) = (self.ids.first().copied().unwrap_or(0), None);
+            self.selected = self.ids.first().copied().unwrap_or(0);
+            self.open = None;
         }
+
         self.findings = diagnose(&new);
         self.interval = new;
     }
 
+    fn log_changes(&mut self, unix_us: u64, new: &Interval) {
+        let seconds = unix_us / 1_000_000;
+        let time = format!(
+            "{:02}:{:02}:{:02}",
+            seconds / 3600 % 24,
+            seconds / 60 % 60,
+            seconds % 60
+        );
+        let mut log = |event: String| self.events.push_front(format!("{time} {event}"));
+
+        let old = &self.interval;
+        for id in &new.silent {
+            if !old.silent.contains(id) {
+                log(format!("n{id} does not answer"));
+            }
+        }
+        for id in &old.silent {
+            if new.node(*id).is_some() {
+                log(format!("n{id} answers again"));
+            }
+        }
+
+        let leader =
+            |interval: &Interval| interval.leader().map(|leader| (leader.node, leader.term));
+        if leader(new) != leader(old) {
+            log(describe_leader(new));
+        }
+
+        self.events.truncate(HISTORY_MAX);
+    }
+
     pub(crate) fn press(&mut self, key: Key) -> Option<Action> {
         self.notice = None;
-        match (key, self.asks.take()) {
+        match (key, self.confirming.take()) {
             (Key::Ctrl('c'), _) | (Key::Char('q'), None) => return Some(Action::Quit),
             (Key::Char('y'), Some(to)) => {
-                self.notice = Some(format!("transferring the leadership to n{to}"));
+                self.notice = Some(format!("transferring leadership to n{to}"));
                 return Some(Action::Transfer(to));
             }
             (_, Some(_)) => {}
-            (Key::Char('t'), _) if !self.ids.is_empty() => self.asks = Some(self.selected),
+            (Key::Char('t'), _) if !self.ids.is_empty() => self.confirming = Some(self.selected),
             (Key::Char('\n') | Key::Right, _) => self.open = Some(0),
             (Key::Esc | Key::Left, _) => self.open = None,
             (Key::Up | Key::Char('k'), _) => self.step(-1),
@@ -121,15 +111,15 @@ impl Model {
         None
     }
 
-    /// The counters of the selected node that are not 0.
+    /// Returns the selected node's nonzero counters.
     pub(crate) fn counters(&self) -> impl Iterator<Item = (&Activity, &CounterValue)> {
         let node = self.interval.node(self.selected).into_iter();
         node.flat_map(|node| {
             node.now
                 .counters
                 .iter()
-                .filter(|found| found.value > 0)
-                .map(move |found| (node, found))
+                .filter(|counter| counter.value > 0)
+                .map(move |counter| (node, counter))
         })
     }
 
@@ -141,6 +131,24 @@ impl Model {
             self.selected = self.ids[moved(at, self.ids.len())];
         }
     }
+}
+
+fn describe_leader(interval: &Interval) -> String {
+    let Some(leader) = interval.leader() else {
+        return "no leader".to_owned();
+    };
+
+    let reason = leader
+        .election
+        .as_ref()
+        .map(|election| &*election.suspected_because);
+    let cause = match reason {
+        Some("asked to") => " (transfer)",
+        Some("silence") => " (timeout)",
+        Some("connection ended") => " (crash)",
+        _ => "",
+    };
+    format!("n{} leads term {}{cause}", leader.node, leader.term)
 }
 
 #[cfg(test)]

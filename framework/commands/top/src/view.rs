@@ -1,4 +1,4 @@
-//! Draws the model. Everything about three nodes fits into 80 columns and 24 lines.
+//! Draws the model. A three-node cluster fits in an 80×24 terminal.
 
 use hovercraft_commands::health::{Activity, OVERLOADED, Severity};
 use hovercraft_commands::output::{grouped, short_bytes, short_time};
@@ -14,28 +14,30 @@ use ratatui::widgets::{Block, BorderType, Paragraph, RenderDirection, Row, Spark
 
 use crate::model::Model;
 
-/// Maximum number of health findings that are shown above the table of nodes.
+/// How many health findings to show above the node table.
 const FINDINGS_MAX: usize = 3;
 
 pub(crate) fn draw(frame: &mut Frame<'_>, model: &Model, has_colours: bool) {
     if model.ids.is_empty() {
-        return frame.render_widget(" asking the nodes", frame.area());
+        frame.render_widget(" asking the nodes", frame.area());
+        return;
     }
+
     let health = health(model);
     let [head, body, foot] =
         Layout::vertical([Length(health.len() as u16), Fill(1), Length(1)]).areas(frame.area());
+
     frame.render_widget(Paragraph::new(health), head);
     match model.open {
         None => draw_cluster(frame, body, model),
         Some(scrolled) => draw_node(frame, body, model, scrolled),
     }
     frame.render_widget(keys(model), foot);
+
     if !has_colours {
-        frame
-            .buffer_mut()
-            .content
-            .iter_mut()
-            .for_each(|cell| cell.fg = Color::Reset);
+        for cell in &mut frame.buffer_mut().content {
+            cell.fg = Color::Reset;
+        }
     }
 }
 
@@ -43,6 +45,7 @@ fn draw_cluster(frame: &mut Frame<'_>, area: Rect, model: &Model) {
     let [upper, middle, lower] =
         Layout::vertical([Length(model.ids.len() as u16 + 3), Length(9), Fill(1)]).areas(area);
     frame.render_widget(nodes(model, &model.ids), upper);
+
     let columns = Layout::horizontal([Fill(1), Length(38)]);
     let [left, right] = columns.areas(middle);
     let shown = || {
@@ -52,7 +55,8 @@ fn draw_cluster(frame: &mut Frame<'_>, area: Rect, model: &Model) {
             .copied()
             .take(left.width.saturating_sub(2).into())
     };
-    let [now, peak] = [shown().next(), shown().max()].map(|rate| grouped(rate.unwrap_or(0)));
+    let now = grouped(shown().next().unwrap_or(0));
+    let peak = grouped(shown().max().unwrap_or(0));
     let block = panel(&format!("{now} replies/s, peak {peak}"));
     let chart = Sparkline::default()
         .data(shown())
@@ -60,6 +64,7 @@ fn draw_cluster(frame: &mut Frame<'_>, area: Rect, model: &Model) {
     frame.render_widget(chart.fg(Color::Cyan), block.inner(left));
     frame.render_widget(block, left);
     frame.render_widget(latencies(|name| model.interval.histogram(name)), right);
+
     let [left, right] = columns.areas(lower);
     frame.render_widget(drops(model), left);
     let events: Vec<Line<'_>> = model
@@ -77,10 +82,12 @@ fn draw_node(frame: &mut Frame<'_>, area: Rect, model: &Model, scrolled: usize) 
     let [upper, waiting, middle, lower] =
         Layout::vertical([Length(4), Length(1), Length(9), Fill(1)]).areas(area);
     frame.render_widget(nodes(model, &[model.selected]), upper);
+
     let Some(node) = model.interval.node(model.selected) else {
         return;
     };
     frame.render_widget(format!(" waits: {}", waits(&node.now)), waiting);
+
     let [left, right] = Layout::horizontal([Fill(1), Length(38)]).areas(middle);
     let queues = [
         ("requests without an entry", node.now.unordered),
@@ -106,12 +113,13 @@ fn draw_node(frame: &mut Frame<'_>, area: Rect, model: &Model, scrolled: usize) 
         left,
     );
     frame.render_widget(latencies(|name| node.histogram(name)), right);
+
     let counters = model.counters().skip(scrolled).take(lower.height.into());
-    let counters = counters.map(|(node, found)| {
+    let counters = counters.map(|(node, counter)| {
         row([
-            found.name.clone(),
-            rate(node, &found.name),
-            grouped(found.value),
+            counter.name.clone(),
+            rate(node, &counter.name),
+            grouped(counter.value),
         ])
     });
     frame.render_widget(
@@ -124,32 +132,30 @@ fn draw_node(frame: &mut Frame<'_>, area: Rect, model: &Model, scrolled: usize) 
     );
 }
 
-/// Returns the lines about the cluster's health: the verdict, and the most urgent findings.
+/// Returns the header: the cluster's verdict and its most urgent findings.
 fn health(model: &Model) -> Vec<Line<'static>> {
     let worst = model
         .findings
         .first()
         .map_or(Severity::Ok, |finding| finding.severity);
+    let is_overloaded = model
+        .findings
+        .iter()
+        .any(|finding| finding.check == OVERLOADED);
     let verdict = match worst {
         Severity::Ok => "HEALTHY",
-        Severity::Advice
-            if model
-                .findings
-                .iter()
-                .any(|finding| finding.check == OVERLOADED) =>
-        {
-            "OVERLOADED"
-        }
+        Severity::Advice if is_overloaded => "OVERLOADED",
         _ => worst.name(),
     };
     let verdict = format!(" {verdict} ");
     let mut first = Line::from(verdict.fg(colour(worst)).reversed().bold());
-    if let Some(Activity { now, .. }) = model
+
+    let newest = model
         .interval
         .nodes
         .iter()
-        .max_by_key(|node| node.now.version_in_force)
-    {
+        .max_by_key(|node| node.now.version_in_force);
+    if let Some(Activity { now, .. }) = newest {
         let service = &now.service;
         let version = now.version_in_force;
         first.push_span(format!(
@@ -160,80 +166,33 @@ fn health(model: &Model) -> Vec<Line<'static>> {
     if let Some(leader) = model.interval.leader() {
         first.push_span(format!(", n{} leads term {}", leader.node, leader.term));
     }
+
     let mut lines = vec![first];
     for finding in model.findings.iter().take(FINDINGS_MAX) {
         let text = format!("{}: {}", finding.check, finding.what);
         // Indented lines are details, which would crowd out the tables.
         let summaries = text.lines().filter(|line| !line.starts_with(' '));
-        lines.extend(
-            summaries.map(|line| Line::from(format!(" {line}")).fg(colour(finding.severity))),
-        );
+        for line in summaries {
+            lines.push(Line::from(format!(" {line}")).fg(colour(finding.severity)));
+        }
     }
+
     if model.findings.len() > FINDINGS_MAX {
-        lines.push(
-            format!(
-                " and {} more, which `doctor` lists",
-                model.findings.len() - FINDINGS_MAX
-            )
-            .into(),
-        );
+        let hidden = model.findings.len() - FINDINGS_MAX;
+        lines.push(format!(" and {hidden} more, which `doctor` lists").into());
     }
     lines
 }
 
 fn nodes(model: &Model, ids: &[u32]) -> Table<'static> {
-    let all: f64 = model
+    let total_rate: f64 = model
         .interval
         .nodes
         .iter()
         .map(|node| node.rate(REPLIES))
         .sum();
-    let rows = ids.iter().map(|id| {
-        let mark = if *id == model.selected { '>' } else { ' ' };
-        let Some(node) = model.interval.node(*id) else {
-            return row([format!("{mark} n{id} down")]).fg(Color::Red);
-        };
-        let report = &node.now;
-        let total = node.histogram(TOTAL);
-        let is_learner = !report.voters.is_empty() && !report.voters.contains(id);
-        // Reports are from different moments, so the leader's index only suits a node that is far
-        // behind.
-        let commit = model
-            .interval
-            .leader()
-            .filter(|_| report.unready().is_some())
-            .unwrap_or(report)
-            .commit;
-        let row = row([
-            format!(
-                "{mark} n{id} {}",
-                if is_learner { "learner" } else { &report.role }
-            ),
-            format!("v{}", report.program_version),
-            rate(node, REPLIES),
-            if all > 0.0 {
-                format!("{:.0}%", node.rate(REPLIES) * 100.0 / all)
-            } else {
-                "-".to_owned()
-            },
-            quantile(&total, 0.5),
-            quantile(&total, 0.99),
-            grouped(report.unordered),
-            grouped(commit.saturating_sub(report.applied)),
-            format!("{:.0}%", node.rate("process.cpu_us") / 1e4),
-            short_bytes(node.value("process.resident_memory_bytes")),
-        ]);
-        let row = if report.role == "leader" {
-            row.bold()
-        } else {
-            row
-        };
-        if report.unready().is_some() {
-            row.fg(Color::Yellow)
-        } else {
-            row
-        }
-    });
+
+    let rows = ids.iter().map(|&id| node_row(model, id, total_rate));
     let names = [
         "",
         "",
@@ -250,6 +209,52 @@ fn nodes(model: &Model, ids: &[u32]) -> Table<'static> {
     Table::new(rows, widths)
         .header(row(names.map(str::to_owned)).dim())
         .block(panel("nodes"))
+}
+
+fn node_row(model: &Model, id: u32, total_rate: f64) -> Row<'static> {
+    let mark = if id == model.selected { '>' } else { ' ' };
+    let Some(node) = model.interval.node(id) else {
+        return row([format!("{mark} n{id} down")]).fg(Color::Red);
+    };
+
+    let report = &node.now;
+    let latency = node.histogram(TOTAL);
+    let is_learner = !report.voters.is_empty() && !report.voters.contains(&id);
+    let role = if is_learner { "learner" } else { &report.role };
+    let share = if total_rate > 0.0 {
+        format!("{:.0}%", node.rate(REPLIES) * 100.0 / total_rate)
+    } else {
+        "-".to_owned()
+    };
+
+    // Reports aren't simultaneous, so only compare with the leader's commit index if the node is
+    // far behind.
+    let is_unready = report.unready().is_some();
+    let commit = match model.interval.leader() {
+        Some(leader) if is_unready => leader.commit,
+        _ => report.commit,
+    };
+
+    let mut row = row([
+        format!("{mark} n{id} {role}"),
+        format!("v{}", report.program_version),
+        rate(node, REPLIES),
+        share,
+        quantile(&latency, 0.5),
+        quantile(&latency, 0.99),
+        grouped(report.unordered),
+        grouped(commit.saturating_sub(report.applied)),
+        format!("{:.0}%", node.rate("process.cpu_us") / 1e4),
+        short_bytes(node.value("process.resident_memory_bytes")),
+    ]);
+
+    if report.role == "leader" {
+        row = row.bold();
+    }
+    if is_unready {
+        row = row.fg(Color::Yellow);
+    }
+    row
 }
 
 fn latencies(histogram: impl Fn(&str) -> Histogram) -> Table<'static> {
@@ -271,39 +276,33 @@ fn latencies(histogram: impl Fn(&str) -> Histogram) -> Table<'static> {
     )
 }
 
-/// Returns the table of the counters of drops. Counters that are increasing come first.
+/// Lists the drop counters, fastest-growing first.
 fn drops(model: &Model) -> Table<'static> {
     let all = model
         .interval
         .nodes
         .iter()
-        .flat_map(|node| node.now.counters.iter().map(move |found| (node, found)));
+        .flat_map(|node| node.now.counters.iter().map(move |counter| (node, counter)));
     let mut drops: Vec<_> = all
-        .filter(|(_, found)| found.value > 0 && counts_drops(&found.name))
+        .filter(|(_, counter)| counter.value > 0 && counts_drops(&counter.name))
         .collect();
-    drops.sort_by_key(|(node, found)| std::cmp::Reverse((node.increase(&found.name), found.value)));
-    let rows = drops.into_iter().map(|(node, found)| {
-        let mut reason = found
-            .name
-            .split_once('.')
-            .map_or(&*found.name, |(_, rest)| rest)
-            .to_owned();
-        for verb in ["_refused_", "_dropped_", "_ignored_"] {
-            // The reason comes first, because a narrow terminal cuts the end off.
-            if let Some((things, why)) = reason.split_once(verb) {
-                reason = format!("{why} ({things})");
-            }
-        }
+    drops.sort_by_key(|(node, counter)| {
+        std::cmp::Reverse((node.increase(&counter.name), counter.value))
+    });
+
+    let rows = drops.into_iter().map(|(node, counter)| {
+        let total = if counter.value < 10_000_000 {
+            grouped(counter.value)
+        } else {
+            format!("{} M", counter.value / 1_000_000)
+        };
+
         let row = row([
-            format!("n{} {}", node.now.node, reason.replace('_', " ")),
-            rate(node, &found.name),
-            if found.value < 10_000_000 {
-                grouped(found.value)
-            } else {
-                format!("{} M", found.value / 1_000_000)
-            },
+            format!("n{} {}", node.now.node, drop_reason(&counter.name)),
+            rate(node, &counter.name),
+            total,
         ]);
-        if node.increase(&found.name) > 0 {
+        if node.increase(&counter.name) > 0 {
             row.fg(Color::Yellow)
         } else {
             row
@@ -312,13 +311,28 @@ fn drops(model: &Model) -> Table<'static> {
     table("dropped", &[("", 0), ("per s", 7), ("total", 9)], rows)
 }
 
+fn drop_reason(counter: &str) -> String {
+    let mut reason = counter
+        .split_once('.')
+        .map_or(counter, |(_, rest)| rest)
+        .to_owned();
+    for verb in ["_refused_", "_dropped_", "_ignored_"] {
+        // Put the cause first, because a narrow terminal cuts off the end.
+        if let Some((things, why)) = reason.split_once(verb) {
+            reason = format!("{why} ({things})");
+        }
+    }
+    reason.replace('_', " ")
+}
+
 fn keys(model: &Model) -> Line<'static> {
-    if let Some(to) = model.asks {
+    if let Some(to) = model.confirming {
         return Line::from(format!(
             " Make n{to} the leader? y confirms, any other key cancels"
         ))
         .reversed();
     }
+
     let moves = if model.open.is_some() {
         "↑↓ scroll   Esc back"
     } else {
@@ -333,8 +347,7 @@ fn keys(model: &Model) -> Line<'static> {
         .collect()
 }
 
-/// Builds a table widget. `columns` gives the heading and width of each column; a column with width
-/// 0 fills the remaining space.
+/// Builds a table from each column's heading and width. Width 0 fills the remaining space.
 fn table(
     title: &str,
     columns: &[(&str, u16)],
@@ -348,7 +361,7 @@ fn table(
         .block(panel(title))
 }
 
-/// Returns a table row whose first cell is a name, and whose other cells are right-aligned numbers.
+/// Builds a row with a left-aligned name followed by right-aligned numbers.
 fn row(cells: impl IntoIterator<Item = String>) -> Row<'static> {
     let lines = cells.into_iter().map(Line::from).enumerate();
     Row::new(lines.map(|(column, line)| {
@@ -388,12 +401,12 @@ fn colour(severity: Severity) -> Color {
 
 #[cfg(test)]
 mod tests {
+    use hovercraft_commands::health::Interval;
     use hovercraft_core::node::{CounterValue, StatusReport};
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
 
     use super::*;
-    use hovercraft_commands::health::Interval;
 
     fn screen(open: Option<usize>, width: u16, height: u16) -> String {
         let counters = [
@@ -417,6 +430,7 @@ mod tests {
         };
         now.histograms.push(Histogram::new(TOTAL));
         now.histograms[0].record(95_000);
+
         let mut model = Model::default();
         let nodes = vec![Activity {
             now,
@@ -431,6 +445,7 @@ mod tests {
             },
         );
         model.open = open;
+
         let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
         terminal.draw(|frame| draw(frame, &model, true)).unwrap();
         terminal
@@ -489,6 +504,7 @@ mod tests {
                 .map(ToString::to_string)
                 .collect::<Vec<_>>()
         };
+
         assert!(head(false, vec![])[0].starts_with(" HEALTHY "));
         let lines = head(true, vec![]);
         assert!(lines[0].starts_with(" OVERLOADED "), "{lines:?}");

@@ -1,29 +1,40 @@
-//! The interface below nodes, clients and network roles, for programs with a datapath of their own.
+//! Pluggable network I/O for nodes, clients and network roles.
 //!
-//! Implement [`Datapath`] and [`Sender`], pass the `Suite`, and [register](Provider::register) a
-//! [`Provider`] before the program reads its configuration. The key `datapath` then accepts its
-//! name. The [guide](crate#guide) explains the steps, and `examples/memory_datapath.rs` takes them.
+//! To add your own datapath:
 //!
-//! The `xdp` feature brings a datapath that bypasses the kernel. `docs/operations/kernel-bypass.md`
-//! explains how to use it, and when to call [`drop_capabilities`].
+//! 1. Implement [`Datapath`] and [`Sender`].
+//! 2. Test them with `Suite`, by enabling the `conformance` feature in `[dev-dependencies]`.
+//! 3. [Register](Provider::register) a [`Provider`] before the configuration is loaded.
+//! 4. Select it by name with the `datapath` configuration key.
 //!
-//! The suite needs the feature `conformance`, which belongs under `[dev-dependencies]`.
+//! The [guide](crate#guide) covers these steps, and `examples/memory_datapath.rs` is a complete
+//! example.
 //!
-//! This is how the suite and a node use a datapath:
+//! The `xdp` feature provides a kernel-bypass datapath. See `docs/operations/kernel-bypass.md` for
+//! how to use it, and when to call [`drop_capabilities`].
+//!
+//! # Examples
+//!
+//! Testing a datapath, and then driving it as a node would:
 //!
 //! ```no_run
-//! use hovercraft::datapath::{Clock, Provider, ReceiveBatch, Setup, SocketOptions, Suite, TransmitBatch};
+//! use std::net::UdpSocket;
+//!
+//! use hovercraft::datapath::{Clock, Provider, Setup, SocketOptions, Suite};
+//! use hovercraft::datapath::{ReceiveBatch, TransmitBatch};
 //!
 //! let provider = Provider::named(Provider::PORTABLE)?;
 //! Suite::new(provider.clone()).without_multicast().run()?;
 //!
 //! let mut setup = Setup::new(Clock::new());
-//! let socket = setup.add_socket(std::net::UdpSocket::bind("127.0.0.1:0")?, SocketOptions::default());
+//! let socket = setup.add_socket(UdpSocket::bind("127.0.0.1:0")?, SocketOptions::default());
 //! let mut datapath = provider.open(setup)?;
 //!
-//! let (mut sent, mut received) = (TransmitBatch::new(), ReceiveBatch::new());
+//! let mut sent = TransmitBatch::new();
 //! sent.push(socket, datapath.local_address(socket), "to myself".into());
 //! datapath.transmit(&mut sent)?;
+//!
+//! let mut received = ReceiveBatch::new();
 //! datapath.wait(None)?;
 //! datapath.receive(socket, 16, &mut received)?;
 //! # Ok::<(), Box<dyn std::error::Error>>(())
@@ -43,11 +54,11 @@ pub use r2p2_udp::{
     Wake, Waker,
 };
 
-/// Makes the `xdp` datapath available in this process. It does nothing on systems other than Linux.
+/// Registers the `xdp` datapath in this process. This is a no-op outside Linux.
 ///
-/// `hovercraft::main`, `Program` and [`Node::spawn`](crate::Node::spawn) call this. An application
-/// calls it itself if it connects a client with this datapath or
-/// [attaches](crate::ClusterConfig::attach_datapath) before any of those.
+/// `hovercraft::main`, `Program` and [`Node::spawn`](crate::Node::spawn) do this for you. Only call
+/// it if you connect a client or [attach](crate::ClusterConfig::attach_datapath) the datapath
+/// before using any of those.
 #[cfg(feature = "xdp")]
 pub fn register_xdp() {
     #[cfg(target_os = "linux")]

@@ -1,5 +1,3 @@
-//! The asynchronous consumer of a feed.
-
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -15,11 +13,12 @@ use super::cursor::Cursor;
 use super::page::Page;
 use super::pager::{Action, Batch, FeedError, Pager, Start};
 
-/// A pause, followed by a call.
+/// A delay followed by a call.
 type Read<Reply> = Pin<Box<dyn Future<Output = Result<Reply, CallError>> + Send>>;
 
-/// A stream of the events of a feed in the service `S`. It yields what a
-/// [`Consumer`](super::Consumer) does, and can be moved into a task.
+/// An async stream of the events in a feed of the service `S`.
+///
+/// It yields the same items as a [`Consumer`](super::Consumer), and can be moved into a task.
 ///
 /// ```no_run
 /// # use hovercraft::feed::{Cursor, Page};
@@ -40,7 +39,8 @@ type Read<Reply> = Pin<Box<dyn Future<Output = Result<Reply, CallError>> + Send>
 /// use hovercraft::feed::{AsyncConsumer, Start};
 ///
 /// async fn print_outbox(client: AsyncClient<Shop>) -> Result<(), Box<dyn std::error::Error>> {
-///     let mut consumer = AsyncConsumer::new(client.clone(), Start::Outbox, Request::Events, |reply| reply);
+///     let mut consumer =
+///         AsyncConsumer::new(client.clone(), Start::Outbox, Request::Events, |reply| reply);
 ///     while let Some(batch) = consumer.next().await {
 ///         let batch = batch?;
 ///         println!("{:?}", batch.entries);
@@ -53,12 +53,13 @@ type Read<Reply> = Pin<Box<dyn Future<Output = Result<Reply, CallError>> + Send>
 pub struct AsyncConsumer<S: Interface<Request: Sized>, T> {
     client: AsyncClient<S>,
     pager: Pager<S, T>,
-    /// The read in progress. It lives here and not in the future of `next`, which may be dropped.
+    /// The read in flight. It's stored here rather than in `next`'s future, for cancel safety.
     read: Option<Read<S::Reply>>,
 }
 
 impl<S: Interface<Request: Sized>, T> AsyncConsumer<S, T> {
-    /// Creates a consumer, and sends nothing yet. See [`Consumer::new`](super::Consumer::new).
+    /// Creates a consumer. Nothing is sent until it's polled. See
+    /// [`Consumer::new`](super::Consumer::new).
     pub fn new(
         client: AsyncClient<S>,
         start: Start,
@@ -72,39 +73,40 @@ impl<S: Interface<Request: Sized>, T> AsyncConsumer<S, T> {
         }
     }
 
-    /// Sets the pause between reads once the consumer has caught up. The default is 100 ms.
+    /// Sets the delay between reads once the consumer has caught up. Defaults to 100 ms.
     pub fn poll_interval(mut self, interval: Duration) -> Self {
         self.pager.set_poll_interval(interval);
         self
     }
 
-    /// Makes the stream yield `None` whenever the consumer has caught up. It may be polled again;
+    /// Makes the stream yield `None` whenever it has caught up. It can still be polled afterwards;
     /// see [`Consumer::stop_at_head`](super::Consumer::stop_at_head).
     pub fn stop_at_head(mut self) -> Self {
         self.pager.stop_at_head();
         self
     }
 
-    /// Returns the cursor after which the consumer reads next.
+    /// Returns the cursor that the next read starts after.
     pub fn cursor(&self) -> Cursor {
         self.pager.cursor()
     }
 
-    /// Abandons the read in progress, and continues after another cursor. See
+    /// Cancels any read in flight, and resumes after `after`. See
     /// [`Consumer::seek`](super::Consumer::seek).
     pub fn seek(&mut self, after: Cursor) {
         self.read = None;
         self.pager.seek(after);
     }
 
-    /// Waits for the next batch or error. Returns `None` only with
+    /// Waits for the next batch or error. Only returns `None` with
     /// [`stop_at_head`](Self::stop_at_head).
     ///
     /// # Cancel safety
-    /// Dropping the future loses no event, and the next call continues the same pause or read.
+    /// This method is cancel safe. No events are lost if the future is dropped, and the next call
+    /// resumes the same delay or read.
     ///
     /// # Panics
-    /// Outside of a tokio runtime with time enabled.
+    /// Panics if called outside a Tokio runtime with timers enabled.
     pub async fn next(&mut self) -> Option<Result<Batch<T>, FeedError>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
@@ -112,7 +114,7 @@ impl<S: Interface<Request: Sized>, T> AsyncConsumer<S, T> {
     fn start_read(&self, delay: Duration, request: &S::Request) -> Read<S::Reply> {
         let call = self.client.call(request);
         Box::pin(async move {
-            // Even a sleep of zero waits for the next tick of tokio's timer.
+            // Even a zero-length sleep would wait for the timer's next tick.
             if !delay.is_zero() {
                 tokio::time::sleep(delay).await;
             }

@@ -1,5 +1,3 @@
-//! The blocking consumer of a feed.
-
 use std::time::Duration;
 use std::{fmt, thread};
 
@@ -10,12 +8,13 @@ use super::cursor::Cursor;
 use super::page::Page;
 use super::pager::{Action, Batch, FeedError, Pager, Start};
 
-/// An iterator over the events of a feed in the service `S`. See the [module documentation](super)
-/// for an example.
+/// A blocking iterator over the events in a feed of the service `S`.
 ///
 /// Each item is a [`Batch`], so that one transaction or acknowledgement can cover many events.
-/// `next` blocks until there are events or a read has failed. The iterator never ends, even after
-/// [an error](FeedError), unless it is told to [stop at the head](Self::stop_at_head).
+/// `next` blocks until there are events or a read fails. The iterator never ends, even after [an
+/// error](FeedError), unless you ask it to [stop at the head](Self::stop_at_head).
+///
+/// See the [module documentation](super) for an example.
 #[must_use = "a consumer reads nothing unless it is iterated"]
 pub struct Consumer<S: Interface<Request: Sized>, T> {
     client: Client<S>,
@@ -23,11 +22,11 @@ pub struct Consumer<S: Interface<Request: Sized>, T> {
 }
 
 impl<S: Interface<Request: Sized>, T> Consumer<S, T> {
-    /// Creates a consumer, and sends nothing yet.
+    /// Creates a consumer. Nothing is sent until it's iterated.
     ///
-    /// `request` builds the request with which the service [reads](super::Feed::read) its feed
-    /// after a cursor. `page` takes the page out of the reply, or returns `None` for any other
-    /// reply.
+    /// `request` builds the service request that [reads](super::Feed::read) the feed after a
+    /// cursor. `page` extracts the page from the reply, or returns `None` if the reply is something
+    /// else.
     pub fn new(
         client: Client<S>,
         start: Start,
@@ -40,7 +39,7 @@ impl<S: Interface<Request: Sized>, T> Consumer<S, T> {
         }
     }
 
-    /// Sets the pause between reads once the consumer has caught up. The default is 100 ms.
+    /// Sets the delay between reads once the consumer has caught up. Defaults to 100 ms.
     pub fn poll_interval(mut self, interval: Duration) -> Self {
         self.pager.set_poll_interval(interval);
         self
@@ -49,30 +48,32 @@ impl<S: Interface<Request: Sized>, T> Consumer<S, T> {
     /// Makes `next` return `None` whenever the consumer has caught up, instead of waiting for
     /// events.
     ///
-    /// A later call continues after the [poll interval](Self::poll_interval). So a job can drain
-    /// the feed and exit, and a worker can check for shutdown while the feed is idle.
+    /// Calling `next` again resumes after the [poll interval](Self::poll_interval). This lets a job
+    /// drain the feed and exit, or a worker check for shutdown while the feed is idle.
     pub fn stop_at_head(mut self) -> Self {
         self.pager.stop_at_head();
         self
     }
 
-    /// Returns the cursor after which the consumer reads next.
+    /// Returns the cursor that the next read starts after.
     pub fn cursor(&self) -> Cursor {
         self.pager.cursor()
     }
 
-    /// Continues after another cursor, without a pause. Use it to resume after
-    /// [`FeedError::Trimmed`] or [`FeedError::Diverged`], or to read a batch again.
+    /// Resumes immediately after the given cursor.
+    ///
+    /// Use this to recover from [`FeedError::Trimmed`] or [`FeedError::Diverged`], or to read a
+    /// batch again.
     pub fn seek(&mut self, after: Cursor) {
         self.pager.seek(after);
     }
 
-    /// Returns the client, for acknowledgements and other calls between two batches.
+    /// Returns the client, for acknowledgements and other calls between batches.
     pub fn client_mut(&mut self) -> &mut Client<S> {
         &mut self.client
     }
 
-    /// Ends the consumer, and returns its client.
+    /// Unwraps the underlying client.
     pub fn into_client(self) -> Client<S> {
         self.client
     }

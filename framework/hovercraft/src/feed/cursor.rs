@@ -1,22 +1,20 @@
-//! A position in a feed: [`Cursor`].
-
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
-/// The hash is no wider, so that JavaScript reads it from JSON without rounding.
+/// The most that JavaScript can read from JSON without rounding.
 const HASH_BITS: u32 = 53;
 
-/// The position after one event of a [`Feed`](super::Feed). The default precedes all events.
+/// A position in a [`Feed`](super::Feed), just after an event. The default precedes all events.
 ///
-/// A cursor has the event's number and a hash of all events up to it, and of the writes that pushed
-/// them. A restore reuses numbers for other events, and the hash is how a feed notices that a
-/// cursor belongs to the lost history. It does not protect against forgery.
+/// A cursor consists of the event's number and a hash of all events up to it, including which
+/// writes pushed them. Numbers are reused after a restore, so the hash is how a feed recognizes
+/// cursors from the lost history. It doesn't protect against forgery.
 ///
-/// The text form is `NUMBER-HASH` in decimal, for a database column or an idempotency key. The JSON
-/// form is `{"number": 17, "hash": 4711}`.
+/// As text, for a database column or an idempotency key, a cursor is `NUMBER-HASH` in decimal. As
+/// JSON, it's `{"number": 17, "hash": 4711}`.
 ///
 /// ```
 /// use hovercraft::feed::Cursor;
@@ -33,19 +31,16 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// Upper bound on the encoded size of a cursor that a feed has created: varints of 64 and 53
-    /// bits.
+    /// A 64-bit and a 53-bit varint. Only holds for cursors that a feed created.
     pub(super) const ENCODED_BYTES_MAX: usize = 10 + 8;
 
-    /// Returns the number of the event. A feed numbers its events from 1, without gaps.
+    /// Returns the event's number. Events are numbered consecutively from 1.
     pub const fn number(self) -> u64 {
         self.number
     }
 
-    /// Returns the cursor of the encoded event that follows this one, pushed by the call with
-    /// `token`.
-    ///
-    /// The result is replicated state, so it must never change between releases.
+    /// Returns the cursor for the next event, given its encoding and the `token` of the call that
+    /// pushed it. The result is replicated state, so it must never change between releases.
     pub(super) fn next(self, token: u64, event: &[u8]) -> Self {
         let hash = SipHasher13::new_with_keys(token, self.hash).hash(event);
         Self {
@@ -74,7 +69,7 @@ impl FromStr for Cursor {
     }
 }
 
-/// The error for a text that is not a [`Cursor`].
+/// The error returned when parsing a [`Cursor`] fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("invalid cursor: expected two decimal numbers, as in `17-4711`")]
 #[non_exhaustive]

@@ -1,9 +1,16 @@
-//! Events that outlive their consumer: an outbox for side effects, or the source of a projection.
+//! Durable event logs, for side effects and projections.
 //!
-//! A [`Feed`] is a field of a service, so an event exists exactly if the write that pushed it took
-//! effect. The service adds a read request that takes a [`Cursor`] and returns a [`Page`]. A
-//! [`Consumer`], or an `AsyncConsumer` with the `tokio` feature, sends that request in a loop.
-//! `docs/guide/feeds.md` has the recipes.
+//! A [`Feed`] keeps events until their consumer is ready for them, so it can serve as an outbox or
+//! as the source of a projection. Because it's part of the service's state, an event exists if and
+//! only if the write that pushed it took effect.
+//!
+//! To expose a feed, add a read request that takes a [`Cursor`] and returns a [`Page`]. A
+//! [`Consumer`], or an `AsyncConsumer` with the `tokio` feature, then polls with that request. See
+//! `docs/guide/feeds.md` for recipes.
+//!
+//! # Examples
+//!
+//! An outbox, and a worker that acknowledges what it has processed:
 //!
 //! ```no_run
 //! use hovercraft::feed::{Consumer, Cursor, Page, Start};
@@ -39,6 +46,7 @@
 //!             _ => Class::Write,
 //!         }
 //!     }
+//!
 //!     fn apply(&mut self, request: Request, context: &mut Context) -> Self::Reply {
 //!         match request {
 //!             Request::Order(item) => {
@@ -50,6 +58,7 @@
 //!         }
 //!         None
 //!     }
+//!
 //!     fn query(&self, request: Request, _: &QueryContext) -> Self::Reply {
 //!         let Request::Events(after) = request else { return None };
 //!         Some(self.outbox.read(after))

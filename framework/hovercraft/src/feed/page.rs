@@ -1,26 +1,24 @@
-//! The reply to a read of a feed: [`Page`].
-
 use serde::{Deserialize, Serialize};
 
 use super::cursor::Cursor;
 
-/// The result of [`Feed::read`](super::Feed::read), for a service to put into its reply.
+/// The result of [`Feed::read`](super::Feed::read), for a service to include in its reply.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Page<T> {
     /// The events that follow the cursor.
     Events {
-        /// The next events, in order. It is empty only if the cursor is the head.
+        /// The next events, in order. Empty only if the cursor is at the head.
         entries: Vec<Entry<T>>,
-        /// The cursor of the newest event of the feed.
+        /// The cursor of the feed's newest event.
         head: Cursor,
     },
-    /// Events after the cursor were trimmed, so the reader has missed them.
+    /// The reader has missed events, because they were trimmed.
     Trimmed {
         /// The cursor from which the remaining events can be read.
         oldest: Cursor,
     },
-    /// The cursor is not from this feed's history, as happens after a restore. The reader has seen
-    /// events that the feed does not have.
+    /// The cursor isn't from this feed's history, as happens after a restore. The reader has seen
+    /// events that the feed no longer contains.
     Diverged {
         /// The cursor from which the remaining events can be read.
         oldest: Cursor,
@@ -30,8 +28,8 @@ pub enum Page<T> {
 /// An event with its cursor.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Entry<T> {
-    /// Identifies the event, and is where a reader continues after it.
+    /// Identifies the event, and lets a reader resume after it.
     pub cursor: Cursor,
-    /// The value that the service has pushed.
+    /// The value that the service pushed.
     pub event: T,
 }

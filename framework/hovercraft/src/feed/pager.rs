@@ -1,4 +1,4 @@
-//! The state machine that both consumers share. It does no I/O and reads no clock.
+//! The sans-I/O state machine behind both consumers.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,51 +13,52 @@ const DEFAULT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// Where a consumer starts, and what it does if the feed does not know its cursor.
+/// Where a consumer starts, and what it does if its cursor is no longer valid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Start {
-    /// Starts after a cursor that the consumer has stored, or at the first event for the default
-    /// cursor. The consumer never skips an event: it reports [`FeedError::Trimmed`] and
-    /// [`FeedError::Diverged`].
-    After(Cursor),
-    /// Starts at the oldest event, for a consumer that stores no cursor and acknowledges events by
-    /// trimming them.
+    /// Starts after a stored cursor, or at the first event for the default cursor.
     ///
-    /// If another worker has trimmed the next events, or a restore has rewound the feed, it
-    /// continues at the oldest event without an error. So do not call [`keep`](super::Feed::keep)
-    /// on an outbox: the loss would go unnoticed.
+    /// Events are never skipped silently. The consumer reports [`FeedError::Trimmed`] or
+    /// [`FeedError::Diverged`] instead.
+    After(Cursor),
+    /// Starts at the oldest event. Use this for a consumer that acknowledges events by trimming
+    /// them, instead of storing a cursor.
+    ///
+    /// If another worker has trimmed the next events, or a restore has rewound the feed, the
+    /// consumer silently resumes at the oldest event. Don't call [`keep`](super::Feed::keep) on an
+    /// outbox, because the lost events would go unnoticed.
     Outbox,
 }
 
-/// The events of one page, as a consumer yields them.
+/// One page of events, as yielded by a consumer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Batch<T> {
-    /// At least one event, in order.
+    /// The events, in order. Never empty.
     pub entries: Vec<Entry<T>>,
-    /// The cursor of the last entry. Store or acknowledge it once all entries are handled.
+    /// The cursor of the last entry. Store or acknowledge it once you have handled them all.
     pub cursor: Cursor,
     /// The cursor of the feed's newest event at the time of the read.
     pub head: Cursor,
 }
 
 impl<T> Batch<T> {
-    /// Returns the number of events that followed this batch at the time of the read. It is 0 if
-    /// the consumer has caught up.
+    /// Returns how many events followed this batch at the time of the read, or 0 if the consumer
+    /// has caught up.
     pub fn backlog(&self) -> u64 {
         self.head.number().saturating_sub(self.cursor.number())
     }
 }
 
-/// The reason why a consumer could not read the next events.
+/// The error yielded when a consumer can't read the next events.
 ///
-/// No error ends a consumer or moves its cursor. Asked for its next item, it repeats the read after
-/// a pause that doubles from 100 ms to 5 s. `Trimmed` and `Diverged` recur until you call
+/// Errors neither end the consumer nor move its cursor. Asking for the next item retries the read,
+/// with exponential backoff from 100 ms to 5 s. `Trimmed` and `Diverged` recur until you call
 /// [`seek`](super::Consumer::seek).
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FeedError {
-    /// The consumer has missed events, because they were trimmed before it read them.
+    /// Events were trimmed before the consumer read them.
     #[error(
         "unread events were trimmed; rebuild from the service's state, or skip them by seeking to \
          {oldest}"
@@ -66,7 +67,7 @@ pub enum FeedError {
         /// The cursor from which the remaining events can be read.
         oldest: Cursor,
     },
-    /// The consumer has seen events that the feed does not have, as happens after a restore.
+    /// The consumer has seen events that the feed no longer contains, as happens after a restore.
     #[error(
         "the cursor is not from this feed's history; rebuild from the service's state, or read \
          the remaining events by seeking to {oldest}"
@@ -75,11 +76,10 @@ pub enum FeedError {
         /// The cursor from which the remaining events can be read.
         oldest: Cursor,
     },
-    /// The read has failed, for example because the cluster was unreachable for the client's
-    /// timeout.
+    /// The read failed, for example because the cluster was unreachable until the client timed out.
     #[error(transparent)]
     Call(CallError),
-    /// The consumer's `page` function has found no page in the service's reply.
+    /// The consumer's `page` function found no page in the service's reply.
     #[error(
         "the service's reply contains no page; check the request, and that this client may read \
          the feed"
@@ -87,7 +87,7 @@ pub enum FeedError {
     UnexpectedReply,
 }
 
-/// Decides which read a consumer sends next and when, and turns the replies into items.
+/// Decides what to read next and when, and turns the replies into items.
 pub(super) struct Pager<S: Interface<Request: Sized>, T> {
     request: Box<dyn Fn(Cursor) -> S::Request + Send + Sync>,
     page: Box<dyn Fn(S::Reply) -> Option<Page<T>> + Send + Sync>,
@@ -98,20 +98,18 @@ pub(super) struct Pager<S: Interface<Request: Sized>, T> {
     state: State,
 }
 
-/// The consumer's state after the last read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     /// More events may be waiting.
     Behind,
-    /// The cursor is the head, and the consumer has yet to report that.
+    /// At the head, but `None` hasn't been yielded yet.
     Ending,
-    /// The cursor is the head.
     AtHead,
-    /// The read has yielded an error.
-    Failed { backoff: Duration },
+    Failed {
+        backoff: Duration,
+    },
 }
 
-/// The next step of a consumer.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Action<R> {
     /// Wait for `delay`, send `request`, and pass the result to [`Pager::handle_reply`].
@@ -128,7 +126,7 @@ impl<S: Interface<Request: Sized>, T> Pager<S, T> {
     ) -> Self {
         let cursor = match start {
             Start::After(cursor) => cursor,
-            // If that is trimmed, the first reply names the oldest cursor.
+            // If this has been trimmed, the first reply tells us the oldest cursor.
             Start::Outbox => Cursor::default(),
         };
         Self {
@@ -175,7 +173,7 @@ impl<S: Interface<Request: Sized>, T> Pager<S, T> {
         }
     }
 
-    /// Handles the result of a read, and returns the item to yield, if there is one.
+    /// Returns the item to yield, if any.
     pub(super) fn handle_reply(
         &mut self,
         reply: Result<S::Reply, CallError>,
@@ -198,7 +196,7 @@ impl<S: Interface<Request: Sized>, T> Pager<S, T> {
     fn handle_page(&mut self, page: Page<T>) -> Result<Option<Batch<T>>, FeedError> {
         match page {
             Page::Events { entries, head } => Ok(self.handle_events(entries, head)),
-            // A reply that rejects its own `oldest` would otherwise be requested in a tight loop.
+            // Without the cursor check, a reply that rejects its own `oldest` would make us spin.
             Page::Trimmed { oldest } | Page::Diverged { oldest }
                 if self.start == Start::Outbox && oldest != self.cursor =>
             {
@@ -216,10 +214,12 @@ impl<S: Interface<Request: Sized>, T> Pager<S, T> {
         } else {
             State::AtHead
         };
+
         self.cursor = entries.last()?.cursor;
         if self.cursor != head {
             self.state = State::Behind;
         }
+
         Some(Batch {
             entries,
             cursor: self.cursor,
@@ -280,7 +280,7 @@ mod tests {
         Pager::new(start, |cursor| cursor, |reply| reply)
     }
 
-    /// Executes the next read, which must be due after `millis`.
+    /// Performs the next read, asserting that it's delayed by `millis`.
     #[track_caller]
     fn read(
         pager: &mut Pager<Numbers, u32>,

@@ -1,11 +1,9 @@
-//! The credentials of a client in a test: [`Caller`].
-
 use hovercraft_core::log::entry::RequestHead;
 
-/// How a client of a [`Harness`](super::Harness) authenticates, for tests of access control.
+/// The credentials of a [`Harness`](super::Harness) client, for testing access control.
 ///
-/// The default is an ordinary application: it has client key 1000, may write, is not an operator,
-/// and has a session that the service sees.
+/// The default is an ordinary application. It has client key 1000, may write, isn't an operator,
+/// and has a session that is visible to the service.
 ///
 /// ```
 /// use hovercraft::testing::Caller;
@@ -39,10 +37,10 @@ impl Default for Caller {
 }
 
 impl Caller {
-    /// Sets the number that [`client_key`](crate::QueryContext::client_key) returns. Idempotency
-    /// keys belong to it.
+    /// Sets the number that [`client_key`](crate::QueryContext::client_key) returns, which also
+    /// scopes idempotency keys.
     ///
-    /// 0 stands for a cluster without keys, in which every client is an operator.
+    /// Use 0 to model a cluster without keys, where every client is an operator.
     pub const fn key(self, number: u32) -> Self {
         Self {
             key: number,
@@ -50,7 +48,7 @@ impl Caller {
         }
     }
 
-    /// Permits only reads, like `key client --read`. A write is refused before it reaches the
+    /// Allows only reads, like `key client --read`. Writes are refused before they reach the
     /// service.
     pub const fn read_only(self) -> Self {
         Self {
@@ -59,7 +57,8 @@ impl Caller {
         }
     }
 
-    /// Makes [`is_operator`](crate::QueryContext::is_operator) true, like `key client --operate`.
+    /// Makes [`is_operator`](crate::QueryContext::is_operator) return `true`, like
+    /// `key client --operate`.
     pub const fn operator(self) -> Self {
         Self {
             permission: Permission::Operate,
@@ -67,9 +66,10 @@ impl Caller {
         }
     }
 
-    /// Hides the session from the service, as for an HTTP call outside of a session.
-    /// [`client`](crate::QueryContext::client) is then `None`, no session callback runs, and no
-    /// event arrives.
+    /// Hides the session from the service, as for an HTTP call made outside a session.
+    ///
+    /// [`client`](crate::QueryContext::client) then returns `None`, no session callbacks run, and
+    /// no events are delivered.
     pub const fn anonymous(self) -> Self {
         Self {
             is_anonymous: true,
@@ -81,7 +81,7 @@ impl Caller {
         self.is_anonymous
     }
 
-    /// Returns the part of a request that a node derives from the client's key.
+    /// Returns the request fields that a node would derive from the client's key.
     pub(super) fn request_head(self) -> RequestHead {
         RequestHead {
             key: self.key,

@@ -1,5 +1,3 @@
-//! The typed interface of a test: [`Harness`].
-
 use std::fmt;
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -13,9 +11,9 @@ use hovercraft_runtime::client::{decode_reply, encode_idempotent};
 use super::caller::Caller;
 use super::replica::{Backup, Replica, Session};
 
-/// A type that a [`Harness`] can run. Every [`Service`] and every [`StateMachine`] is one.
+/// A type that a [`Harness`] can run. Implemented for every [`Service`] and [`StateMachine`].
 pub trait Testable<Kind>: IntoStateMachine<Kind> + 'static {
-    /// The requests, replies and events of a test: a service's own, or bytes for a state machine.
+    /// The request, reply and event types: a service's own, or bytes for a state machine.
     type Interface: Interface;
 
     #[doc(hidden)]
@@ -38,39 +36,40 @@ impl<M: StateMachine> Testable<Bytewise> for M {
     }
 }
 
-/// One copy of a service with its clients, for unit tests. The [module](super) has an example.
+/// A single instance of a service and its clients, for unit tests.
 ///
-/// The harness behaves like a new cluster with the default limits. Requests and replies are
-/// encoded, and timers, transactions, tokens, seeds and ids work as on a node. Every run of a test
-/// gets the same values. Tables are in memory, and a [`Parallel`](crate::service::Parallel) service
-/// runs on the thread of the test.
+/// The harness behaves like a new cluster with the default limits. Requests and replies are really
+/// encoded, and timers, transactions, tokens, seeds and ids work as they do on a node, but produce
+/// the same values on every run. Tables are kept in memory, and a
+/// [`Parallel`](crate::service::Parallel) service runs on the test's thread.
 ///
-/// Time passes only in [`advance`](Self::advance). A new cluster may have had a predecessor, so a
+/// Time only passes in [`advance`](Self::advance). Any new cluster may have had a predecessor, so a
 /// service that [waits for earlier leases](crate::service::Timeline::earlier_leases_end) does so
 /// here too.
 ///
-/// The compiler infers `Kind`. To name the harness of a [`StateMachine`], write
-/// `Harness<M, Bytewise>`.
+/// `Kind` is normally inferred. To spell out the type for a [`StateMachine`], write
+/// `Harness<M, Bytewise>`. See the [module documentation](super) for an example.
 ///
 /// # Panics
-/// Every method that runs the service propagates its panics, so the test fails with the original
-/// message and location. That includes a panic in `query`, which a node would turn into an error.
+/// Panics in the service propagate, so the test fails with the original message and location. This
+/// includes panics in `query`, which a node would turn into an error.
 ///
 /// Like the simulator, the harness also panics if a failed
-/// [transaction](crate::Context::transaction) has changed a field that is not rolled back, or if a
-/// key of a table sorts differently from its `Ord`.
+/// [transaction](crate::Context::transaction) changed a field that isn't rolled back, or if a table
+/// key sorts differently from its `Ord`.
 pub struct Harness<S, Kind = Valuewise> {
     replica: Replica,
-    /// The default session, which is opened on first use.
+    /// The default session, opened on first use.
     session: Option<Session>,
     service: PhantomData<fn() -> (S, Kind)>,
 }
 
 impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
-    /// Starts a cluster. `new` returns the initial state, and is called again for each restart.
+    /// Creates a harness. `new` returns the initial state, and is called again on each restart.
     ///
     /// # Panics
-    /// If a node would refuse to run the service, for example because a type cannot be encoded.
+    /// Panics if a node would refuse to run the service, for example because a type can't be
+    /// encoded.
     pub fn new(new: impl Fn() -> S + 'static) -> Self {
         let replica = Replica::new(Box::new(move || new().into_state_machine().into()));
         Self {
@@ -80,17 +79,17 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         }
     }
 
-    /// Returns the state of the service, for assertions.
+    /// Returns the service's state, for assertions.
     pub fn state(&self) -> &S {
         S::state_of(self.replica.service().downcast())
     }
 
-    /// Executes a request in the [default session](Self::session). The service's `classify` decides
-    /// whether it goes to `apply` or to `query`.
+    /// Executes a request in the [default session](Self::session), using `apply` or `query` as the
+    /// service's `classify` decides.
     ///
     /// # Errors
-    /// As for a real client, if the request is refused, or if it or its reply is too large. An
-    /// error that the service returns in its `Reply` type is a successful call.
+    /// Fails as a real client would if the request is refused, or if it or the reply is too large.
+    /// An error inside the service's `Reply` type still counts as a successful call.
     pub fn call(
         &mut self,
         request: &<S::Interface as Interface>::Request,
@@ -99,10 +98,10 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         self.call_from(session, request)
     }
 
-    /// Executes a request of the client with this session.
+    /// Executes a request in the given session.
     ///
     /// # Errors
-    /// As for [`call`](Self::call), or
+    /// The same as for [`call`](Self::call), plus
     /// [`SessionExpired`](crate::client::CallErrorKind::SessionExpired) if the session has ended.
     pub fn call_from(
         &mut self,
@@ -115,8 +114,8 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         decode_reply::<S::Interface>(reply)
     }
 
-    /// Returns the session that [`call`](Self::call) uses. Like a [`Client`](crate::Client), the
-    /// harness opens it on first use, and opens another after it has ended.
+    /// Returns the session that [`call`](Self::call) uses. As with a [`Client`](crate::Client),
+    /// it's opened on first use, and replaced if it ends.
     pub fn session(&mut self) -> Session {
         let session = match self.session {
             Some(session) if self.replica.is_open(session) => session,
@@ -126,35 +125,33 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         session
     }
 
-    /// Opens the session of another client, with the default [`Caller`]. It stays open while time
-    /// passes.
+    /// Opens a session for another client, with the default [`Caller`]. It never expires by itself.
     pub fn connect(&mut self) -> Session {
         self.connect_as(Caller::default())
     }
 
-    /// Opens the session of a client with another key or other permissions, or an anonymous one.
+    /// Opens a session for a client with the given credentials.
     pub fn connect_as(&mut self, caller: Caller) -> Session {
         self.replica.connect(caller)
     }
 
     /// Ends a session with [`SessionEnd::Closed`], as its client would. Does nothing if it has
-    /// ended.
+    /// already ended.
     pub fn close(&mut self, session: Session) {
         self.replica.end_session(session, SessionEnd::Closed);
     }
 
-    /// Ends a session with [`SessionEnd::Expired`], as if its client had crashed or were cut off.
-    /// No time passes. Does nothing if it has ended.
+    /// Ends a session with [`SessionEnd::Expired`], as if its client had crashed or been cut off,
+    /// without advancing time. Does nothing if it has already ended.
     pub fn expire(&mut self, session: Session) {
         self.replica.end_session(session, SessionEnd::Expired);
     }
 
-    /// Takes the events that a client has received since the last call of this method, oldest
-    /// first.
+    /// Drains the events that a session has received, oldest first.
     ///
     /// # Panics
-    /// If a real client would miss one of them, because it exceeds the reply limit or cannot be
-    /// decoded.
+    /// Panics if a real client would have missed one, because it exceeds the reply limit or can't
+    /// be decoded.
     #[track_caller]
     pub fn events(&mut self, session: Session) -> Vec<<S::Interface as Interface>::Event> {
         let mut events = Vec::new();
@@ -173,14 +170,14 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         events
     }
 
-    /// Lets time pass. Each timer that becomes due fires at exactly its time, including those that
-    /// other timers set. The wall clock advances too.
+    /// Advances time, including the wall clock.
     ///
-    /// A timer that is already due when it is set fires a nanosecond later, here or before the next
-    /// call.
+    /// Each timer fires at exactly its deadline, including timers set by other timers. One that is
+    /// already due when it's set fires a nanosecond later, either here or before the next call.
     ///
     /// # Panics
-    /// If 100,000 timers in a row each set such a timer, because that chain probably never ends.
+    /// Panics if 100,000 timers in a row each set a timer that is already due, since that chain
+    /// probably never ends.
     pub fn advance(&mut self, duration: Duration) {
         self.replica.advance(duration);
     }
@@ -191,7 +188,7 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         self.replica.now()
     }
 
-    /// Returns when the next timer is due, or `None` if none is pending.
+    /// Returns the next timer's deadline, or `None` if no timer is pending.
     pub fn next_timer(&self) -> Option<Instant> {
         self.replica.next_timer()
     }
@@ -202,21 +199,21 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         self.replica.wall_clock()
     }
 
-    /// Sets the wall clock forward or back. As on a node, that does not affect timers.
+    /// Moves the wall clock forward or back. As on a node, this doesn't affect timers.
     ///
     /// # Panics
-    /// If `time`, minus the time that has passed in the test, is not between 1970 and 2262.
+    /// Panics unless `time`, minus the time elapsed in the test, is between 1970 and 2262.
     pub fn set_wall_clock(&mut self, time: UnixTime) {
         self.replica.set_wall_clock(time);
     }
 
-    /// Writes a snapshot, and loads it into a new copy of the service, as a restarted node does.
+    /// Takes a snapshot and loads it into a new instance of the service, as a restarted node would.
     ///
-    /// Tables, timers, sessions and idempotency keys survive. State that the service does not
-    /// serialize is lost, such as a field with `#[serde(skip)]`.
+    /// Tables, timers, sessions and idempotency keys survive. Anything that the service doesn't
+    /// serialize, such as a `#[serde(skip)]` field, is lost.
     ///
     /// # Panics
-    /// If the snapshot cannot be written or loaded, or if the service's `state_hash` changes.
+    /// Panics if the snapshot can't be written or loaded, or if the service's `state_hash` changes.
     pub fn restart(&mut self) {
         self.replica.restart();
     }
@@ -224,19 +221,19 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// Returns a backup of the current state.
     ///
     /// # Panics
-    /// If the snapshot cannot be written.
+    /// Panics if the snapshot can't be written.
     pub fn backup(&self) -> Backup {
         self.replica.backup()
     }
 
-    /// Replaces the cluster with one that is restored from `backup`, as `cluster restore` does.
+    /// Replaces the cluster with one restored from `backup`, like `cluster restore`.
     ///
     /// All later writes are lost, and a new [`Timeline`](crate::service::Timeline) starts. Every
     /// session ends, and those in the backup end with [`SessionEnd::Evicted`]. [`now`](Self::now)
-    /// continues from the backup, but the wall clock does not go back. Tokens keep increasing.
+    /// resumes from the backup, but neither the wall clock nor tokens go back.
     ///
     /// # Panics
-    /// As for [`restart`](Self::restart).
+    /// See [`restart`](Self::restart).
     pub fn restore(&mut self, backup: &Backup) {
         self.replica.restore(backup);
     }
@@ -244,7 +241,7 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// Sets `limits.request_max`, in bytes. The default is 64 KiB.
     ///
     /// # Panics
-    /// If `bytes` is 0 or exceeds 16 MiB.
+    /// Panics if `bytes` is 0 or exceeds 16 MiB.
     pub fn set_request_max(&mut self, bytes: usize) {
         self.replica
             .change_settings(|settings| settings.request_max = bytes);
@@ -253,14 +250,16 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// Sets `limits.reply_max`, in bytes. The default is 64 KiB.
     ///
     /// # Panics
-    /// If `bytes` is 0 or exceeds 16 MiB.
+    /// Panics if `bytes` is 0 or exceeds 16 MiB.
     pub fn set_reply_max(&mut self, bytes: usize) {
         self.replica
             .change_settings(|settings| settings.reply_max = bytes);
     }
 
-    /// Sets the quota of the tables, in bytes. While they exceed it, only the writes that the
-    /// service [allows](Service::allow_over_quota) are executed. The default is 8 GiB.
+    /// Sets the quota for tables, in bytes. The default is 8 GiB.
+    ///
+    /// While the tables exceed it, only the writes that the service
+    /// [allows](Service::allow_over_quota) are executed.
     pub fn set_quota(&mut self, bytes: u64) {
         self.replica
             .change_settings(|settings| settings.quota.explicit = Some(bytes));
@@ -282,11 +281,12 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
 }
 
 impl<S: Service> Harness<S> {
-    /// Like [`call`](Self::call), but executes a write only once for each `key`. See
+    /// Like [`call`](Self::call), but executes a write only once per `key`. See
     /// [`Client::call_idempotent`](crate::Client::call_idempotent).
     ///
     /// # Errors
-    /// As for [`call`](Self::call), or if the key is invalid or was used for a different request.
+    /// Fails like [`call`](Self::call), and if the key is invalid or was used for a different
+    /// request.
     pub fn call_idempotent(
         &mut self,
         key: &str,
@@ -296,19 +296,18 @@ impl<S: Service> Harness<S> {
         self.call_idempotent_from(session, key, request)
     }
 
-    /// Like [`call_idempotent`](Self::call_idempotent), for the client with this session.
+    /// Like [`call_idempotent`](Self::call_idempotent), but in the given session.
     ///
     /// # Errors
-    /// As for [`call_idempotent`](Self::call_idempotent), or if the session has ended.
+    /// Fails like [`call_idempotent`](Self::call_idempotent), and if the session has ended.
     pub fn call_idempotent_from(
         &mut self,
         session: Session,
         key: &str,
         request: &S::Request,
     ) -> Result<S::Reply, CallError> {
-        let reply = self
-            .replica
-            .call(session, encode_idempotent::<S>(key, request)?)?;
+        let request = encode_idempotent::<S>(key, request)?;
+        let reply = self.replica.call(session, request)?;
         decode_reply::<S>(reply)
     }
 }

@@ -1,7 +1,7 @@
-//! Unit tests of a service, without threads, sockets or a clock.
+//! Unit testing a service, without threads, sockets or a real clock.
 //!
-//! A [`Harness`] runs one copy of the service, with the same code that executes the log on a node.
-//! The test makes the calls, and decides when time passes:
+//! A [`Harness`] runs one instance of your service, using the same code that executes the log on a
+//! node. Your test makes the calls and controls the passage of time:
 //!
 //! ```
 //! use std::collections::BTreeSet;
@@ -10,7 +10,7 @@
 //! use hovercraft::testing::Harness;
 //! use hovercraft::{Class, Context, QueryContext, Service};
 //!
-//! /// The seats that are on hold. A hold expires after ten minutes.
+//! /// Seats on hold. A hold expires after ten minutes.
 //! #[derive(Default, serde::Serialize, serde::Deserialize)]
 //! struct Holds(BTreeSet<u64>);
 //!
@@ -24,7 +24,9 @@
 //!     }
 //!     fn apply(&mut self, seat: u64, context: &mut Context) -> bool {
 //!         let deadline = context.now() + Duration::from_secs(600);
-//!         !self.0.contains(&seat) && context.set_timer(seat, deadline).is_ok() && self.0.insert(seat)
+//!         !self.0.contains(&seat)
+//!             && context.set_timer(seat, deadline).is_ok()
+//!             && self.0.insert(seat)
 //!     }
 //!     fn query(&self, seat: u64, _: &QueryContext) -> bool {
 //!         self.0.contains(&seat)
@@ -44,8 +46,8 @@
 //! assert!(holds.state().0.is_empty());
 //! ```
 //!
-//! One copy cannot show that a service is deterministic, or that it can be upgraded. The
-//! `simulator` module tests both.
+//! A single instance can't show that a service is deterministic or can be upgraded. Use the
+//! `simulator` module to test those.
 
 mod caller;
 mod harness;

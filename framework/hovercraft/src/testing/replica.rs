@@ -1,7 +1,7 @@
-//! The part of a harness that works with bytes: [`Replica`].
+//! The untyped core of the harness, which stands in for the leader and the clients.
 //!
-//! It takes the place of the leader and of the clients. It only writes log entries and reads
-//! packets, so everything that a service can observe comes from the real [`Applier`].
+//! It only writes log entries and reads packets, so everything that a service can observe comes
+//! from the real [`Applier`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,40 +26,39 @@ use super::caller::Caller;
 
 const NODE: NodeId = NodeId(1);
 
-/// The wall clock of a new harness: 2030-01-01T00:00:00Z.
+/// 2030-01-01T00:00:00Z.
 const START: UnixTime = UnixTime::from_nanos(1_893_456_000_000_000_000);
 
-/// Tokens start at the date of their timeline, in microseconds. The wall clock of a test may stop
-/// or go back, so timelines get synthetic dates, this far apart.
+/// Spacing of the synthetic timeline dates. Tokens start at their timeline's date in microseconds,
+/// so we can't use the test's wall clock, which may stop or go back.
 const TIMELINE_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Maximum length of a chain of timers that each set an overdue timer. Each takes only a
-/// nanosecond, so an endless chain would keep `advance` from returning.
+/// Limits a chain of timers that each set an overdue timer. Each step takes a nanosecond, so an
+/// endless chain would hang `advance`.
 const OVERDUE_ROUNDS_MAX: u32 = 100_000;
 
-/// The session of a client of a [`Harness`](super::Harness).
+/// A client's session in a [`Harness`](super::Harness).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Session {
-    /// A restore reuses ids, so only the cluster tells this session from a later one.
+    /// Distinguishes this session from a later one with the same id after a restore.
     cluster: ClusterId,
     id: ClientId,
     caller: Caller,
 }
 
 impl Session {
-    /// Returns the id by which the service knows this client.
+    /// Returns the id that the service sees for this client.
     pub const fn id(self) -> ClientId {
         self.id
     }
 }
 
-/// The state of a [`Harness`](super::Harness) at one moment, to [restore](super::Harness::restore)
-/// later.
+/// The saved state of a [`Harness`](super::Harness), to [restore](super::Harness::restore) later.
 #[derive(Clone)]
 pub struct Backup {
     snapshot: Vec<u8>,
-    /// See [`Replica::overdue`]. A snapshot does not tell such a timer from one that is not due
-    /// yet.
+    /// See [`Replica::overdue`]. The snapshot can't distinguish such a timer from one that isn't
+    /// due yet.
     overdue: Option<Instant>,
 }
 
@@ -77,18 +76,18 @@ struct Received {
     body: Bytes,
 }
 
-/// The only node of a cluster, and the inboxes of its clients.
+/// A single-node cluster and its clients' inboxes.
 pub(super) struct Replica {
     new_service: Box<dyn Fn() -> Box<dyn Machine>>,
     applier: Applier,
-    /// Number of timelines that have started.
+    /// Timelines started so far.
     timelines: u32,
     /// The wall clock at log time 0.
     clock_zero: UnixTime,
-    /// Due time of a timer that was already overdue when the last entry set it. The applier moves
-    /// such a timer one nanosecond ahead, and the next entry must be late enough to fire it.
+    /// Deadline of a timer that was already due when the last entry set it. The applier defers it
+    /// by a nanosecond, so the next entry must be late enough to fire it.
     overdue: Option<Instant>,
-    /// The events that the test has not taken yet. `None` stands for one that was too large.
+    /// Events that the test hasn't drained. `None` marks one that was too large.
     inboxes: BTreeMap<(ClusterId, ClientId), Vec<Option<Bytes>>>,
 }
 
@@ -103,7 +102,7 @@ impl Replica {
             service: Arc::clone(versions.own()),
             ..Settings::default()
         };
-        // Real clients keep their sessions alive while time passes.
+        // Real clients would keep their sessions alive.
         settings.sessions.session_expiry = Duration::from_nanos(u64::MAX);
 
         let mut replica = Self {
@@ -150,14 +149,13 @@ impl Replica {
             ..caller.request_head()
         };
 
-        self.append(
-            Entry {
-                kind: EntryKind::SessionOpen,
-                request,
-                ..self.new_entry()
-            },
-            Bytes::new(),
-        );
+        let entry = Entry {
+            kind: EntryKind::SessionOpen,
+            request,
+            ..self.new_entry()
+        };
+        self.append(entry, Bytes::new());
+
         Session {
             cluster: self.cluster(),
             id,
@@ -208,7 +206,7 @@ impl Replica {
         let is_over_quota =
             !read_only && self.exceeds_quota() && !self.service().quota_filter()(version, &body);
 
-        // Sequence numbers only have to increase, so the log index serves as one.
+        // Sequence numbers only need to increase, so the log index will do.
         let seq = self.next_index();
         let request = RequestHead {
             session: Some(wire::Session {
@@ -227,6 +225,7 @@ impl Replica {
             request,
             ..self.new_entry()
         };
+
         let reply = self
             .append(entry, body)
             .expect("the applier answers each new request of an open session");
@@ -262,11 +261,11 @@ impl Replica {
 
         let mut overdue_rounds = 0;
         while self.now() < end {
-            overdue_rounds = if self.overdue.is_some() {
-                overdue_rounds + 1
+            if self.overdue.is_some() {
+                overdue_rounds += 1;
             } else {
-                0
-            };
+                overdue_rounds = 0;
+            }
             assert!(
                 overdue_rounds <= OVERDUE_ROUNDS_MAX,
                 "{OVERDUE_ROUNDS_MAX} timers in a row have each set a timer that was already due; \
@@ -280,7 +279,7 @@ impl Replica {
     }
 
     pub(super) fn set_wall_clock(&mut self, time: UnixTime) {
-        // A tick entry encodes the wall clock at log time 0 as a positive number of 63 bits.
+        // A tick entry encodes the wall clock at log time 0 as a positive 63-bit number.
         let zero = time.as_nanos().saturating_sub(self.next_time().as_nanos());
         assert!(
             (1..1 << 63).contains(&zero),
@@ -333,13 +332,12 @@ impl Replica {
         let wall_clock = self.wall_clock();
         self.load(&backup.snapshot);
 
-        // An overdue timer must fire in the new timeline, so no time passes until that has started.
+        // An overdue timer must fire in the new timeline, so freeze time until that has started.
         self.overdue = None;
         self.start_timeline(self.applier.settings().clone(), wall_clock);
         self.overdue = self.overdue.or(backup.overdue);
     }
 
-    /// Replaces the applier with a new one that has loaded the snapshot.
     fn load(&mut self, mut snapshot: &[u8]) {
         self.applier = new_applier((self.new_service)());
         if let Err(error) = self.applier.restore(&mut snapshot) {
@@ -360,13 +358,11 @@ impl Replica {
 
     fn append_settings(&mut self, settings: &Settings) {
         let body = settings.emit();
-        self.append(
-            Entry {
-                replier: NODE,
-                ..Entry::settings(body.len(), self.now())
-            },
-            body,
-        );
+        let entry = Entry {
+            replier: NODE,
+            ..Entry::settings(body.len(), self.now())
+        };
+        self.append(entry, body);
     }
 
     /// Executes an entry, delivers its events, and returns its reply.
@@ -382,11 +378,11 @@ impl Replica {
 
         let soonest = time + Duration::from_nanos(1);
         let is_overdue = self.next_timer() == Some(soonest) && timer_before != Some(soonest);
-        self.overdue = is_overdue.then_some(soonest);
+        self.overdue = if is_overdue { Some(soonest) } else { None };
         replies.pop()
     }
 
-    /// Puts events into their inboxes, and acknowledges them as a client does.
+    /// Puts events in their inboxes, and acknowledges them as a client would.
     fn deliver(&mut self, events: Vec<Received>) {
         let cluster = self.cluster();
         let mut newest = BTreeMap::new();
@@ -396,11 +392,14 @@ impl Replica {
                 .session
                 .expect("an event names its session");
             let client = ClientId(session.client);
-            let is_intact = header.extensions.status.is_none();
+            let event = match header.extensions.status {
+                None => Some(body),
+                Some(_) => None,
+            };
             self.inboxes
                 .entry((cluster, client))
                 .or_default()
-                .push(is_intact.then_some(body));
+                .push(event);
             newest.insert(client, session.seq);
         }
 
@@ -427,7 +426,7 @@ impl Replica {
         );
     }
 
-    /// Passes the next entry to the applier, and returns the packets for clients.
+    /// Applies the next entry, and returns the packets sent to clients.
     fn execute(&mut self, entry: Entry, body: Bytes) -> Vec<Received> {
         let index = self.next_index();
         let committed = Committed {
@@ -447,7 +446,7 @@ impl Replica {
         match result {
             Ok(_) => {}
             Err(panic) if panic.is_local() => panic!("{}", panic.message),
-            // The panic hook has already printed the message, with its location in the service.
+            // The panic hook has already printed the message and its location in the service.
             Err(panic) => resume_unwind(Box::new(String::from(panic.message))),
         }
         match mistake {
@@ -472,7 +471,7 @@ impl Replica {
         self.applier.applied() + 1
     }
 
-    /// The earliest time that the next entry may have.
+    /// The earliest allowed timestamp for the next entry.
     fn next_time(&self) -> Instant {
         self.overdue.unwrap_or(self.now())
     }
@@ -488,8 +487,9 @@ impl Replica {
 
 impl Received {
     fn parse(packet: &Bytes) -> Self {
-        let header = Packet::new_checked(&packet[..]).and_then(|packet| Header::parse(&packet));
-        let header = header.expect("the applier writes valid packets");
+        let header = Packet::new_checked(&packet[..])
+            .and_then(|packet| Header::parse(&packet))
+            .expect("the applier writes valid packets");
         Self {
             body: packet.slice(header.header_len()..),
             header,
@@ -498,25 +498,21 @@ impl Received {
 }
 
 fn new_applier(service: Box<dyn Machine>) -> Applier {
-    // Every reply and event fits into one packet, so nothing has to be reassembled.
-    Applier::new(
-        service,
-        ApplierConfig {
-            packet_max: 2 * MESSAGE_LEN_MAX,
-            ..ApplierConfig::new(NODE)
-        },
-    )
+    // Make every reply and event fit in one packet, so that nothing needs reassembly.
+    let config = ApplierConfig {
+        packet_max: 2 * MESSAGE_LEN_MAX,
+        ..ApplierConfig::new(NODE)
+    };
+    Applier::new(service, config)
 }
 
-/// Returns a keep-alive for the session `client`, which belongs to the client key `key`.
 fn keep_alive(client: ClientId, key: u32) -> SessionUpdate {
-    let address = RequestHead::NONE.client;
     SessionUpdate {
         client: client.0,
         key,
         acknowledged: 0,
         end: None,
-        address,
+        address: RequestHead::NONE.client,
         rid: 0,
         number: 0,
     }

@@ -1,4 +1,4 @@
-//! The results of calls: the kinds of `CallError`, idempotency keys, and the client's position.
+//! Call results: `CallError` kinds, idempotency keys and the client's position.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use crate::harness::{Cluster, GUARD, TempDir, config, failure, number};
 
 const REPLY_MAX: usize = 1000;
 
-/// A list of texts. Every reply is a text too.
+/// A list of strings. Every reply is a string too.
 #[derive(Default, Serialize, Deserialize)]
 struct Notes(Table<u64, (UnixTime, String)>);
 
@@ -225,7 +225,7 @@ fn a_reply_may_fill_the_limit_and_a_larger_one_is_executed() {
     assert_eq!(client.call(&Request::Count).unwrap(), "3");
 }
 
-/// A client of [`Notes`] that expects another type of reply.
+/// A client of [`Notes`] that expects a different reply type.
 struct Outdated;
 
 impl Interface for Outdated {
@@ -305,7 +305,7 @@ fn refusals_have_their_kinds_and_are_not_executed() {
     );
     assert_eq!(reader.call(&Request::Count).unwrap(), "0");
 
-    // The leader measures the tables after it has executed a write, so a few writes may still pass.
+    // The leader measures the tables after executing a write, so a few may still get through.
     Operator::connect(&cluster.options())
         .unwrap()
         .command(&AdminCommand::Quota(1), GUARD)
@@ -333,7 +333,7 @@ fn the_error_of_a_state_machine_keeps_its_text() {
     assert_eq!(error.reason(), "requested by the test");
 }
 
-/// Returns the options of a client whose cluster does not run.
+/// Returns client options for a cluster that isn't running.
 fn without_nodes() -> ClientOptions {
     ClusterConfig {
         insecure: true,
@@ -396,7 +396,7 @@ fn a_cancelled_operation_may_have_been_executed_only_if_it_was_sent() {
     client.submit(&Request::Count).unwrap();
     assert_eq!(client.wait(GUARD).unwrap().remove(0).result.unwrap(), "0");
 
-    // `flush` does not read the socket, so the reply cannot end the operation first.
+    // `flush` doesn't read the socket, so the reply can't complete the operation first.
     let sent = client.submit(&add("a")).unwrap();
     client.flush().unwrap();
     assert!(client.cancel(sent));
@@ -424,7 +424,7 @@ fn the_position_names_the_entry_of_the_latest_reply() {
     let mut client = cluster.client();
     assert_eq!(client.position(), Position::default());
 
-    // A reply of several packets counts like any other.
+    // A multi-packet reply counts like any other.
     let long = format!("echo {}", "x".repeat(50_000));
     for request in ["add a 1", &long, "fail"] {
         let before = client.position();
@@ -459,7 +459,7 @@ fn the_clones_of_a_client_share_a_position_that_covers_bundles() {
         let first = client.position();
         assert!(first > Position::default());
 
-        // These tasks all submit before the driver task runs, so they share requests.
+        // These tasks all submit before the driver task runs, so they get bundled.
         let calls: Vec<_> = (0..20)
             .map(|_| tokio::spawn(clone.call(b"add a 1")))
             .collect();

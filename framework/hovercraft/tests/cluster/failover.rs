@@ -1,10 +1,9 @@
-//! Failures of leaders and majorities, and the independence of heartbeats from the service.
+//! Leader and majority failures, and heartbeats while the service is blocked.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hovercraft_config::ClientOptions;
-use hovercraft_config::{FanOut, Threads};
+use hovercraft_config::{ClientOptions, FanOut, Threads};
 use hovercraft_core::Mode;
 use hovercraft_core::node::StatusReport;
 use hovercraft_runtime::client::{Class, Client, Executed};
@@ -59,6 +58,7 @@ fn five_nodes_survive_two_failures() {
     for expected in 1..=5 {
         assert_eq!(number(client.call(b"add a 1")), expected);
     }
+
     cluster.stop(cluster.leader());
     assert_eq!(number(client.call(b"add a 1")), 6);
     cluster.stop(cluster.leader());
@@ -78,6 +78,7 @@ fn no_write_is_acknowledged_without_a_majority() {
     })
     .unwrap();
     assert_eq!(number(long_timeout.call(b"add a 1")), 1);
+
     cluster.stop(0);
     cluster.stop(1);
     let mut client = cluster.client();
@@ -102,14 +103,17 @@ fn heartbeats_do_not_wait_for_the_service() {
         },
         Ledger::behind(&gate),
     );
+
     let mut client = cluster.pipelined();
     client.submit(b"add a 1").unwrap();
     assert_eq!(client.wait(GUARD).unwrap().len(), 1);
     let term = cluster.status(cluster.leader()).term;
+
     client.submit(b"wait").unwrap();
     client.flush().unwrap();
-    // All nodes are in `apply` now and stay there for many election timeouts.
+    // All nodes now block in `apply` for many election timeouts.
     gate.until_waiting(3);
+
     let leader = cluster.leader();
     let sent = |cluster: &Cluster| counter(&cluster.status(leader), "node.heartbeats_sent");
     let before = sent(&cluster);
@@ -126,6 +130,7 @@ fn heartbeats_do_not_wait_for_the_service() {
         );
         assert!(counter(&status, "runtime.admin_requests_without_report") > 0);
     }
+
     gate.open();
     let completions = client.wait(GUARD).unwrap();
     assert_eq!(number(completions[0].result.clone()), 1);
@@ -138,28 +143,30 @@ fn an_idle_node_blocks_instead_of_polling() {
     let cluster = Cluster::start_unicast(3);
     assert_eq!(number(cluster.client().call(b"add a 1")), 1);
     cluster.converge();
+
     let turns = |status: &StatusReport| {
         (
             counter(status, "runtime.iterations"),
             counter(status, "runtime.sleeps"),
         )
     };
+
     let before = cluster.status(0);
     cluster.until(|| {
         counter(&cluster.status(0), "node.peer_packets_received")
             > counter(&before, "node.peer_packets_received") + 20
     });
+
     let (turns_before, sleeps_before) = turns(&before);
     let (turns_after, sleeps_after) = turns(&cluster.status(0));
-    // A turn without a sleep is permitted only if there is work left.
+    // The loop may only skip sleeping if there is work left.
     assert!(
         turns_after - turns_before <= 2 * (sleeps_after - sleeps_before) + 10,
         "{turns_before} {turns_after}"
     );
 }
 
-/// Checks that every write is executed once and every read sees it, before and after the leader
-/// stops.
+/// Checks that writes execute once and reads see them, before and after the leader stops.
 fn check_failover(mut cluster: Cluster) {
     let mut client = cluster.client();
     let mut expected = 0;
@@ -169,6 +176,7 @@ fn check_failover(mut cluster: Cluster) {
         assert_eq!(number(client.call_as(Class::Read, b"get a")), expected);
     }
     cluster.converge();
+
     cluster.stop(cluster.leader());
     for _ in 0..50 {
         expected += 1;

@@ -1,4 +1,4 @@
-//! Consumers of a feed, through leader failures and their own restarts.
+//! Feed consumers across leader failures and their own restarts.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -16,13 +16,13 @@ use crate::harness::{Cluster, GUARD, counter};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A feed of the numbers from 1.
+/// A feed of consecutive numbers, starting at 1.
 #[derive(Default, Serialize, Deserialize)]
 struct Numbers(Feed<u64>);
 
 #[derive(Serialize, Deserialize)]
 enum Request {
-    /// Pushes so many numbers.
+    /// Pushes this many numbers.
     Push(u64),
     Events(Cursor),
     Ack(Cursor),
@@ -108,7 +108,7 @@ fn an_iterator_yields_each_event_once_through_a_leader_stop_and_its_own_restart(
     seen.extend(numbers(&batch));
     let stored = batch.cursor.to_string();
 
-    // It crashes before it has stored this batch.
+    // The consumer crashes before storing this batch.
     first.next().unwrap().unwrap();
     drop(first);
     writer.call(&Request::Push(100)).unwrap();
@@ -176,7 +176,7 @@ fn outbox_streams_take_over_from_each_other_through_a_leader_stop() {
     let call = |request| runtime.block_on(client.call(&request)).unwrap();
     call(Request::Push(600));
 
-    // The first worker acknowledges one batch, and stalls in the second.
+    // The first worker acknowledges one batch, and stalls on the second.
     let mut first = worker();
     assert_eq!(
         call(Request::Ack(next(&mut first).cursor)),
@@ -191,7 +191,7 @@ fn outbox_streams_take_over_from_each_other_through_a_leader_stop() {
     assert_eq!(numbers(&last), Vec::from_iter(513..=600));
     assert_eq!(call(Request::Ack(last.cursor)), Reply::Backlog(0));
 
-    // The first worker finds its events trimmed, and waits in a task for the next one.
+    // The first worker finds its events trimmed, and waits for the next one in a task.
     assert_eq!(call(Request::Ack(unacknowledged.cursor)), Reply::Backlog(0));
     let waiting = runtime.spawn(async move { tokio::time::timeout(GUARD, first.next()).await });
     call(Request::Push(1));
@@ -257,8 +257,7 @@ fn polling_consumers_do_not_sync_the_disks() {
     let streaming = runtime.spawn(async move { stream.next().await });
 
     cluster.until(|| total("applier.reads_executed") >= POLLS);
-    // Sessions and retransmissions need entries. With one for each poll, a node would sync 400
-    // times.
+    // Sessions and retransmissions need some entries, but one per poll would mean 400 syncs.
     let syncs = total("node.batches_persisted") / 3;
     let polls = total("applier.reads_executed");
     assert!(

@@ -1,5 +1,4 @@
-//! A gateway, router and aggregator with nodes in this process: real threads, real sockets on
-//! loopback and real clients.
+//! The gateway, router and aggregator, with in-process nodes.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::path::PathBuf;
@@ -7,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_config::ClientOptions;
 use hovercraft_config::{
-    ClusterConfig, FanOut, GatewaySection, LocalPorts, RouterChoice, RouterSection, Threads,
+    ClientOptions, ClusterConfig, FanOut, GatewaySection, LocalPorts, RouterChoice, RouterSection,
+    Threads,
 };
 use hovercraft_control::admin;
 use hovercraft_control::roles::{self, RoleStartError};
@@ -22,7 +21,7 @@ use r2p2::message::MessageHead;
 use r2p2::wire::{Extensions, MessageType, Packet, Policy};
 use r2p2_udp::Clock;
 
-/// Limit after which a test fails instead of hanging. No test comes close to it.
+/// Fails a test that would otherwise hang. No test comes close to it.
 const GUARD: Duration = Duration::from_secs(120);
 
 #[test]
@@ -33,13 +32,15 @@ fn operations_pass_the_gateway_and_every_credit_returns() {
         (Mode::Raft, Threads::One),
     ] {
         let cluster = Cluster::start(3, |config, spare| {
-            (config.mode, config.threads) = (mode, threads);
+            config.mode = mode;
+            config.threads = threads;
             config.gateway = Some(GatewaySection {
                 address: spare,
                 ..GatewaySection::default()
             });
         });
         let gateway = roles::gateway(&cluster.config).unwrap();
+
         let mut client = PipelinedClient::<Bytes>::connect(&cluster.options()).unwrap();
         let long = [&b"add "[..], &[b'x'; 10_000]].concat();
         for round in 0..200 {
@@ -57,12 +58,13 @@ fn operations_pass_the_gateway_and_every_credit_returns() {
             );
             client.outstanding() == 0
         });
+
         let mut status = RoleStatus::default();
         cluster.until(|| {
             status = admin::role_status(&cluster.options(), gateway.address()).unwrap();
             status.value("gateway.in_flight_requests") == 0
         });
-        // All requests, and the one that opens the session.
+        // All requests, plus the one that opens the session.
         assert!(
             status.value("gateway.requests_admitted") >= 411,
             "{status:?}"
@@ -73,6 +75,7 @@ fn operations_pass_the_gateway_and_every_credit_returns() {
         );
         assert_eq!(status.value("gateway.feedback_ignored_unknown_sender"), 0);
         assert_eq!((status.role.as_str(), status.group), ("gateway", 1));
+
         gateway.stop();
         gateway.wait().unwrap();
     }
@@ -88,6 +91,7 @@ fn nodes_answer_sessionless_clients_behind_the_gateway_directly() {
         });
     });
     let gateway = roles::gateway(&cluster.config).unwrap();
+
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     socket
         .set_read_timeout(Some(Duration::from_millis(200)))
@@ -99,14 +103,16 @@ fn nodes_answer_sessionless_clients_behind_the_gateway_directly() {
         extensions: Extensions::default(),
     };
     let request = head.packets(b"add 5", 1472).unwrap();
+
     let mut buffer = [0; 2048];
     let mut reply = None;
-    // Repeat the request, because the group may not have a leader yet.
+    // Retry, because the group may not have a leader yet.
     cluster.until(|| {
         socket.send_to(&request[0], gateway.address()).unwrap();
         reply = socket.recv_from(&mut buffer).ok();
         reply.is_some()
     });
+
     let (len, from) = reply.unwrap();
     let packet = Packet::new_checked(&buffer[..len]).unwrap();
     assert_eq!(
@@ -133,6 +139,7 @@ fn clients_continue_while_the_gateway_restarts() {
     });
     let mut client = Client::<Bytes>::connect(&cluster.options()).unwrap();
     let mut gateway = roles::gateway(&cluster.config).unwrap();
+
     for expected in 1..=30 {
         if expected % 10 == 0 {
             drop(gateway);
@@ -145,6 +152,7 @@ fn clients_continue_while_the_gateway_restarts() {
             "a reply through the gateway names its entry"
         );
     }
+
     drop(gateway);
     // Without a gateway, clients send to the nodes directly.
     assert_eq!(client.call(b"add 1"), Ok("31".into()));
@@ -154,7 +162,7 @@ fn clients_continue_while_the_gateway_restarts() {
 fn a_router_spreads_requests_over_changing_workers() {
     let mut cluster = Cluster::start(3, |config, spare| {
         config.mode = Mode::Unreplicated;
-        // The router must neither evict a worker that only stalls, nor drop the waiting requests.
+        // Keep the router from evicting a worker that merely stalls, or dropping queued requests.
         config.timing.acknowledged_within_ms = GUARD.as_millis() as u64 / 2;
         config.router = Some(RouterSection {
             address: spare,
@@ -169,6 +177,7 @@ fn a_router_spreads_requests_over_changing_workers() {
             .value("router.workers")
             == 3
     });
+
     let options = cluster.options();
     let mut client = PipelinedClient::<Bytes>::connect(&options).unwrap();
     let answered = |client: &mut PipelinedClient, count: usize| {
@@ -184,23 +193,26 @@ fn a_router_spreads_requests_over_changing_workers() {
         }
         assert_eq!(sum, count);
     };
-    // The first requests have no address token, and a packet protector repeats them only within
+
+    // The first requests have no address token, and the packet protector only retries them for
     // three seconds.
     answered(&mut client, 12);
     answered(&mut client, 288);
+
     let counters = cluster
         .config
         .nodes
         .iter()
         .flat_map(|node| admin::status(&options, NodeId(node.id)).unwrap().counters);
     let shares: Vec<u64> = counters
-        .filter(|of| of.name == "applier.writes_applied")
-        .map(|of| of.value)
+        .filter(|counter| counter.name == "applier.writes_applied")
+        .map(|counter| counter.value)
         .collect();
     assert!(
         shares.iter().all(|share| *share > 0) && shares.iter().sum::<u64>() == 300,
         "{shares:?}"
     );
+
     let stopped = cluster.nodes.pop().unwrap();
     stopped.blocking_shutdown().unwrap();
     cluster.until(|| {
@@ -217,37 +229,40 @@ fn a_router_spreads_requests_over_changing_workers() {
         ),
         (1, 0)
     );
+
     answered(&mut client, 100);
 }
 
 #[test]
 fn one_aggregator_serves_several_groups() {
     let plus_plus = |config: &mut ClusterConfig, group, address| {
-        (config.mode, config.group, config.aggregator.address) =
-            (Mode::HovercraftPlusPlus, group, address);
+        config.mode = Mode::HovercraftPlusPlus;
+        config.group = group;
+        config.aggregator.address = address;
     };
     let one = Cluster::start(3, |config, spare| plus_plus(config, 1, spare));
     let two = Cluster::start(3, |config, _| {
         plus_plus(config, 2, one.config.aggregator.address);
         config.key_file = Some(one.directory.join("key"));
     });
+
     let configs = [one.config.clone(), two.config.clone()];
     let aggregator = roles::aggregator(&configs).unwrap();
     let status = || admin::role_status(&one.options(), aggregator.address()).unwrap();
     one.until(|| status().value("aggregator.armed_groups") == 2);
     let before = status().value("aggregator.commits_announced");
+
     for cluster in [&one, &two] {
         let mut client = PipelinedClient::<Bytes>::connect(&cluster.options()).unwrap();
-        // The leader does without the aggregator until all processes have proved themselves to each
-        // other.
+        // The leader bypasses the aggregator until all processes have authenticated each other.
         let progress = || {
             ["commits_announced", "appends_forwarded"]
-                .map(|of| status().value(&format!("aggregator.{of}")))
+                .map(|name| status().value(&format!("aggregator.{name}")))
         };
         let start = progress();
         cluster.until(|| {
-            // The leader may order the first request alone, and a single entry does not use the
-            // aggregator. A bundle would be such an entry.
+            // A single entry bypasses the aggregator. Send several, unbundled, since the leader may
+            // order the first one alone.
             for _ in 0..3 {
                 client.submit(b"add 1").unwrap();
                 client.flush().unwrap();
@@ -262,6 +277,7 @@ fn one_aggregator_serves_several_groups() {
                 .all(|(now, start)| *now > start + 20)
         });
     }
+
     let status = status();
     assert!(
         status.value("aggregator.commits_announced") > before + 20,
@@ -278,6 +294,7 @@ fn one_aggregator_serves_several_groups() {
         roles::aggregator(&same),
         Err(RoleStartError::SameGroup { group: 1 })
     ));
+
     let foreign = [
         one.config.clone(),
         ClusterConfig {
@@ -289,6 +306,7 @@ fn one_aggregator_serves_several_groups() {
         roles::aggregator(&foreign),
         Err(RoleStartError::DifferentKeys { group: 2 })
     ));
+
     let mut elsewhere = configs;
     elsewhere[1].aggregator.address.set_port(1);
     assert!(matches!(
@@ -297,14 +315,14 @@ fn one_aggregator_serves_several_groups() {
     ));
 }
 
-/// A plain R2P2 server that returns each request to its sender.
+/// A plain R2P2 server that echoes each request.
 fn echo(socket: &UdpSocket) {
     let mut buffer = [0; 2048];
     while let Ok((len, from)) = socket.recv_from(&mut buffer) {
         if len == 0 {
             return;
         }
-        // Turns the request into a response of policy 1; request id and body stay the same.
+        // Turn the request into a response with policy 1, keeping its id and body.
         buffer[2] = 0x11;
         socket.send_to(&buffer[..len], from).unwrap();
     }
@@ -315,10 +333,11 @@ fn plain_servers_behind_the_router_answer_clients_directly() {
     let servers: Vec<UdpSocket> = (0..2)
         .map(|_| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap())
         .collect();
-    servers
-        .iter()
-        .for_each(|server| server.set_read_timeout(Some(GUARD)).unwrap());
+    for server in &servers {
+        server.set_read_timeout(Some(GUARD)).unwrap();
+    }
     let at = |socket: &UdpSocket| Address::from(socket.local_addr().unwrap());
+
     let mut config = ClusterConfig::local(
         2,
         &LocalPorts::free(2).expect("this machine has free ports"),
@@ -333,6 +352,7 @@ fn plain_servers_behind_the_router_answer_clients_directly() {
     });
     config.nodes.truncate(1);
     config.insecure = true;
+
     let router = roles::router(&config).inspect_err(|error| {
         assert!(
             error.to_string().contains("setcap cap_net_raw+ep"),
@@ -340,6 +360,7 @@ fn plain_servers_behind_the_router_answer_clients_directly() {
         )
     });
     let router = prerequisites::require!("raw-sockets", router);
+
     std::thread::scope(|scope| {
         for server in &servers {
             scope.spawn(|| echo(server));
@@ -350,6 +371,7 @@ fn plain_servers_behind_the_router_answer_clients_directly() {
                 .submit(format!("request {number}").as_bytes())
                 .unwrap();
         }
+
         let mut from: Vec<Address> = Vec::new();
         while client.outstanding() > 0 {
             for done in client.wait(GUARD).unwrap() {
@@ -360,6 +382,7 @@ fn plain_servers_behind_the_router_answer_clients_directly() {
                 from.extend(done.from);
             }
         }
+
         for server in &servers {
             assert_eq!(
                 from.iter().filter(|other| **other == at(server)).count(),
@@ -420,11 +443,13 @@ impl Cluster {
             .pop()
             .expect("the configuration has one extra node")
             .requests;
+
         config.fan_out = FanOut::Unicast;
         config.threads = Threads::One;
         config.client.operation_timeout_ms = GUARD.as_millis() as u64;
         config.runtime_dir = Some(directory.clone());
         adapt(&mut config, spare);
+
         let start = |id| {
             hovercraft::Node::spawn(&config, NodeId(id), "sum", Sum::default)
                 .unwrap_or_else(|error| panic!("{error}"))
@@ -460,7 +485,7 @@ impl Drop for Cluster {
     }
 }
 
-/// A number to which requests add.
+/// A running total.
 #[derive(Default)]
 struct Sum(u64);
 

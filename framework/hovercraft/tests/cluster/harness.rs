@@ -10,9 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft::Node;
 use hovercraft::service::IntoStateMachine;
-use hovercraft_config::ClientOptions;
 use hovercraft_config::keys::create_cluster;
-use hovercraft_config::{ClusterConfig, FanOut, LocalPorts, Threads};
+use hovercraft_config::{ClientOptions, ClusterConfig, FanOut, LocalPorts, Threads};
 use hovercraft_control::admin::{self, Operator, StatusError};
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
@@ -21,12 +20,12 @@ use r2p2_udp::Clock;
 
 use crate::ledger::Ledger;
 
-/// Limit after which a test fails instead of hanging. No test comes close to it.
+/// Fails a test that would otherwise hang. No test comes close to it.
 pub(crate) const GUARD: Duration = Duration::from_secs(120);
 
 type Spawn<S> = dyn Fn(&ClusterConfig, NodeId) -> Node<S> + Send + Sync;
 
-/// A cluster in this process. Dropping it stops its nodes.
+/// An in-process cluster, whose nodes stop on drop.
 pub(crate) struct Cluster<S = Ledger> {
     pub(crate) config: ClusterConfig,
     pub(crate) nodes: Vec<Option<Node<S>>>,
@@ -116,8 +115,8 @@ impl<S> Cluster<S> {
         let id = NodeId(self.config.nodes[node].id);
         loop {
             match admin::status(&self.options(), id) {
-                // A status takes several packets. If one is lost, the repeated request gets a newer
-                // report, and the client may join packets of both.
+                // A status spans several packets. If one is lost, the retry gets a newer report,
+                // and the client may mix packets from both.
                 Err(StatusError::Unreadable { .. }) if self.config.faults.any() => self.guard(),
                 status => return status.unwrap(),
             }
@@ -132,7 +131,7 @@ impl<S> Cluster<S> {
             .collect()
     }
 
-    /// Returns the id and incarnation of each voter, or nothing while the voters change.
+    /// Returns each voter's id and incarnation, or nothing during a membership change.
     pub(crate) fn voters(&self) -> Vec<(u16, u32)> {
         let mut operator = Operator::connect(&self.options()).unwrap();
         let membership = operator
@@ -150,7 +149,7 @@ impl<S> Cluster<S> {
         }
     }
 
-    /// Returns the position of the running leader with the highest term.
+    /// Returns the index of the running leader with the highest term.
     pub(crate) fn leader(&self) -> usize {
         let mut found = None;
         self.until(|| {
@@ -167,15 +166,15 @@ impl<S> Cluster<S> {
     }
 
     /// Waits until all running nodes have applied the same entries, and checks that their states
-    /// are equal.
+    /// match.
     pub(crate) fn converge(&self) {
         self.until(|| {
             let statuses = self.statuses();
             let first = &statuses[0];
-            let even = statuses
+            let is_level = statuses
                 .iter()
                 .all(|status| status.applied == first.applied && status.last == first.applied);
-            if even {
+            if is_level {
                 assert!(
                     statuses
                         .iter()
@@ -184,7 +183,7 @@ impl<S> Cluster<S> {
                 );
                 assert!(first.state_hash.is_some());
             }
-            even
+            is_level
         });
     }
 
@@ -234,14 +233,13 @@ pub(crate) fn number(reply: Result<Bytes, CallError>) -> u64 {
         .unwrap()
 }
 
-/// Returns the kind of an error, and whether its request was executed.
 #[track_caller]
 pub(crate) fn failure<T: Debug>(result: Result<T, CallError>) -> (CallErrorKind, Executed) {
     let error = result.unwrap_err();
     (error.kind(), error.executed())
 }
 
-/// A directory that is removed when this value is dropped.
+/// A directory that is removed on drop.
 pub(crate) struct TempDir(pub(crate) PathBuf);
 
 impl TempDir {

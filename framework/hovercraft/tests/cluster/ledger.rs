@@ -1,4 +1,4 @@
-//! The service of these tests.
+//! The service used by these tests.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex};
@@ -9,7 +9,7 @@ use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 
 use crate::harness::GUARD;
 
-/// Named numbers to which requests add.
+/// A set of named totals.
 #[derive(Default)]
 pub(crate) struct Ledger {
     pub(crate) numbers: BTreeMap<Bytes, u64>,
@@ -17,7 +17,7 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// Returns a factory of ledgers whose `wait` requests block at `gate`.
+    /// Returns a factory for ledgers whose `wait` requests block on `gate`.
     pub(crate) fn behind(gate: &Arc<Gate>) -> impl Fn() -> Self + use<> {
         let gate = Arc::clone(gate);
         move || Self {
@@ -122,35 +122,41 @@ impl StateMachine for Ledger {
 /// Blocks operations until the test opens it.
 #[derive(Default)]
 pub(crate) struct Gate {
-    waiting_and_open: Mutex<(usize, bool)>,
+    state: Mutex<GateState>,
     changed: Condvar,
+}
+
+#[derive(Default)]
+struct GateState {
+    waiting: usize,
+    is_open: bool,
 }
 
 impl Gate {
     fn wait(&self) {
-        let mut state = self.waiting_and_open.lock().unwrap();
-        state.0 += 1;
+        let mut state = self.state.lock().unwrap();
+        state.waiting += 1;
         self.changed.notify_all();
         let (state, timeout) = self
             .changed
-            .wait_timeout_while(state, GUARD, |(_, open)| !*open)
+            .wait_timeout_while(state, GUARD, |state| !state.is_open)
             .unwrap();
         assert!(!timeout.timed_out(), "the test makes no progress");
         drop(state);
     }
 
     pub(crate) fn until_waiting(&self, count: usize) {
-        let state = self.waiting_and_open.lock().unwrap();
+        let state = self.state.lock().unwrap();
         let (state, timeout) = self
             .changed
-            .wait_timeout_while(state, GUARD, |(waiting, _)| *waiting < count)
+            .wait_timeout_while(state, GUARD, |state| state.waiting < count)
             .unwrap();
         assert!(!timeout.timed_out(), "the test makes no progress");
         drop(state);
     }
 
     pub(crate) fn open(&self) {
-        self.waiting_and_open.lock().unwrap().1 = true;
+        self.state.lock().unwrap().is_open = true;
         self.changed.notify_all();
     }
 }

@@ -1,4 +1,4 @@
-//! Reads of an embedded node's own replica, and the metrics of a service.
+//! Local reads on an embedded node, and service metrics.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
@@ -20,13 +20,14 @@ use crate::ledger::Ledger;
 fn every_node_reads_a_clients_writes_without_an_entry_or_a_request() {
     for threads in [Threads::One, Threads::Two] {
         let adapt = |config: &mut ClusterConfig| {
-            (config.fan_out, config.threads) = (FanOut::Unicast, threads)
+            config.fan_out = FanOut::Unicast;
+            config.threads = threads;
         };
         let plain = Cluster::start(3, adapt);
         read_your_writes(&plain);
         drop(plain);
 
-        // Requests about `a` are long, so they run on workers.
+        // Requests for `a` are expensive, so they run on workers.
         let parallel = Cluster::with_service(3, adapt, Parallel::<Ledger, Bytewise>::default);
         read_your_writes(&parallel);
         parallel.until(|| {
@@ -51,8 +52,8 @@ fn read_your_writes<S>(cluster: &Cluster<S>) {
         }
     }
 
-    // The end of the session, a late retransmission or an election may still add to both numbers,
-    // but not once per read.
+    // Closing the session, a late retransmission or an election may still bump these numbers, but
+    // not once per read.
     drop(client);
     let before = cluster.status(0);
     for _ in 0..1000 {
@@ -69,7 +70,8 @@ fn read_your_writes<S>(cluster: &Cluster<S>) {
 fn a_failing_local_read_affects_only_its_caller() {
     for mode in [Mode::Unreplicated, ClusterConfig::default().mode] {
         let cluster = Cluster::start(1, |config| {
-            (config.fan_out, config.mode) = (FanOut::Unicast, mode)
+            config.fan_out = FanOut::Unicast;
+            config.mode = mode;
         });
         until_readable(&cluster);
         let mut client = cluster.client();
@@ -128,7 +130,8 @@ fn concurrent_tasks_read_and_dropped_reads_free_their_slots() {
     use hovercraft_core::node::LOCAL_READS_MAX;
 
     let cluster = Cluster::start(1, |config| {
-        (config.fan_out, config.threads) = (FanOut::Unicast, Threads::Two)
+        config.fan_out = FanOut::Unicast;
+        config.threads = Threads::Two;
     });
     until_readable(&cluster);
     let mut client = cluster.client();
@@ -145,7 +148,7 @@ fn concurrent_tasks_read_and_dropped_reads_free_their_slots() {
                 .poll(&mut Context::from_waker(Waker::noop()))
                 .is_pending()
         );
-        // Once this has returned, the core has the read before it.
+        // Once this returns, the core has also received the previous read.
         assert_eq!(number(read(&cluster, 0, position, b"get a")), 1);
     }
     assert_eq!(
@@ -210,7 +213,9 @@ fn the_metrics_of_a_service_survive_a_restart_from_a_snapshot() {
 #[test]
 fn a_node_that_is_no_member_yet_refuses_reads_and_reports_that_it_is_not_ready() {
     let mut cluster = Cluster::start_unicast(3);
-    (0..3).for_each(|at| cluster.stop(at));
+    for node in 0..3 {
+        cluster.stop(node);
+    }
     cluster.restart(0);
 
     assert_eq!(
@@ -243,7 +248,7 @@ fn until_readable<S>(cluster: &Cluster<S>) {
     });
 }
 
-/// Returns the response of the node's own endpoint, which needs no token from this user.
+/// Scrapes the node's metrics endpoint, which needs no token from this user.
 fn scrape(node: &Node<Ledger>) -> String {
     let mut stream = TcpStream::connect(node.metrics_address().unwrap()).unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\n\r\n").unwrap();

@@ -1,4 +1,4 @@
-//! Clusters of nodes in this process, with real threads, real sockets on loopback and real clients.
+//! In-process clusters, with real threads, loopback sockets and clients.
 
 #[cfg(not(loom))]
 mod calls;

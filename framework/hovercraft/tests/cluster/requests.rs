@@ -1,4 +1,4 @@
-//! Execution of requests: exactly once, long ones, invalid ones, and panics of the service.
+//! Request execution: exactly-once semantics, large and invalid requests, and service panics.
 
 use std::net::UdpSocket;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft::node::NodeErrorKind;
-use hovercraft_config::ClientOptions;
-use hovercraft_config::{FanOut, Threads};
+use hovercraft_config::{ClientOptions, FanOut, Threads};
 use hovercraft_control::admin::Operator;
 use hovercraft_core::{Mode, Position};
 use hovercraft_runtime::client::{CallErrorKind, Class, Client, Executed};
@@ -34,7 +33,8 @@ fn mode_unreplicated_executes_requests() {
 #[test]
 fn a_status_may_be_longer_than_the_replies_of_the_service() {
     let cluster = Cluster::start(1, |config| {
-        (config.fan_out, config.limits.reply_max) = (FanOut::Unicast, 100)
+        config.fan_out = FanOut::Unicast;
+        config.limits.reply_max = 100;
     });
     assert_eq!(cluster.status(0).service, "ledger");
 }
@@ -45,6 +45,7 @@ fn many_requests_in_flight_are_each_executed_once() {
         config.fan_out = FanOut::Unicast;
         config.timing.tolerate_stalls();
     });
+
     let mut client = cluster.pipelined();
     let total = 3000;
     let mut replies = Vec::new();
@@ -57,6 +58,7 @@ fn many_requests_in_flight_are_each_executed_once() {
             replies.push(number(completion.result));
         }
     }
+
     replies.sort_unstable();
     assert!(
         replies.into_iter().eq(1..=total as u64),
@@ -64,6 +66,7 @@ fn many_requests_in_flight_are_each_executed_once() {
     );
     assert_eq!(client.outstanding(), 0);
     assert!(client.position() > Position::default());
+
     cluster.converge();
     // Every node has executed all writes and answered some of them.
     let statuses = cluster.statuses();
@@ -92,6 +95,7 @@ fn each_read_is_executed_once() {
     for _ in 0..100 {
         assert_eq!(number(client.call_as(Class::Read, b"get a")), 1);
     }
+
     // A read that was retransmitted after its reply may still be in progress.
     cluster.until(|| {
         let statuses = cluster.statuses();
@@ -120,7 +124,8 @@ fn long_requests_and_replies_use_several_datagrams() {
         panic!("no reply")
     };
     assert!(reply == long.as_bytes());
-    // The client rejects a request that exceeds the limit by one byte before it sends anything.
+
+    // The client rejects a request one byte over the limit without sending it.
     let limit = cluster.config.limits.request_max;
     let too_large = client.call(&vec![b'x'; limit + 1]).unwrap_err();
     assert_eq!(
@@ -131,7 +136,8 @@ fn long_requests_and_replies_use_several_datagrams() {
         too_large.reason().contains(&format!("{limit} bytes")),
         "{too_large}"
     );
-    // The nodes reject it if the client does not know the limit.
+
+    // If the client doesn't know the limit, the nodes reject it.
     let mut unlimited = Client::<Bytes>::connect(&ClientOptions {
         request_max: 2 * limit,
         ..cluster.options()
@@ -150,6 +156,7 @@ fn requests_survive_lost_and_duplicated_datagrams() {
             config.faults.loss = 0.05;
             config.faults.duplicate = 0.05;
         });
+
         let mut client = cluster.pipelined();
         let mut replies = Vec::new();
         for _ in 0..500 {
@@ -164,11 +171,13 @@ fn requests_survive_lost_and_duplicated_datagrams() {
                     .map(|completion| number(completion.result)),
             );
         }
+
         replies.sort_unstable();
         assert!(
             replies.into_iter().eq(1..=500),
             "a write was lost or executed twice"
         );
+
         cluster.converge();
         let statuses = cluster.statuses();
         let sum = |name: &str| {
@@ -179,11 +188,14 @@ fn requests_survive_lost_and_duplicated_datagrams() {
         };
         assert!(sum("faults.received_datagrams_lost.group_requests") > 0);
         assert!(sum("faults.received_datagrams_duplicated.peers") > 0);
-        // In a burst, retransmissions may arrive before the Append. Single writes make nodes fetch
-        // bodies.
+
+        // In a burst, retransmissions may arrive before the Append, so use single writes to make
+        // nodes fetch bodies.
         let mut client = cluster.client();
         cluster.until(|| {
-            (0..20).for_each(|_| assert_eq!(number(client.call(b"add a 0")), 500));
+            for _ in 0..20 {
+                assert_eq!(number(client.call(b"add a 0")), 500);
+            }
             cluster
                 .statuses()
                 .iter()
@@ -204,6 +216,7 @@ fn invalid_datagrams_are_counted_and_ignored() {
         &[0; 1400],
         &[0xff; 3000],
     ];
+
     for entry in &cluster.config.nodes {
         for address in [entry.requests, entry.group_requests.unwrap(), entry.peers] {
             for bytes in garbage {
@@ -211,6 +224,7 @@ fn invalid_datagrams_are_counted_and_ignored() {
             }
         }
     }
+
     let mut client = cluster.client();
     assert_eq!(number(client.call(b"add a 1")), 1);
     cluster.until(|| {
@@ -232,11 +246,12 @@ fn a_sessionless_request_is_answered_in_the_format_of_the_published_implementati
     });
     let mut client = cluster.client();
     assert_eq!(number(client.call(b"add a 5")), 5);
+
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.set_read_timeout(Some(GUARD)).unwrap();
     for (rid, policy, body) in [(0x0102_u16, 2, "add a 1"), (0x0103, 3, "get a")] {
-        // Header of a request with a single packet: magic, header size, type and policy, flags
-        // (first and last packet), rid, number of packets.
+        // Single-packet request header: magic, header size, type and policy, flags (first and
+        // last), rid, packet count.
         let [high, low] = rid.to_be_bytes();
         let request = [&[0xcc, 8, policy, 0xc0, high, low, 0, 1], body.as_bytes()].concat();
         for entry in &cluster.config.nodes {
@@ -244,6 +259,7 @@ fn a_sessionless_request_is_answered_in_the_format_of_the_published_implementati
                 .send_to(&request, entry.group_requests.unwrap())
                 .unwrap();
         }
+
         let mut buffer = [0; 2048];
         let (len, _) = socket.recv_from(&mut buffer).unwrap();
         let answer = &buffer[..len];
@@ -265,6 +281,7 @@ fn the_group_continues_when_the_entry_on_which_the_service_panics_is_skipped() {
         });
         let mut client = cluster.client();
         assert_eq!(number(client.call(b"add a 5")), 5);
+
         let mut other = cluster.pipelined();
         other.submit(b"panic now").unwrap();
         let mut halted = None;
@@ -277,6 +294,7 @@ fn the_group_continues_when_the_entry_on_which_the_service_panics_is_skipped() {
                 .reduce(|a, b| if a == b { a } else { None });
             halted.flatten().is_some()
         });
+
         let index = halted.flatten().unwrap();
         let mut operator = Operator::connect(&cluster.options()).unwrap();
         let refused = operator.skip(index - 1, GUARD).unwrap_err();
@@ -285,6 +303,7 @@ fn the_group_continues_when_the_entry_on_which_the_service_panics_is_skipped() {
         operator
             .skip(index, GUARD)
             .expect("a repeated command changes nothing");
+
         let done = loop {
             if let Some(done) = other.wait(Duration::from_millis(10)).unwrap().pop() {
                 break done;

@@ -25,6 +25,7 @@ fn durable_nodes_continue_from_their_stored_data() {
             // About 20 entries.
             config.limits.snapshot_bytes = 1700;
         });
+
         let mut client = cluster.client();
         let mut expected = 0;
         for _ in 0..3 {
@@ -43,6 +44,7 @@ fn durable_nodes_continue_from_their_stored_data() {
                 cluster.restart(node);
             }
         }
+
         assert_eq!(number(client.call_as(Class::Read, b"get a")), expected);
         cluster.converge();
         let status = cluster.status(0);
@@ -54,8 +56,8 @@ fn durable_nodes_continue_from_their_stored_data() {
     }
 }
 
-/// docs/internals/protocol/restart.md: a node that returns without its data has lost its vote. It
-/// becomes a new incarnation with unchanged options.
+/// A node that loses its data has also lost its vote, so it rejoins as a new incarnation, with the
+/// same options. See docs/internals/protocol/restart.md.
 #[test]
 fn a_node_without_its_data_joins_again_after_its_peers_restarted() {
     let mut cluster = Cluster::start(3, |config| {
@@ -66,6 +68,7 @@ fn a_node_without_its_data_joins_again_after_its_peers_restarted() {
     let mut client = cluster.client();
     assert_eq!(number(client.call(b"add a 1")), 1);
     cluster.converge();
+
     for node in 0..3 {
         cluster.stop(node);
     }
@@ -73,6 +76,7 @@ fn a_node_without_its_data_joins_again_after_its_peers_restarted() {
     for node in 0..3 {
         cluster.restart(node);
     }
+
     assert_eq!(number(client.call(b"add a 1")), 2);
     cluster.until(|| cluster.voters() == [(1, 2), (2, 1), (3, 1)]);
     cluster.stop(1);
@@ -81,6 +85,7 @@ fn a_node_without_its_data_joins_again_after_its_peers_restarted() {
         3,
         "the new incarnation must count towards the majority"
     );
+
     cluster.restart(1);
     cluster.stop(0);
     cluster.restart(0);
@@ -93,8 +98,7 @@ fn a_node_without_its_data_joins_again_after_its_peers_restarted() {
     assert_eq!(cluster.voters(), [(1, 2), (2, 1), (3, 1)]);
 }
 
-/// docs/internals/protocol/restart.md: a node in memory mode loses its data when it stops, so it
-/// returns as a new incarnation.
+/// An in-memory node loses its data whenever it stops.
 #[test]
 fn a_memory_mode_node_returns_as_a_new_incarnation() {
     let mut cluster = Cluster::start_unicast(3);
@@ -109,13 +113,14 @@ fn a_memory_mode_node_returns_as_a_new_incarnation() {
         cluster.restart(node);
         cluster.until(|| cluster.voters() == voters);
     }
+
     assert_eq!(number(client.call(b"add a 1")), 2);
     cluster.converge();
     // The new incarnation counts towards the majority, so another node may stop.
     cluster.stop(1);
     assert_eq!(number(client.call(b"add a 1")), 3);
 
-    // Two of three nodes have lost their data, so there is no majority that could add a node.
+    // Two of three nodes have lost their data, so no majority is left to readmit one.
     cluster.stop(2);
     cluster.restart(2);
     cluster.until(|| {
@@ -125,12 +130,12 @@ fn a_memory_mode_node_returns_as_a_new_incarnation() {
             .is_some_and(|reason| reason.contains("has no leader"))
     });
     assert!(cluster.status(2).is_waiting());
-    // A node that waits can be stopped.
+    // A waiting node can still be stopped.
     cluster.stop(2);
 }
 
-/// A durable cluster can move to other addresses as long as its membership has not changed, because
-/// the configuration then determines the addresses.
+/// This works as long as the membership has never changed, because the addresses then come from the
+/// configuration.
 #[test]
 fn a_durable_cluster_can_move_to_other_addresses() {
     let mut cluster = Cluster::start(3, |config| {
@@ -139,6 +144,7 @@ fn a_durable_cluster_can_move_to_other_addresses() {
         config.data_dir.clone_from(&config.runtime_dir);
     });
     assert_eq!(number(cluster.client().call(b"add a 1")), 1);
+
     for snapshot in [false, true] {
         if snapshot {
             let options = cluster.options();
@@ -160,10 +166,16 @@ fn a_durable_cluster_can_move_to_other_addresses() {
             };
             cluster.until(|| cluster.statuses().iter().all(taken));
         }
-        (0..3).for_each(|node| cluster.stop(node));
+
+        for node in 0..3 {
+            cluster.stop(node);
+        }
         let ports = LocalPorts::free(3).unwrap();
         cluster.config.nodes = ClusterConfig::local(3, &ports).nodes;
-        (0..3).for_each(|node| cluster.restart(node));
+        for node in 0..3 {
+            cluster.restart(node);
+        }
+
         assert_eq!(
             number(cluster.client().call(b"add a 1")),
             2 + u64::from(snapshot)
@@ -172,7 +184,6 @@ fn a_durable_cluster_can_move_to_other_addresses() {
     }
 }
 
-/// Adds a node to a running group, first as a voter and then as a permanent learner.
 #[test]
 fn nodes_join_as_voters_and_as_learners() {
     let mut cluster = Cluster::start(4, |config| {
@@ -183,6 +194,7 @@ fn nodes_join_as_voters_and_as_learners() {
     assert_eq!(number(client.call(b"add a 1")), 1);
     cluster.until(|| cluster.voters() == [(1, 1), (2, 1), (3, 1), (4, 1)]);
     cluster.converge();
+
     cluster.stop(3);
     cluster.config.nodes[3].learner = true;
     cluster.restart(3);

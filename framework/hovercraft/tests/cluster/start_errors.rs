@@ -1,11 +1,10 @@
-//! Errors of nodes that cannot start and of clients that reach no node.
+//! Errors from nodes that can't start, and from clients that can't reach a node.
 
 use std::net::UdpSocket;
 use std::time::Duration;
 
 use hovercraft::node::NodeErrorKind;
-use hovercraft_config::ClientOptions;
-use hovercraft_config::{ClusterConfig, Durability, FanOut};
+use hovercraft_config::{ClientOptions, ClusterConfig, Durability, FanOut};
 use hovercraft_control::admin::{self, StatusError};
 use hovercraft_core::{Mode, NodeId};
 
@@ -25,18 +24,21 @@ fn a_port_in_use_is_reported_with_its_key() {
         runtime_dir: Some(directory.0.clone()),
         ..config
     };
+
     let error = hovercraft::Node::spawn(&config, NodeId(1), "ledger", Ledger::default).unwrap_err();
     let message = error.to_string();
     assert!(
         message.contains("`peers`") && message.contains(&config.nodes[0].peers.port().to_string()),
         "{message}"
     );
+
     // The node starts once the port is free.
     drop(taken);
     let node = hovercraft::Node::spawn(&config, NodeId(1), "ledger", Ledger::default).unwrap();
     node.stop();
     node.stop();
     node.blocking_stopped().unwrap();
+
     // The stopped node has closed its sockets.
     for address in [
         config.nodes[0].requests,
@@ -59,6 +61,7 @@ fn the_data_of_another_group_is_refused() {
         again.kind() == NodeErrorKind::Network && again.to_string().contains("already in use"),
         "{again}"
     );
+
     cluster.stop(0);
     cluster.config.group = 2;
     let error =
@@ -104,10 +107,12 @@ fn unknown_and_stopped_nodes_are_reported() {
         admin::status(&options, NodeId(9)),
         Err(StatusError::NoSuchNode { .. })
     ));
+
     let mut cluster = cluster;
     cluster.stop(0);
     let error = admin::status(&options, NodeId(1)).unwrap_err();
     assert!(matches!(error, StatusError::NoReply { .. }), "{error}");
+
     let error =
         hovercraft::Node::spawn(&cluster.config, NodeId(2), "ledger", Ledger::default).unwrap_err();
     assert!(

@@ -1,4 +1,4 @@
-//! The `Node` handle: restarts after failures, its futures, and its end.
+//! The `Node` handle: restarts after failures, its futures, and shutdown.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -40,6 +40,7 @@ fn a_node_repairs_its_damaged_tables() {
         .max()
         .unwrap();
     cluster.until(|| cluster.status(2).applied >= filled);
+
     let checkpoints = || counter(&cluster.status(2), "node.checkpoints_saved");
     let before = checkpoints();
     let mut operator = Operator::connect(&cluster.options()).unwrap();
@@ -78,8 +79,7 @@ fn a_node_repairs_its_damaged_tables() {
 #[test]
 fn clones_role_changes_and_health_checks_outlive_restarts() {
     let fails = Arc::new(AtomicBool::new(false));
-    // While the test holds this lock, the node cannot finish a restart. `true` makes one start
-    // panic.
+    // Holding this lock blocks a restart. Setting it to `true` makes the next start panic.
     let next_start = Arc::new(Mutex::new(false));
     let new = {
         let fails = Arc::clone(&fails);
@@ -162,7 +162,7 @@ fn a_node_that_fails_at_every_start_can_be_stopped() {
         cluster.node(0).restarts() >= 2
     });
 
-    // The error is that of a start which the request to stop has met, if there was one.
+    // This fails if the stop request happens to coincide with a failing start.
     _ = cluster.node(0).blocking_shutdown();
     assert!(!cluster.node(0).is_live());
     assert_eq!(
@@ -176,16 +176,19 @@ fn an_incompatible_build_stops_and_every_waiter_gets_the_error() {
     let mut cluster = Cluster::start(3, durable);
     assert_eq!(number(cluster.client().call(b"add a 1")), 1);
     cluster.converge();
-    (0..3).for_each(|node| cluster.stop(node));
+    for node in 0..3 {
+        cluster.stop(node);
+    }
     fs::remove_dir_all(cluster.config.node_dir(NodeId(3)).unwrap()).unwrap();
 
-    // Until the others run, the node cannot know that it has the wrong service.
+    // The node can't know that it has the wrong service until its peers are running.
     let node = Node::spawn(&cluster.config, NodeId(3), "other", Ledger::default).unwrap();
     cluster.until(|| {
         node.unready_reason()
             .unwrap()
             .contains("waits until its cluster adds it")
     });
+
     type Wait = fn(&Node<Ledger>) -> Result<(), NodeError>;
     let waits: [Wait; 4] = [
         Node::blocking_ready,
@@ -197,7 +200,9 @@ fn an_incompatible_build_stops_and_every_waiter_gets_the_error() {
         let node = node.clone();
         thread::spawn(move || wait(&node))
     });
-    (0..2).for_each(|node| cluster.restart(node));
+    for node in 0..2 {
+        cluster.restart(node);
+    }
 
     for waiter in waiters {
         let error = waiter.join().unwrap().unwrap_err();
@@ -270,7 +275,7 @@ fn dropping_the_last_clone_stops_the_node() {
     assert_eq!(roles.next(), None);
 }
 
-/// The handle does not depend on the traits of its service.
+/// The handle's traits don't depend on those of the service.
 const _: fn() = || {
     fn is_handle<T: Clone + Send + Sync + std::fmt::Debug>() {}
     is_handle::<Node<std::rc::Rc<Ledger>>>();
@@ -306,7 +311,7 @@ fn get<S>(node: &Node<S>, path: &str) -> String {
     response
 }
 
-/// Changes a byte in the middle of the largest file of the tables, far from what a start reads.
+/// Flips a byte in the middle of the largest table file, far from anything read at startup.
 fn damage_a_row(node_dir: &Path) {
     let entries = |directory: PathBuf| {
         fs::read_dir(directory)
@@ -359,7 +364,9 @@ impl Service for Shelf {
 
     fn apply(&mut self, request: Request, _: &mut Context<'_>) -> u64 {
         if matches!(request, Request::Fill) {
-            (0..ROWS).for_each(|key| self.rows.put(&key, &format!("{key:01000}")));
+            for key in 0..ROWS {
+                self.rows.put(&key, &format!("{key:01000}"));
+            }
         }
         self.rows.iter().count() as u64
     }
@@ -369,7 +376,7 @@ impl Service for Shelf {
     }
 }
 
-/// A counter that stops its node at the first write after `fails` was set.
+/// A counter that stops its node on the first write after `fails` is set.
 struct Fragile {
     count: u64,
     fails: Arc<AtomicBool>,

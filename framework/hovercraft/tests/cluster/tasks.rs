@@ -1,4 +1,4 @@
-//! Tasks of an asynchronous program that share one client.
+//! Async tasks that share one client.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft::client::AsyncClient;
-use hovercraft_config::ClientOptions;
-use hovercraft_config::{FanOut, Threads};
+use hovercraft_config::{ClientOptions, FanOut, Threads};
 use hovercraft_runtime::client::{CallErrorKind, Class, Event, Executed};
 use tokio::runtime::{Builder, Runtime};
 
@@ -28,11 +27,12 @@ fn runtime() -> Runtime {
 #[test]
 fn tasks_share_one_client_and_each_operation_is_executed_once() {
     let cluster = Cluster::start_unicast(3);
-    // More tasks than operations in flight: the others wait for their turn.
+    // There are more tasks than operations in flight, so the rest have to queue.
     let options = ClientOptions {
         outstanding_max: 16,
         ..cluster.options()
     };
+
     runtime().block_on(async {
         let client = AsyncClient::<Bytes>::connect(&options).unwrap();
         let tasks: Vec<_> = (0..500)
@@ -44,12 +44,14 @@ fn tasks_share_one_client_and_each_operation_is_executed_once() {
         }
         assert_eq!(replies, (1..=500).collect());
         assert_eq!(number(client.call_as(Class::Read, b"get a").await), 500);
+
         let limit = options.request_max;
         assert_eq!(
             failure(client.call(&vec![b'x'; limit + 1]).await),
             (CallErrorKind::RequestTooLarge, Executed::No)
         );
     });
+
     cluster.converge();
     let opened: u64 = counter(&cluster.status(0), "applier.sessions_opened");
     assert_eq!(opened, 1, "all tasks use one session");
@@ -60,13 +62,17 @@ fn a_dropped_future_gives_its_operation_up_and_makes_room_for_another() {
     let gate = Arc::new(Gate::default());
     let cluster = Cluster::with_service(
         3,
-        |config| (config.fan_out, config.threads) = (FanOut::Unicast, Threads::Two),
+        |config| {
+            config.fan_out = FanOut::Unicast;
+            config.threads = Threads::Two;
+        },
         Ledger::behind(&gate),
     );
     let options = ClientOptions {
         outstanding_max: 1,
         ..cluster.options()
     };
+
     runtime().block_on(async {
         let client = AsyncClient::<Bytes>::connect(&options).unwrap();
         let waiting = tokio::spawn(client.call(b"wait"));
@@ -79,19 +85,22 @@ fn a_dropped_future_gives_its_operation_up_and_makes_room_for_another() {
     });
 }
 
-/// Polls a call once, so that it takes its place among the calls that wait.
+/// Polls a call once, so that it joins the queue.
 async fn begin<F: Future>(call: F) -> Pin<Box<F>> {
     let mut call = Box::pin(call);
     assert!(poll_fn(|context| Poll::Ready(call.as_mut().poll(context).is_pending())).await);
     call
 }
 
-/// Starts one node, whose service stops at the request `wait` until the gate is opened.
+/// Starts one node, whose service blocks on a `wait` request until the gate opens.
 fn gated() -> (Cluster, Arc<Gate>) {
     let gate = Arc::new(Gate::default());
     let cluster = Cluster::with_service(
         1,
-        |config| (config.fan_out, config.threads) = (FanOut::Unicast, Threads::Two),
+        |config| {
+            config.fan_out = FanOut::Unicast;
+            config.threads = Threads::Two;
+        },
         Ledger::behind(&gate),
     );
     (cluster, gate)
@@ -110,6 +119,7 @@ fn calls_wait_for_room_in_order_and_a_dropped_one_is_not_executed() {
         for _ in 0..10 {
             calls.push(begin(client.call(b"add a 1")).await);
         }
+
         drop(calls.remove(5));
         let tasks: Vec<_> = calls.into_iter().rev().map(tokio::spawn).collect();
         gate.open();
@@ -145,6 +155,7 @@ fn the_wait_for_room_counts_towards_the_timeout_and_leaves_no_outcome_unknown() 
     runtime().block_on(async {
         let long_timeout = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();
         assert_eq!(number(long_timeout.call_as(Class::Read, b"get a").await), 0);
+
         let options = ClientOptions {
             outstanding_max: 1,
             timeout: Duration::from_secs(2),
@@ -152,12 +163,14 @@ fn the_wait_for_room_counts_towards_the_timeout_and_leaves_no_outcome_unknown() 
         };
         let client = AsyncClient::<Bytes>::connect(&options).unwrap();
         while !client.renew().await {}
+
         let sent = begin(client.call(b"wait")).await;
         let waiting = begin(client.call(b"add a 1")).await;
         assert_eq!(
             failure(sent.await),
             (CallErrorKind::Timeout, Executed::Maybe)
         );
+
         gate.open();
         // The client could send the call now, and the group would answer it immediately.
         let (kind, executed) = failure(waiting.await);
@@ -175,7 +188,7 @@ fn every_subscription_gets_every_message_once_and_the_end_of_the_session() {
     let cluster = Cluster::start_unicast(3);
     runtime().block_on(async {
         let client = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();
-        // The first message waits for a subscription.
+        // The first event is buffered until there is a subscription.
         assert_eq!(number(client.call(b"tell one").await), 1);
         let mut first = client.subscribe();
         assert_eq!(
@@ -185,6 +198,7 @@ fn every_subscription_gets_every_message_once_and_the_end_of_the_session() {
                 body: "one".into()
             })
         );
+
         let mut subscriptions = [first, client.subscribe()];
         assert_eq!(number(client.call(b"tell two").await), 1);
         for subscription in &mut subscriptions {
@@ -196,10 +210,12 @@ fn every_subscription_gets_every_message_once_and_the_end_of_the_session() {
                 })
             );
         }
+
         client.close().await;
         for subscription in &mut subscriptions {
             assert_eq!(subscription.next().await, Some(Event::SessionEnded));
         }
+
         assert_eq!(number(client.call(b"tell three").await), 1);
         let [first, _] = &mut subscriptions;
         assert_eq!(
@@ -220,7 +236,7 @@ fn operations_end_with_the_runtime_of_their_client() {
     let client = first.block_on(async { AsyncClient::<Bytes>::connect(&options).unwrap() });
     let second = runtime();
     second.block_on(async {
-        // Without a session the client holds both operations.
+        // Without a session, the client holds back both operations.
         let write = begin(client.call(b"add a 1")).await;
         let read = begin(client.call_as(Class::Read, b"get a")).await;
         drop(tokio::task::spawn_blocking(move || drop(first)).await);

@@ -14,7 +14,7 @@ use crate::harness::failure;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Records its callbacks, and replies with what the context says.
+/// Records its callbacks, and replies with what it sees in the context.
 #[derive(Default, Serialize, Deserialize)]
 struct Probe {
     rows: Table<u64, ()>,
@@ -40,9 +40,9 @@ enum Request {
     PanicInRead,
 }
 
-/// This timer sets itself again for a second later.
+/// A timer that rearms itself for a second later.
 const PERIODIC: u64 = 100;
-/// This timer sets itself again for the current time.
+/// A timer that rearms itself for the current time.
 const RESTLESS: u64 = 101;
 const PANICS: u64 = 102;
 
@@ -124,10 +124,11 @@ impl Service for Probe {
             PERIODIC => context.set_timer(id, context.now() + SECOND).unwrap(),
             RESTLESS => context.set_timer(id, context.now()).unwrap(),
             PANICS => panic!("a bug in timer"),
-            _ => self
-                .opened
-                .iter()
-                .for_each(|client| context.send(*client, &format!("timer {id}"))),
+            _ => {
+                for client in &self.opened {
+                    context.send(*client, &format!("timer {id}"));
+                }
+            }
         }
     }
 
@@ -465,7 +466,7 @@ fn the_timers_of_a_parallel_service_fire_in_their_partitions() {
     assert_eq!(fired, [[(4, at(2000))], [(5, at(1000))]]);
 }
 
-/// Appends each write to its bytes, and returns them for an empty request.
+/// Concatenates all writes, and returns them for an empty request.
 #[derive(Default)]
 struct Tape(Vec<u8>);
 

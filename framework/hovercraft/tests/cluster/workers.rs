@@ -1,4 +1,4 @@
-//! Long requests on worker threads.
+//! Expensive requests on worker threads.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use hovercraft_runtime::client::{CallErrorKind, Class, Executed, PipelinedClient
 use crate::harness::{Cluster, GUARD, counter, failure, number};
 use crate::ledger::Ledger;
 
-/// The first letter of the second word names the partition. Requests about `a` are long.
+/// Partitions by the first letter of the second word. Requests for `a` are expensive.
 impl ParallelMachine for Ledger {
     const PARTITIONS: usize = 2;
 
@@ -21,13 +21,8 @@ impl ParallelMachine for Ledger {
     }
 
     fn needs(request: &[u8]) -> Needs {
-        Needs::one(
-            request
-                .split(|byte| *byte == b' ')
-                .nth(1)
-                .map_or(b'a', |name| name[0])
-                .into(),
-        )
+        let name = request.split(|byte| *byte == b' ').nth(1);
+        Needs::one(name.map_or(b'a', |name| name[0]).into())
     }
 
     fn read_view(&self) -> Option<Self> {
@@ -38,13 +33,14 @@ impl ParallelMachine for Ledger {
     }
 }
 
-/// The simulator and the tests of the applier check which requests overtake. Here a periodic
-/// barrier may come at any time, so only the results are certain.
+/// A periodic barrier can come at any time here, so we only check results. The simulator and the
+/// applier's tests cover which requests overtake others.
 #[test]
 fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
     for threads in [Threads::One, Threads::Two] {
         let adapt = |config: &mut ClusterConfig| {
-            (config.fan_out, config.threads) = (FanOut::Unicast, threads)
+            config.fan_out = FanOut::Unicast;
+            config.threads = threads;
         };
         let cluster = Cluster::with_service(3, adapt, Parallel::<Ledger, Bytewise>::default);
         let mut pipelined = cluster.pipelined();
@@ -62,6 +58,7 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
             });
             outcomes
         };
+
         for request in [b"add a 1", b"add b 1"].repeat(200) {
             pipelined.submit(request).unwrap();
         }
@@ -84,6 +81,7 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
                 .iter()
                 .all(|status| status.halted.is_some())
         });
+
         let index = cluster.status(0).halted.unwrap();
         let mut operator = Operator::connect(&cluster.options()).unwrap();
         let refused = operator.skip(index + 1, GUARD).unwrap_err();
@@ -101,14 +99,14 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
         );
         assert_eq!(number(client.call(b"add a 1")), 201);
 
-        // The timer fires with one of the additions or with a tick entry. No addition is lost with
-        // it.
+        // The timer fires with an addition or a tick entry. Skipping it must not lose an addition.
         pipelined.submit(b"doom a").unwrap();
         let mut outcomes = Vec::new();
         for _ in 0..20 {
             outcomes.extend(pipelined.wait(Duration::from_micros(50)).unwrap());
             pipelined.submit(b"add b 1").unwrap();
         }
+
         cluster.until(|| {
             outcomes.extend(pipelined.wait(Duration::from_millis(10)).unwrap());
             skip_panic(&cluster, &mut operator);
@@ -123,7 +121,7 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
     }
 }
 
-/// Callers repeat this, because a new leader may refuse the decision or lose it.
+/// Callers retry this, because a new leader may refuse or lose the decision.
 fn skip_panic<S>(cluster: &Cluster<S>, operator: &mut Operator) {
     let status = cluster.status(0);
     if let Some(index) = status.halted {

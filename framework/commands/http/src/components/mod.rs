@@ -1,51 +1,68 @@
-//! The types of a service as the components of OpenAPI. They follow from `Deserialize`, so users
-//! need no further derive macro.
+//! Describes a service's types as OpenAPI components. The schemas are derived from `Deserialize`,
+//! so users don't need another derive macro.
 //!
-//! Generators of clients make a class of each object and each enum. They invent names for nameless
-//! ones, which collide. So each struct, map, enum and variant is a named component.
+//! Client generators create a class for each object and enum, and the names they invent for
+//! anonymous ones collide. We therefore name every struct, map, enum and variant.
 
 use std::collections::BTreeSet;
 
 use hovercraft_core::service::schema::{Field, Primitive, Schema, Shape, ShapeId, Variant};
 use serde_json::{Map, Value, json};
 
-/// Names of the OpenAPI components for the request, reply and event types of a service.
 pub(crate) const ROOTS: [&str; 3] = ["Request", "Reply", "Event"];
 
-/// Names that the code generator openapi-python-client uses in its own output. No OpenAPI component
-/// may have one of these names, because its generated class would clash.
-const NAMES_OF_GENERATORS: &str = "Any AuthenticatedClient Client Enum False File HTTPStatus \
-                                   Literal Mapping None Response Self StrEnum T True TypeVar \
-                                   Union Unset";
+/// Names that openapi-python-client uses in its own output, and that would clash with a component's
+/// class.
+const RESERVED_NAMES: &str = "Any AuthenticatedClient Client Enum False File HTTPStatus \
+                              Literal Mapping None Response Self StrEnum T True TypeVar \
+                              Union Unset";
 
-/// A Rust type that the service uses: a schema, and the id of that type's description in it. The
-/// schema also describes the nested types.
-type Type<'a> = (&'a Schema, ShapeId);
+#[derive(Clone, Copy)]
+struct Type<'a> {
+    schema: &'a Schema,
+    id: ShapeId,
+}
 
-/// Adds the schemas of a service's request, reply and event types to `components`, the named
-/// schemas of the OpenAPI document.
+impl<'a> Type<'a> {
+    fn shape(self) -> &'a Shape {
+        self.schema.shape(self.id)
+    }
+
+    /// Returns another type from the same schema.
+    fn with_id(self, id: ShapeId) -> Self {
+        Self { id, ..self }
+    }
+}
+
+struct NamedType<'a> {
+    ty: Type<'a>,
+    name: String,
+}
+
+/// Adds the request, reply and event types to `components`.
 pub(crate) fn add(components: &mut Map<String, Value>, schemas: &[Schema; 3]) {
     let taken = components
         .keys()
         .map(String::as_str)
         .chain(ROOTS)
-        .chain(NAMES_OF_GENERATORS.split(' '));
-    let taken = taken.map(folded).collect();
-    let named = Vec::new();
+        .chain(RESERVED_NAMES.split(' '))
+        .map(folded)
+        .collect();
     let mut writer = Writer {
         components,
         taken,
-        named,
+        named: Vec::new(),
         is_request: false,
     };
-    // Requests come last, so that a struct is closed only if no reply and no event contains it.
+
+    // Requests go last, so that a struct rejects unknown fields only if no reply or event uses it.
     for (root, schema) in ROOTS.into_iter().zip(schemas).rev() {
         writer.is_request = root == ROOTS[0];
         let mut id = Schema::ROOT;
         while let Shape::Newtype(_, inner) = schema.shape(id) {
             id = *inner;
         }
-        writer.define((schema, id), root);
+        writer.define(Type { schema, id }, root);
     }
 }
 
@@ -55,90 +72,96 @@ pub(crate) fn reference(name: &str) -> Value {
 
 struct Writer<'a> {
     components: &'a mut Map<String, Value>,
-    /// The component names in use, in lower case and without punctuation (see [`folded`]).
+    /// Component names in use, [`folded`].
     taken: BTreeSet<String>,
-    /// The types for which an OpenAPI component was already created, each with that component's
-    /// name.
-    named: Vec<(Type<'a>, String)>,
+    named: Vec<NamedType<'a>>,
     is_request: bool,
 }
 
 impl<'a> Writer<'a> {
-    /// Returns the JSON schema of a nested type, or a reference to its named schema (OpenAPI
-    /// component). A type without a name of its own is named after `place`. `around` lists the
-    /// enclosing types up to the nearest component, to detect recursion.
-    fn part(&mut self, (schema, id): Type<'a>, place: &str, around: &[ShapeId]) -> Value {
-        let name = match schema.shape(id) {
+    /// Returns the JSON schema of a nested type, or a reference to its component.
+    ///
+    /// Anonymous types are named after `place`. `enclosing` lists the types up to the nearest
+    /// component, to detect recursion.
+    fn nested(&mut self, ty: Type<'a>, place: &str, enclosing: &[ShapeId]) -> Value {
+        let name = match ty.shape() {
             Shape::Struct(name, _) if name.contains("::") => &format!("{place}Fields"),
             Shape::Struct(name, _) | Shape::Enum(name, _) => name,
             Shape::Map(..) => &format!("{place}Map"),
-            // Generators cannot follow a list that contains itself with no object in between.
-            _ if around.contains(&id) => return json!({}),
-            _ => return self.describe((schema, id), place, &[around, &[id]].concat()),
+            // Generators can't handle a list that contains itself with no object in between.
+            _ if enclosing.contains(&ty.id) => return json!({}),
+            _ => return self.describe(ty, place, &[enclosing, &[ty.id]].concat()),
         };
-        let is_known = |known: &Type<'_>| is_same(*known, (schema, id), &mut BTreeSet::new());
-        if let Some((_, name)) = self.named.iter().find(|(known, _)| is_known(known)) {
-            return reference(name);
+
+        let existing = self
+            .named
+            .iter()
+            .find(|named| is_same(named.ty, ty, &mut BTreeSet::new()));
+        if let Some(existing) = existing {
+            return reference(&existing.name);
         }
-        let name = self.free_name(name);
-        self.define((schema, id), &name);
+
+        let name = self.unique_name(name);
+        self.define(ty, &name);
         reference(&name)
     }
 
-    fn define(&mut self, of: Type<'a>, name: &str) {
-        self.named.push((of, name.to_owned()));
-        let described = self.describe(of, name, &[of.1]);
+    fn define(&mut self, ty: Type<'a>, name: &str) {
+        self.named.push(NamedType {
+            ty,
+            name: name.to_owned(),
+        });
+        let described = self.describe(ty, name, &[ty.id]);
         self.components.insert(name.to_owned(), described);
     }
 
-    fn describe(&mut self, (schema, id): Type<'a>, name: &str, around: &[ShapeId]) -> Value {
-        let mut part = |id: &ShapeId| self.part((schema, *id), name, around);
-        match schema.shape(id) {
+    fn describe(&mut self, ty: Type<'a>, name: &str, enclosing: &[ShapeId]) -> Value {
+        let mut nested = |id: &ShapeId| self.nested(ty.with_id(*id), name, enclosing);
+        match ty.shape() {
             Shape::Unknown => json!({}),
             Shape::Primitive(kind) => primitive(*kind),
-            Shape::Newtype(_, inner) => part(inner),
-            Shape::Option(item) => json!({ "anyOf": [part(item), { "type": "null" }] }),
-            Shape::Seq(item) => json!({ "type": "array", "items": part(item) }),
+            Shape::Newtype(_, inner) => nested(inner),
+            Shape::Option(item) => json!({ "anyOf": [nested(item), { "type": "null" }] }),
+            Shape::Seq(item) => json!({ "type": "array", "items": nested(item) }),
             Shape::Map(_, value) => {
-                json!({ "type": "object", "additionalProperties": self.part((schema, *value), name, &[]) })
+                let values = self.nested(ty.with_id(*value), name, &[]);
+                json!({ "type": "object", "additionalProperties": values })
             }
             Shape::Tuple(items) => {
                 let (key, described) = match &items[..] {
                     [] => ("items", json!({})),
                     [first, rest @ ..] if rest.iter().all(|item| item == first) => {
-                        ("items", part(first))
+                        ("items", nested(first))
                     }
-                    _ => ("prefixItems", items.iter().map(part).collect()),
+                    _ => ("prefixItems", items.iter().map(nested).collect()),
                 };
-                json!({ "type": "array", key: described, "minItems": items.len(), "maxItems": items.len() })
+                let len = items.len();
+                json!({ "type": "array", key: described, "minItems": len, "maxItems": len })
             }
-            Shape::Struct(_, fields) => self.fields(schema, fields, name),
-            Shape::Enum(_, variants) => self.variants(schema, variants, name),
+            Shape::Struct(_, fields) => self.fields(ty, fields, name),
+            Shape::Enum(_, variants) => self.variants(ty, variants, name),
         }
     }
 
-    fn fields(&mut self, schema: &'a Schema, fields: &[Field], name: &str) -> Value {
+    fn fields(&mut self, parent: Type<'a>, fields: &[Field], name: &str) -> Value {
         let mut properties = Map::new();
         let mut required = Vec::new();
-        for Field {
-            names,
-            shape,
-            has_default,
-        } in fields
-        {
-            let described = self.part((schema, *shape), &format!("{name}_{}", names.first()), &[]);
-            properties.extend(
-                names
-                    .iter()
-                    .map(|name| (name.to_owned(), described.clone())),
-            );
-            // A field with aliases is required under no single name.
-            if !has_default.unwrap_or(matches!(schema.shape(*shape), Shape::Option(_)))
-                && names.iter().count() == 1
-            {
-                required.push(names.first());
+        for field in fields {
+            let ty = parent.with_id(field.shape);
+            let described = self.nested(ty, &format!("{name}_{}", field.names.first()), &[]);
+            for alias in field.names.iter() {
+                properties.insert(alias.to_owned(), described.clone());
+            }
+
+            // If a field has aliases, no single name is required.
+            let is_optional = field
+                .has_default
+                .unwrap_or(matches!(ty.shape(), Shape::Option(_)));
+            if !is_optional && field.names.iter().count() == 1 {
+                required.push(field.names.first());
             }
         }
+
         let mut object =
             json!({ "type": "object", "properties": properties, "required": required });
         if self.is_request {
@@ -147,40 +170,47 @@ impl<'a> Writer<'a> {
         object
     }
 
-    fn variants(&mut self, schema: &'a Schema, variants: &[Variant], name: &str) -> Value {
+    fn variants(&mut self, parent: Type<'a>, variants: &[Variant], name: &str) -> Value {
         let all: Vec<_> = variants
             .iter()
-            .flat_map(|of| of.names.iter().map(|tag| (tag, of.shape)))
+            .flat_map(|variant| variant.names.iter().map(|tag| (tag, variant.shape)))
             .collect();
         if all.is_empty() {
             return json!({ "not": {} });
         }
-        // Generators write the members of an enum in capitals, where `Get` and `get` would collide.
+
+        // Generators uppercase the members of a string enum, so `Get` and `get` would collide.
         let units: BTreeSet<_> = all
             .iter()
             .filter(|(_, shape)| shape.is_none())
             .map(|(tag, _)| folded(tag))
             .collect();
         if units.len() == all.len() {
-            return json!({ "type": "string", "enum": all.iter().map(|(tag, _)| tag).collect::<Vec<_>>() });
+            let tags: Vec<_> = all.iter().map(|(tag, _)| tag).collect();
+            return json!({ "type": "string", "enum": tags });
         }
-        let variant = |(tag, shape): (&str, Option<ShapeId>)| {
-            let name = self.free_name(&format!("{name}_{tag}"));
-            let described = match shape.map(|id| self.part((schema, id), &name, &[])) {
+
+        let mut references = Vec::with_capacity(all.len());
+        for (tag, shape) in all {
+            let name = self.unique_name(&format!("{name}_{tag}"));
+            let described = match shape {
                 None => json!({ "type": "string", "enum": [tag] }),
-                Some(contents) => json!({
-                    "type": "object", "properties": { tag: contents }, "required": [tag], "additionalProperties": false
+                Some(id) => json!({
+                    "type": "object",
+                    "properties": { tag: self.nested(parent.with_id(id), &name, &[]) },
+                    "required": [tag],
+                    "additionalProperties": false,
                 }),
             };
             self.components.insert(name.clone(), described);
-            reference(&name)
-        };
-        json!({ "oneOf": all.into_iter().map(variant).collect::<Vec<_>>() })
+            references.push(reference(&name));
+        }
+        json!({ "oneOf": references })
     }
 
-    /// Returns `wanted` in PascalCase. A name that is taken gets a number, as `Page<u64>` does
-    /// after `Page<String>`.
-    fn free_name(&mut self, wanted: &str) -> String {
+    /// Converts `wanted` to PascalCase, and numbers it if it's taken, as for `Page<u64>` after
+    /// `Page<String>`.
+    fn unique_name(&mut self, wanted: &str) -> String {
         let words = wanted
             .split(|letter: char| !letter.is_ascii_alphanumeric())
             .filter(|word| !word.is_empty());
@@ -190,21 +220,18 @@ impl<'a> Writer<'a> {
         if !base.starts_with(char::is_alphabetic) {
             base.insert_str(0, "Type");
         }
-        let mut names = (1..).map(|number| {
-            if number == 1 {
-                base.clone()
-            } else {
-                format!("{base}{number}")
-            }
-        });
-        names
-            .find(|name| self.taken.insert(folded(name)))
-            .expect("the numbers do not end")
+
+        let mut name = base.clone();
+        let mut suffix = 1;
+        while !self.taken.insert(folded(&name)) {
+            suffix += 1;
+            name = format!("{base}{suffix}");
+        }
+        name
     }
 }
 
-/// Returns `name` in lower case, with only its ASCII letters and digits. This part remains when an
-/// OpenAPI code generator changes the name's case and punctuation.
+/// Strips case and punctuation, which code generators don't preserve.
 fn folded(name: &str) -> String {
     name.chars()
         .filter(char::is_ascii_alphanumeric)
@@ -212,40 +239,46 @@ fn folded(name: &str) -> String {
         .collect()
 }
 
-/// Whether two types have the same names and the same structure. The pairs in `assumed` count as
-/// equal, which ends the comparison of recursive types.
-fn is_same(
-    (ours, our): Type<'_>,
-    (theirs, their): Type<'_>,
-    assumed: &mut BTreeSet<(ShapeId, ShapeId)>,
-) -> bool {
-    let split = |shape: &Shape| {
-        let mut outline = shape.clone();
-        let parts: Vec<&mut ShapeId> = match &mut outline {
-            Shape::Unknown | Shape::Primitive(_) => Vec::new(),
-            Shape::Option(item) | Shape::Seq(item) | Shape::Newtype(_, item) => vec![item],
-            Shape::Map(key, value) => vec![key, value],
-            Shape::Tuple(items) => items.iter_mut().collect(),
-            Shape::Struct(_, fields) => fields.iter_mut().map(|field| &mut field.shape).collect(),
-            Shape::Enum(_, variants) => variants
-                .iter_mut()
-                .filter_map(|variant| variant.shape.as_mut())
-                .collect(),
-        };
-        let parts: Vec<ShapeId> = parts.into_iter().map(std::mem::take).collect();
-        (outline, parts)
-    };
-    if !assumed.insert((our, their)) {
+/// Compares two types by name and structure. Pairs in `assumed` count as equal, so that the
+/// comparison of recursive types terminates.
+fn is_same(left: Type<'_>, right: Type<'_>, assumed: &mut BTreeSet<(ShapeId, ShapeId)>) -> bool {
+    if !assumed.insert((left.id, right.id)) {
         return true;
     }
-    let (our, our_parts) = split(ours.shape(our));
-    let (their, their_parts) = split(theirs.shape(their));
-    let mut pairs = our_parts.into_iter().zip(their_parts);
-    our == their && pairs.all(|(our, their)| is_same((ours, our), (theirs, their), assumed))
+
+    let mut left_shape = left.shape().clone();
+    let mut right_shape = right.shape().clone();
+    let left_children = take_children(&mut left_shape);
+    let right_children = take_children(&mut right_shape);
+    if left_shape != right_shape {
+        return false;
+    }
+
+    let mut children = left_children.into_iter().zip(right_children);
+    children.all(|(a, b)| is_same(left.with_id(a), right.with_id(b), assumed))
+}
+
+/// Takes the ids out of `shape`, so that what remains is comparable across schemas.
+fn take_children(shape: &mut Shape) -> Vec<ShapeId> {
+    let children: Vec<&mut ShapeId> = match shape {
+        Shape::Unknown | Shape::Primitive(_) => Vec::new(),
+        Shape::Option(item) | Shape::Seq(item) | Shape::Newtype(_, item) => vec![item],
+        Shape::Map(key, value) => vec![key, value],
+        Shape::Tuple(items) => items.iter_mut().collect(),
+        Shape::Struct(_, fields) => fields.iter_mut().map(|field| &mut field.shape).collect(),
+        Shape::Enum(_, variants) => variants
+            .iter_mut()
+            .filter_map(|variant| variant.shape.as_mut())
+            .collect(),
+    };
+    children.into_iter().map(std::mem::take).collect()
 }
 
 fn primitive(kind: Primitive) -> Value {
-    let bounded = |of: &str, min: i64, max: i64| json!({ "type": "integer", "format": of, "minimum": min, "maximum": max });
+    fn bounded(format: &str, min: i64, max: i64) -> Value {
+        json!({ "type": "integer", "format": format, "minimum": min, "maximum": max })
+    }
+
     match kind {
         Primitive::Unit => json!({ "type": "null" }),
         Primitive::Bool => json!({ "type": "boolean" }),
@@ -255,7 +288,7 @@ fn primitive(kind: Primitive) -> Value {
         Primitive::U8 => bounded("int32", 0, u8::MAX.into()),
         Primitive::U16 => bounded("int32", 0, u16::MAX.into()),
         Primitive::U32 => bounded("int64", 0, u32::MAX.into()),
-        // These have no bounds of their own, because tools read a bound as a float and round it.
+        // No type bounds here, because tools would parse them as floats and round them.
         Primitive::I64 => json!({ "type": "integer", "format": "int64" }),
         Primitive::I128 => json!({ "type": "integer", "format": "int128" }),
         Primitive::U64 => json!({ "type": "integer", "format": "uint64", "minimum": 0 }),
@@ -266,7 +299,10 @@ fn primitive(kind: Primitive) -> Value {
         Primitive::String => json!({ "type": "string" }),
         Primitive::Bytes => json!({
             "description": "Bytes: a string stands for its UTF-8",
-            "anyOf": [{ "type": "string" }, { "type": "array", "items": primitive(Primitive::U8) }],
+            "anyOf": [
+                { "type": "string" },
+                { "type": "array", "items": primitive(Primitive::U8) },
+            ],
         }),
     }
 }

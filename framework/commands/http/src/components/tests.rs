@@ -1,5 +1,5 @@
-//! A service with every shape of serde. `tests/clients/run` generates clients from its recorded
-//! components, and passes the recorded samples through them.
+//! A service that uses every serde shape. `tests/clients/run` generates clients from the recorded
+//! components, and round-trips the samples through them.
 
 use std::collections::BTreeMap;
 use std::ffi::CString;
@@ -90,20 +90,20 @@ struct Id(u16);
 #[derive(Serialize, Deserialize)]
 struct Point(i32, i32);
 
-/// Generated Python has a class of this name.
+/// Clashes with a class in the generated Python.
 #[derive(Serialize, Deserialize)]
 struct Response {
     ok: bool,
 }
 
-/// The variant `Show` of the reply wants this name too.
+/// Clashes with the reply's `Show` variant.
 #[derive(Serialize, Deserialize)]
 #[serde(rename = "reply_show")]
 struct ShapesShow {
     shown: bool,
 }
 
-/// The request is another type than the reply, so that it has components of its own.
+/// Distinct from the reply type, so that it gets its own components.
 #[derive(Serialize, Deserialize)]
 enum Request {
     Ping,

@@ -1,5 +1,4 @@
-//! Helpers with which a conformance check opens datapaths, sends and receives. They panic if the
-//! datapath misbehaves.
+//! Helpers for the checks, which panic if the datapath misbehaves.
 
 use std::net::UdpSocket;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -13,11 +12,9 @@ use r2p2_udp::{
 
 use super::host::Host;
 
-/// The first socket of a datapath.
 pub(super) const FIRST: SocketId = SocketId(0);
 
-/// Test fixture for one implementation of UDP I/O (a datapath). It opens instances of that
-/// implementation, and sends datagrams between them.
+/// The fixture for one check.
 pub(super) struct Bench {
     here: Host,
     /// `None` if the receivers are on the same host as the senders.
@@ -36,7 +33,7 @@ impl Bench {
         }
     }
 
-    /// Runs a check, and returns the message of its panic. A thread that hangs is left behind.
+    /// Runs a check, and returns its panic message if it fails. A hung thread is leaked.
     pub(super) fn run(self, name: &str, check: fn(&Self)) -> Result<(), String> {
         let limit = 3 * self.timeout;
         let (running, ended) = mpsc::channel::<()>();
@@ -48,8 +45,9 @@ impl Bench {
             .name(name.to_owned())
             .spawn(work)
             .map_err(|error| error.to_string())?;
+
         if ended.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
-            return Err(format!("the check has not ended after {limit:?}"));
+            return Err(format!("the check did not finish within {limit:?}"));
         }
         thread
             .join()
@@ -58,7 +56,7 @@ impl Bench {
                 Err(panic) => panic
                     .downcast_ref::<&str>()
                     .copied()
-                    .unwrap_or("it has panicked")
+                    .unwrap_or("the check panicked")
                     .to_owned(),
             })
     }
@@ -67,18 +65,17 @@ impl Bench {
         self.clock.now()
     }
 
-    /// Returns the deadline for a wait that starts now. A datagram or wake-up that has not arrived
-    /// by then counts as lost.
+    /// When to give up on a datagram or wake-up that we start waiting for now.
     pub(super) fn deadline(&self) -> Instant {
         self.now() + self.timeout
     }
 
-    /// The host of the senders.
+    /// The senders' host.
     pub(super) fn here(&self) -> &Host {
         &self.here
     }
 
-    /// The host of the receivers.
+    /// The receivers' host.
     pub(super) fn there(&self) -> &Host {
         self.there.as_ref().unwrap_or(&self.here)
     }
@@ -87,7 +84,7 @@ impl Bench {
         self.there.is_some()
     }
 
-    /// Opens a datapath on the host that the sockets belong to.
+    /// Opens a datapath on `host`, which must be where `sockets` were created.
     pub(super) fn open_with(
         &self,
         host: &Host,
@@ -121,8 +118,8 @@ impl Bench {
         ]
     }
 
-    /// Opens three receivers with one socket each. They wait in different ways: by blocking, by
-    /// spinning first, and only by spinning.
+    /// Opens three receivers: one that blocks, one that spins briefly first, and one that only
+    /// spins.
     pub(super) fn each_spin(&self) -> impl Iterator<Item = Box<dyn Datapath>> {
         let spins = [Duration::ZERO, Duration::from_micros(50), Duration::MAX];
         let host = self.there();
@@ -131,18 +128,17 @@ impl Bench {
         })
     }
 
-    /// Waits until a socket is readable.
     pub(super) fn wait_readable(&self, datapath: &mut dyn Datapath) {
         let deadline = self.deadline();
         let wake = wait_unwoken(datapath, deadline);
         assert_eq!(
             wake,
             Wake::Readable,
-            "a datagram was sent, so the wait has to report a readable socket"
+            "a datagram was sent, so `wait` must report a readable socket"
         );
     }
 
-    /// Receives until `count` datagrams were delivered, and checks that there are no more.
+    /// Receives `count` datagrams, and checks that there are no more.
     pub(super) fn receive(
         &self,
         datapath: &mut dyn Datapath,
@@ -154,33 +150,30 @@ impl Bench {
         while batch.len() < count {
             assert!(
                 self.now() < deadline,
-                "only {} of {count} datagrams have arrived",
+                "only {} of {count} datagrams arrived",
                 batch.len()
             );
             if wait_unwoken(datapath, deadline) == Wake::Readable && datapath.readable(socket) {
                 take(datapath, socket, count + 1, &mut batch);
             }
         }
-        assert_eq!(
-            batch.len(),
-            count,
-            "more datagrams have arrived than were sent"
-        );
+
+        assert_eq!(batch.len(), count, "more datagrams arrived than were sent");
         batch
     }
 }
 
-/// Waits until a socket is readable or the deadline has passed. Waits again after spurious
-/// wake-ups, which any datapath may have.
+/// Waits for a readable socket or the deadline, ignoring spurious wake-ups, which are allowed.
 pub(super) fn wait_unwoken(datapath: &mut dyn Datapath, deadline: Instant) -> Wake {
-    let mut wakes = (0..100).map(|_| {
-        datapath
+    for _ in 0..100 {
+        let wake = datapath
             .wait(Some(deadline))
-            .expect("the datapath can wait")
-    });
-    wakes
-        .find(|wake| *wake != Wake::Woken)
-        .expect("waits end as woken all the time, although nothing uses the waker")
+            .expect("the datapath can wait");
+        if wake != Wake::Woken {
+            return wake;
+        }
+    }
+    panic!("`wait` keeps returning `Woken`, although nothing uses the waker");
 }
 
 pub(super) fn take(
@@ -194,19 +187,20 @@ pub(super) fn take(
         .expect("the socket is usable")
 }
 
-/// Sends one batch from the first socket, with a copy of each packet for each receiver.
+/// Sends every packet to every address in `to`, in one batch from the first socket.
 pub(super) fn send(
     datapath: &mut dyn Datapath,
     to: &[Address],
     packets: impl IntoIterator<Item = Vec<u8>>,
 ) {
     let mut batch = TransmitBatch::new();
-    packets
-        .into_iter()
-        .for_each(|packet| batch.push_many(FIRST, to, Bytes::from(packet)));
+    for packet in packets {
+        batch.push_many(FIRST, to, Bytes::from(packet));
+    }
+
     datapath
         .transmit(&mut batch)
-        .expect("a datagram that cannot be sent is counted, and is no error");
+        .expect("an unsendable datagram must be counted, not returned as an error");
     assert!(batch.is_empty(), "`transmit` leaves its batch empty");
 }
 

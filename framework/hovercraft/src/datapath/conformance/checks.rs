@@ -1,4 +1,4 @@
-//! The checks of the suite. The name of each states a rule.
+//! The checks, each named after the rule that it tests.
 
 use std::net::Ipv4Addr;
 use std::os::fd::AsRawFd;
@@ -48,7 +48,7 @@ pub(super) const ALL: &[(&str, Check)] = named![
     a_descriptor_announces_each_datagram_after_an_empty_socket,
 ];
 
-/// Returns packets whose length and content both show their position.
+/// Returns packets whose length and contents both equal their index.
 fn numbered(count: u8) -> Vec<Vec<u8>> {
     (0..count)
         .map(|number| vec![number; number.into()])
@@ -57,33 +57,36 @@ fn numbered(count: u8) -> Vec<Vec<u8>> {
 
 fn a_batch_arrives_complete_and_in_order(bench: &Bench) {
     let [mut left, mut right] = bench.pair(SocketOptions::default());
-    // Equal lengths invite a datapath to join datagrams, and empty ones to lose them.
+    // Equal sizes tempt a datapath to merge datagrams, and empty ones to drop them.
     let packets = [
         numbered(100),
         (0..100).map(|number| vec![number; 100]).collect(),
         numbered(1),
     ]
     .concat();
+
     let before = bench.now();
     send(&mut *left, &[right.local_address(FIRST)], packets.clone());
     let batch = bench.receive(&mut *right, FIRST, packets.len());
     assert!(
         contents(&batch) == packets,
-        "the datagrams differ from those that were sent, or have another order"
+        "the datagrams were changed or reordered"
     );
+
     for received in batch.iter() {
         assert_eq!(
             (received.socket, received.from),
             (FIRST, left.local_address(FIRST)),
             "socket and sender"
         );
-        // Conversions between clocks are not exact.
+        // Allow for inexact conversion between clocks.
         let is_plausible = |at| at + Duration::from_millis(100) >= before && at <= bench.now();
         assert!(
             received.arrived.is_none_or(is_plausible),
-            "a time of arrival is on the clock of the setup"
+            "arrival times must use the setup's clock"
         );
     }
+
     assert_eq!(
         take(&mut *right, FIRST, 1, &mut ReceiveBatch::new()),
         0,
@@ -95,6 +98,7 @@ fn counters_count_datagrams_and_bytes(bench: &Bench) {
     let [mut left, mut right] = bench.pair(SocketOptions::default());
     send(&mut *left, &[right.local_address(FIRST)], numbered(10));
     bench.receive(&mut *right, FIRST, 10);
+
     let left = left.counters(FIRST);
     let right = right.counters(FIRST);
     assert_eq!(
@@ -165,6 +169,7 @@ fn receive_respects_its_budget(bench: &Bench) {
         ..SocketOptions::default()
     });
     send(&mut *left, &[right.local_address(FIRST)], numbered(100));
+
     let mut batch = ReceiveBatch::new();
     for budget in [0, 1, 2, 3].into_iter().cycle() {
         bench.wait_readable(&mut *right);
@@ -174,6 +179,7 @@ fn receive_respects_its_budget(bench: &Bench) {
             taken <= budget && (taken > 0 || budget == 0),
             "{taken} datagrams for a budget of {budget}"
         );
+
         assert_eq!(
             batch.len(),
             before + taken,
@@ -185,27 +191,27 @@ fn receive_respects_its_budget(bench: &Bench) {
     }
 }
 
-/// Checks that a datapath does not reuse the buffer of a received datagram while a batch still
-/// refers to it.
+/// A datapath must not reuse a receive buffer while a batch still refers to it.
 fn received_bytes_stay_until_their_batch_is_cleared(bench: &Bench) {
     let [mut left, mut right] = bench.pair(SocketOptions::default());
     let to = [right.local_address(FIRST)];
     send(&mut *left, &to, numbered(50));
     let kept = bench.receive(&mut *right, FIRST, 50);
+
     for _ in 0..100 {
         send(&mut *left, &to, vec![vec![0xff; 50]; 50]);
         bench.receive(&mut *right, FIRST, 50);
     }
+
     drop(right);
     assert!(
         contents(&kept) == numbered(50),
-        "later datagrams have overwritten earlier ones"
+        "later datagrams overwrote earlier ones"
     );
 }
 
-/// Checks that a datapath (a UDP I/O backend) reuses the receive buffers that are returned to it.
-/// That includes the buffers of datagrams that were modified in place or filtered out, as happens
-/// during decryption.
+/// Returned buffers must be reused, even if they were modified in place or filtered out, as they
+/// are during decryption.
 fn buffers_suffice_for_any_number_of_batches(bench: &Bench) {
     let [mut left, mut right] = bench.pair(SocketOptions::default());
     for round in 0..=u8::MAX {
@@ -215,6 +221,7 @@ fn buffers_suffice_for_any_number_of_batches(bench: &Bench) {
             vec![vec![round; 8]; 128],
         );
         let mut batch = bench.receive(&mut *right, FIRST, 128);
+
         let mut count = 0;
         batch.filter(0, |_, _, bytes| {
             count += 1;
@@ -238,6 +245,7 @@ fn too_long_datagrams_are_counted_and_not_delivered(bench: &Bench) {
         &[right.local_address(FIRST)],
         [999, 1001, 1400, 1000].map(|len| vec![7; len]),
     );
+
     let batch = bench.receive(&mut *right, FIRST, 2);
     assert!(
         batch
@@ -246,6 +254,7 @@ fn too_long_datagrams_are_counted_and_not_delivered(bench: &Bench) {
             .eq([999, 1000]),
         "the limit is inclusive"
     );
+
     let counters = right.counters(FIRST);
     assert_eq!(
         (
@@ -260,7 +269,7 @@ fn too_long_datagrams_are_counted_and_not_delivered(bench: &Bench) {
 fn a_datagram_that_cannot_be_sent_affects_no_other(bench: &Bench) {
     let [mut left, mut right] = bench.pair(SocketOptions::default());
     let open = right.local_address(FIRST);
-    // If another process binds this port during the check, it only receives a few bytes.
+    // If another process binds this port meanwhile, it just gets a few stray bytes.
     let closed = bench
         .there()
         .bind()
@@ -274,11 +283,10 @@ fn a_datagram_that_cannot_be_sent_affects_no_other(bench: &Bench) {
     );
     assert!(
         contents(&bench.receive(&mut *right, FIRST, 10)) == numbered(10),
-        "the other datagrams have changed"
+        "the other datagrams changed"
     );
 
-    // Only one batch is in flight at a time, because two batches may reach different receive
-    // queues.
+    // Keep only one batch in flight, because two could end up in different receive queues.
     let errors = left.counters(FIRST).transmit_errors;
     send(
         &mut *left,
@@ -293,7 +301,7 @@ fn a_datagram_that_cannot_be_sent_affects_no_other(bench: &Bench) {
     assert_eq!(
         left.counters(FIRST).transmit_errors,
         errors + 1,
-        "a datagram beyond the limit of UDP is an error"
+        "a datagram over the UDP size limit must count as an error"
     );
 }
 
@@ -313,23 +321,27 @@ fn a_socket_without_a_port_is_never_readable(bench: &Bench) {
 }
 
 fn multicast_reaches_each_member_of_its_group_once(bench: &Bench) {
-    let [group, other] = [1, 2].map(|last| Ipv4Addr::new(239, 77, 40, last));
+    let group = Ipv4Addr::new(239, 77, 40, 1);
+    let other = Ipv4Addr::new(239, 77, 40, 2);
     let here = bench.here();
     let there = bench.there();
     let first = here.join(group, 0);
     let port = first.local_addr().expect("the socket is bound").port();
+
     let open =
         |host, sockets| bench.open_with(host, sockets, SocketOptions::default(), Duration::ZERO);
-    // A node hears its own multicast too.
+    // A node also receives its own multicast.
     let mut sender = open(here, vec![here.bind(), first]);
     let mut member = open(there, vec![there.join(group, port)]);
-    let mut stranger = open(there, vec![there.join(other, port)]);
+    let mut non_member = open(there, vec![there.join(other, port)]);
+
     send(&mut *sender, &[Address::v4(group, port)], numbered(20));
     send(
         &mut *sender,
         &[Address::v4(other, port)],
         [b"other".to_vec()],
     );
+
     let from = sender.local_address(FIRST);
     for (datapath, socket) in [(&mut sender, SocketId(1)), (&mut member, FIRST)] {
         let batch = bench.receive(&mut **datapath, socket, 20);
@@ -339,19 +351,25 @@ fn multicast_reaches_each_member_of_its_group_once(bench: &Bench) {
         );
     }
     assert_eq!(
-        contents(&bench.receive(&mut *stranger, FIRST, 1)),
+        contents(&bench.receive(&mut *non_member, FIRST, 1)),
         [b"other"],
         "the datagrams of another group"
     );
 }
 
-/// Number of 1000-byte datagrams in a flood: far more than a receive queue of 64 KiB can hold.
+/// Far more 1,000-byte datagrams than a 64 KiB receive queue can hold.
 const FLOOD: u16 = 20_000;
 
-/// Floods a socket with numbered datagrams while nothing reads it. Then reads the socket until a
-/// datagram that was sent after the flood arrives. Returns the sending and the receiving datapath,
-/// and the numbers of the flood's datagrams that have arrived.
-fn flood(bench: &Bench) -> ([Box<dyn Datapath>; 2], Vec<u16>) {
+struct Flood {
+    sender: Box<dyn Datapath>,
+    receiver: Box<dyn Datapath>,
+    /// The numbers of the datagrams that got through.
+    numbers: Vec<u16>,
+}
+
+/// Floods an unread socket with numbered datagrams, then drains it until a datagram sent after the
+/// flood arrives.
+fn flood(bench: &Bench) -> Flood {
     let options = SocketOptions {
         receive_buffer: 64 << 10,
         runs: false,
@@ -364,6 +382,7 @@ fn flood(bench: &Bench) -> ([Box<dyn Datapath>; 2], Vec<u16>) {
         &to,
         (0..FLOOD).map(|number| number.to_be_bytes().repeat(500)),
     );
+
     let mut numbers = Vec::new();
     let deadline = bench.deadline();
     loop {
@@ -374,21 +393,28 @@ fn flood(bench: &Bench) -> ([Box<dyn Datapath>; 2], Vec<u16>) {
         if wait_unwoken(&mut *right, bench.now() + Duration::from_millis(10)) == Wake::Deadline {
             send(&mut *left, &to, [Vec::new()]);
         }
+
         let mut batch = ReceiveBatch::new();
         take(&mut *right, FIRST, 1, &mut batch);
         match batch.iter().next().map(|received| received.bytes) {
             Some([high, low, ..]) => numbers.push(u16::from_be_bytes([*high, *low])),
-            Some(_) => return ([left, right], numbers),
+            Some(_) => {
+                return Flood {
+                    sender: left,
+                    receiver: right,
+                    numbers,
+                };
+            }
             None => {}
         }
     }
 }
 
 fn a_full_queue_drops_datagrams_and_recovers(bench: &Bench) {
-    let (_, numbers) = flood(bench);
+    let numbers = flood(bench).numbers;
     assert!(
         (1..FLOOD.into()).contains(&numbers.len()),
-        "a queue of 64 KiB has held {} datagrams",
+        "a 64 KiB queue held {} datagrams",
         numbers.len()
     );
     assert!(
@@ -398,15 +424,20 @@ fn a_full_queue_drops_datagrams_and_recovers(bench: &Bench) {
 }
 
 fn a_full_queue_counts_what_it_drops(bench: &Bench) {
-    let ([left, right], numbers) = flood(bench);
-    if !right.counts_drops() {
+    let Flood {
+        sender,
+        receiver,
+        numbers,
+    } = flood(bench);
+    if !receiver.counts_drops() {
         return;
     }
-    let unsent = left.counters(FIRST).datagrams_dropped_send_buffer_full
-        + left.counters(FIRST).transmit_errors;
-    let unread = right.counters(FIRST).datagrams_dropped_kernel;
+
+    let unsent = sender.counters(FIRST).datagrams_dropped_send_buffer_full
+        + sender.counters(FIRST).transmit_errors;
+    let unread = receiver.counters(FIRST).datagrams_dropped_kernel;
     let missing = u64::from(FLOOD) - numbers.len() as u64;
-    // A network between two hosts may drop a part of the flood, which neither of them can count.
+    // A real link may drop part of the flood, which neither end can count.
     let least = if bench.has_two_hosts() { 1 } else { missing };
     assert!(
         (least..=missing).contains(&(unsent + unread)),
@@ -421,12 +452,9 @@ fn a_wait_ends_at_its_deadline_and_not_before(bench: &Bench) {
             assert_eq!(
                 wait_unwoken(&mut *datapath, deadline),
                 Wake::Deadline,
-                "nothing has happened"
+                "there was no datagram or wake-up"
             );
-            assert!(
-                bench.now() >= deadline,
-                "a wait of {micros} µs has ended early"
-            );
+            assert!(bench.now() >= deadline, "a wait of {micros} µs ended early");
         }
     }
 }
@@ -435,11 +463,15 @@ fn waits_report_a_socket_until_it_is_empty(bench: &Bench) {
     let mut other = bench.open(SocketOptions::default());
     for mut datapath in bench.each_spin() {
         let to = [datapath.local_address(FIRST)];
-        // A datapath that bypasses the kernel receives its own datagrams on another path than those
-        // of others.
-        (0..3).for_each(|_| send(&mut *datapath, &to, [vec![1]]));
+        // A kernel-bypass datapath receives its own datagrams by a different path, so test both.
+        for _ in 0..3 {
+            send(&mut *datapath, &to, [vec![1]]);
+        }
         take_one_by_one(bench, &mut *datapath, 3);
-        (0..3).for_each(|_| send(&mut *other, &to, [vec![1]]));
+
+        for _ in 0..3 {
+            send(&mut *other, &to, [vec![1]]);
+        }
         take_one_by_one(bench, &mut *datapath, 3);
     }
 }
@@ -467,6 +499,7 @@ fn a_datagram_ends_a_wait_that_has_begun(bench: &Bench) {
     let [mut left, mut right] = bench.pair(SocketOptions::default());
     let to_left = [left.local_address(FIRST)];
     let to_right = [right.local_address(FIRST)];
+
     std::thread::scope(|scope| {
         scope.spawn(move || {
             for _ in 0..ROUNDS {
@@ -486,6 +519,7 @@ fn a_deferred_socket_keeps_its_datagrams(bench: &Bench) {
     let to = [right.local_address(FIRST)];
     right.defer(FIRST, true);
     send(&mut *left, &to, [vec![1]]);
+
     let mut batch = ReceiveBatch::new();
     let deadline = bench.deadline();
     while batch.is_empty() {
@@ -498,6 +532,7 @@ fn a_deferred_socket_keeps_its_datagrams(bench: &Bench) {
             take(&mut *right, FIRST, 1, &mut batch);
         }
     }
+
     send(&mut *left, &to, [vec![2]]);
     right.defer(FIRST, false);
     bench.wait_readable(&mut *right);
@@ -527,31 +562,34 @@ fn a_wake_up_before_a_wait_ends_that_wait(bench: &Bench) {
 
 fn no_wake_up_from_another_thread_is_lost(bench: &Bench) {
     const COUNT: u32 = 2000;
-    // A thread that only spins would keep the other one from a single core.
+    // Skip the spin-only datapath, which would starve the other thread on a single core.
     for mut datapath in bench.each_spin().take(2) {
         let waker = datapath.waker();
-        let (give, given) = mpsc::channel();
-        let (reply, answered) = mpsc::channel();
+        let (number_tx, number_rx) = mpsc::channel();
+        let (ack_tx, ack_rx) = mpsc::channel();
+
         std::thread::spawn(move || {
             for number in 0..COUNT {
-                _ = give.send(number);
+                _ = number_tx.send(number);
                 waker.wake();
-                // In half of the rounds the other thread is certainly waiting, or about to wait.
-                if number % 2 == 0 && answered.recv().is_err() {
+                // Sync up every other round, so that the receiver is known to be waiting or about
+                // to.
+                if number % 2 == 0 && ack_rx.recv().is_err() {
                     return;
                 }
             }
         });
+
         let mut taken = 0;
         while taken < COUNT {
             let wake = datapath
                 .wait(Some(bench.deadline()))
                 .expect("the datapath can wait");
-            assert_eq!(wake, Wake::Woken, "wake-up {taken} is lost");
-            for number in given.try_iter() {
+            assert_eq!(wake, Wake::Woken, "wake-up {taken} was lost");
+            for number in number_rx.try_iter() {
                 taken += 1;
                 if number % 2 == 0 {
-                    _ = reply.send(());
+                    _ = ack_tx.send(());
                 }
             }
         }
@@ -566,10 +604,11 @@ fn another_thread_sends_from_the_same_address(bench: &Bench) {
     let send = move || {
         let mut batch = TransmitBatch::new();
         batch.push(FIRST, to, Bytes::from_static(b"reply"));
-        sender
-            .transmit(&mut batch)
-            .map(|()| assert!(batch.is_empty(), "`transmit` leaves its batch empty"))
+        sender.transmit(&mut batch)?;
+        assert!(batch.is_empty(), "`transmit` leaves its batch empty");
+        Ok::<(), std::io::Error>(())
     };
+
     std::thread::scope(|scope| scope.spawn(&send).join())
         .expect("no panic")
         .expect("the socket is usable");
@@ -585,7 +624,8 @@ fn another_thread_sends_from_the_same_address(bench: &Bench) {
         1,
         "the counters include those of senders"
     );
-    // A sender may outlive its datapath. It need not succeed then, but must not crash.
+
+    // A sender may outlive its datapath. Sending may then fail, but must not crash.
     drop(left);
     _ = send();
 }
@@ -598,11 +638,13 @@ fn a_descriptor_announces_each_datagram_after_an_empty_socket(bench: &Bench) {
     else {
         return;
     };
+
     let mut poll = Poll::new().expect("a poller can be created");
     let mut events = Events::with_capacity(1);
     poll.registry()
         .register(&mut SourceFd(&descriptor), Token(0), Interest::READABLE)
         .expect("it can be polled");
+
     for _ in 0..3 {
         send(&mut *left, &[right.local_address(FIRST)], [vec![1]]);
         let mut batch = ReceiveBatch::new();
@@ -610,13 +652,10 @@ fn a_descriptor_announces_each_datagram_after_an_empty_socket(bench: &Bench) {
         while batch.is_empty() {
             assert!(
                 bench.now() < deadline,
-                "the descriptor has not become readable"
+                "the descriptor did not become readable"
             );
-            if poll
-                .poll(&mut events, Some(deadline.since(bench.now())))
-                .is_ok()
-                && !events.is_empty()
-            {
+            let polled = poll.poll(&mut events, Some(deadline.since(bench.now())));
+            if polled.is_ok() && !events.is_empty() {
                 take(&mut *right, FIRST, 2, &mut batch);
             }
         }

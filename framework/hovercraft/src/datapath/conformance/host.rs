@@ -10,7 +10,6 @@ use socket2::{Domain, SockRef, Socket, Type};
 /// Moves the calling thread to a host.
 pub(super) type Enter = Arc<dyn Fn() + Send + Sync>;
 
-/// An address, and the provider of the datapaths at that address.
 #[derive(Clone)]
 pub(super) struct Host {
     provider: Provider,
@@ -38,13 +37,14 @@ impl Host {
         socket
     }
 
-    /// Returns a socket that has joined a group. With port 0 the system chooses the port.
+    /// Opens a socket that has joined `group`. Port 0 picks a free port.
     pub(super) fn join(&self, group: Ipv4Addr, port: u16) -> UdpSocket {
         let join = || {
             let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
             socket.set_reuse_address(true)?;
             socket.bind(&SocketAddr::from((group, port)).into())?;
-            socket.join_multicast_v4(&group, &self.ip).map(|()| socket)
+            socket.join_multicast_v4(&group, &self.ip)?;
+            Ok::<_, std::io::Error>(socket)
         };
         self.run(join)
             .expect("the host can join a multicast group")
@@ -56,7 +56,7 @@ impl Host {
             .expect("the datapath opens")
     }
 
-    /// Calls `work` on this host. It gets a new thread, because `enter` cannot be undone.
+    /// Runs `work` on this host, using a new thread because `enter` can't be undone.
     fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let Some(enter) = &self.enter else {
             return work();

@@ -1,5 +1,5 @@
-//! The tests that every [`Datapath`](super::Datapath) has to pass: order, batches, waking,
-//! deadlines, multicast, full queues and counters.
+//! Checks that every [`Datapath`](super::Datapath) must pass, covering ordering, batching,
+//! wake-ups, deadlines, multicast, full queues and counters.
 //!
 //! ```no_run
 //! use hovercraft::datapath::{Provider, Suite};
@@ -7,11 +7,11 @@
 //! Suite::new(Provider::default()).run().unwrap();
 //! ```
 //!
-//! The checks open several datapaths in this process, and send between them. They expect that a few
-//! hundred short datagrams arrive without loss. None of them measures speed.
+//! The checks send between several datapaths in this process, and expect a few hundred small
+//! datagrams to arrive without loss. They don't measure performance.
 //!
-//! Datagrams within one host never reach a network card. So a datapath that bypasses the kernel
-//! needs [a second host](Suite::second_host).
+//! Traffic within a host never reaches the network card, so testing a kernel-bypass datapath
+//! requires [a second host](Suite::second_host).
 
 mod bench;
 mod checks;
@@ -29,7 +29,7 @@ use r2p2_udp::Provider;
 use self::bench::Bench;
 use self::host::Host;
 
-/// The conformance suite for one kind of datapath.
+/// A conformance test suite for [`Datapath`](super::Datapath) implementations.
 #[derive(Clone, Debug)]
 pub struct Suite {
     provider: Provider,
@@ -40,7 +40,7 @@ pub struct Suite {
 }
 
 impl Suite {
-    /// Creates the suite with all checks, on loopback, and with a timeout of 20 s.
+    /// Creates a suite that runs all checks on loopback, with a 20 s timeout.
     pub fn new(provider: Provider) -> Self {
         Self {
             provider,
@@ -51,24 +51,22 @@ impl Suite {
         }
     }
 
-    /// Sets the address of this host to which its sockets are bound, and whose interface carries
-    /// the multicast.
+    /// Sets the local address to bind to. Its interface is also used for multicast.
     #[must_use]
     pub fn at(mut self, ip: Ipv4Addr) -> Self {
         self.ip = ip;
         self
     }
 
-    /// Puts the receivers of the checks on a second host, so that their datagrams cross a link.
+    /// Places the receivers on a second host, so that datagrams cross a real link.
     ///
-    /// That host has the address `ip`, and opens its datapaths with `provider`. It is usually a
-    /// network namespace. The suite creates its sockets and datapaths on new threads, and calls
-    /// `enter` first on each of them. `enter` moves its thread to the host, or panics. Afterwards
-    /// the datapaths are used by threads of the first host, which is that of the thread that calls
-    /// [`run`](Self::run).
+    /// The host is usually a network namespace. It has the address `ip`, and opens datapaths with
+    /// `provider`. The suite creates each of its sockets and datapaths on a new thread, after
+    /// calling `enter`, which must move that thread to the host or panic. They are then used from
+    /// threads on the first host, where [`run`](Self::run) was called.
     ///
-    /// Both hosts must be on one link. It must keep the order of datagrams, and flood multicast,
-    /// because the checks send to a group immediately after they have joined it.
+    /// Both hosts must share a link that preserves order. It must also flood multicast, because the
+    /// checks send to a group immediately after joining it.
     ///
     /// ```no_run
     /// use hovercraft::datapath::{Provider, Suite};
@@ -77,7 +75,7 @@ impl Suite {
     /// # let [first_card, second_card] = [Provider::default(), Provider::default()];
     /// Suite::new(first_card)
     ///     .at([10, 0, 0, 1].into())
-    ///     .second_host(second_card, [10, 0, 0, 2].into(), || enter_namespace("/run/netns/second"))
+    ///     .second_host(second_card, [10, 0, 0, 2].into(), || enter_namespace("/run/netns/b"))
     ///     .run()
     ///     .unwrap();
     /// ```
@@ -92,51 +90,51 @@ impl Suite {
         self
     }
 
-    /// Sets the time after which a datagram or a wake-up counts as lost.
+    /// Sets how long to wait before treating a datagram or wake-up as lost.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Skips the multicast check, for a datapath without multicast. Nodes and clients on such a
-    /// datapath send a copy to each receiver.
+    /// Skips the multicast check. On a datapath without multicast, nodes and clients send a copy to
+    /// each receiver instead.
     #[must_use]
     pub fn without_multicast(mut self) -> Self {
         self.skipped.push(checks::MULTICAST);
         self
     }
 
-    /// Runs the checks one after another, each on a thread named after it. Returns the names of the
-    /// passed checks.
+    /// Runs the checks in sequence, each on a thread named after it, and returns their names.
     ///
     /// # Errors
-    /// The checks that have failed, each with its reason.
+    /// Returns the checks that failed, with the reason for each.
     pub fn run(&self) -> Result<Vec<&'static str>, Failures> {
         let mut passed = Vec::new();
         let mut failed = Vec::new();
-        for &(name, check) in checks::ALL
-            .iter()
-            .filter(|(name, _)| !self.skipped.contains(name))
-        {
+        for &(name, check) in checks::ALL {
+            if self.skipped.contains(&name) {
+                continue;
+            }
+
             let here = Host::new(self.provider.clone(), self.ip, None);
             match Bench::new(here, self.second_host.clone(), self.timeout).run(name, check) {
                 Ok(()) => passed.push(name),
                 Err(why) => failed.push((name, why)),
             }
         }
-        if failed.is_empty() {
-            Ok(passed)
-        } else {
-            Err(Failures {
+
+        if !failed.is_empty() {
+            return Err(Failures {
                 datapath: self.provider.name(),
                 failed,
-            })
+            });
         }
+        Ok(passed)
     }
 }
 
-/// The checks of a [`Suite`] that a datapath has failed.
+/// The checks that failed in [`Suite::run`].
 #[derive(Clone, PartialEq, Eq)]
 pub struct Failures {
     datapath: &'static str,
@@ -145,14 +143,15 @@ pub struct Failures {
 
 impl fmt::Display for Failures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the datapath `{}` fails these checks:", self.datapath)?;
-        self.failed
-            .iter()
-            .try_for_each(|(name, why)| write!(f, "\n- {name}: {why}"))
+        write!(f, "the `{}` datapath failed these checks:", self.datapath)?;
+        for (name, why) in &self.failed {
+            write!(f, "\n- {name}: {why}")?;
+        }
+        Ok(())
     }
 }
 
-/// The same as `Display`, so that `unwrap` prints the list.
+/// Same as `Display`, so that `unwrap` prints a readable list.
 impl fmt::Debug for Failures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)

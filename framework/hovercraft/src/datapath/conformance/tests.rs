@@ -1,4 +1,4 @@
-//! The built-in datapaths pass the suite, and datapaths with deliberate mistakes fail it.
+//! Checks that the suite passes the built-in datapaths, and catches injected bugs.
 
 use std::io;
 use std::net::UdpSocket;
@@ -11,9 +11,9 @@ use r2p2_udp::*;
 use super::bench::{FIRST, contents, send};
 use super::*;
 
-const COUNTS_OF_DROPS: &str = "a_full_queue_counts_what_it_drops";
+const COUNTS_DROPS: &str = "a_full_queue_counts_what_it_drops";
 
-/// Returns the suite without what this machine lacks.
+/// Returns the suite, minus multicast if this machine doesn't support it.
 fn suite(provider: Provider) -> Suite {
     let trial = || {
         let bench = bench(Provider::default());
@@ -52,9 +52,9 @@ fn the_datapath_linux_conforms() {
     let Err(Failures { failed, .. }) = suite.timeout(Duration::from_secs(60)).run() else {
         return;
     };
-    // Some sandboxes lack the option that counts drops.
+    // Some sandboxes don't support the socket option that counts drops.
     assert!(
-        matches!(&failed[..], [(COUNTS_OF_DROPS, why)] if why.contains(" 0 as dropped")),
+        matches!(&failed[..], [(COUNTS_DROPS, why)] if why.contains(" 0 as dropped")),
         "{failed:#?}"
     );
     require!(
@@ -151,7 +151,7 @@ fn a_socket_at_all_addresses_sends_from_the_chosen_one() {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Mistake {
+enum Bug {
     Reorders,
     SkipsEmpty,
     IgnoresBudget,
@@ -164,11 +164,11 @@ enum Mistake {
     CountsNothing,
 }
 
-/// The portable datapath with one mistake.
+/// The portable datapath with one injected bug.
 #[derive(Debug)]
 struct Broken {
     inner: Box<dyn Datapath>,
-    mistake: Mistake,
+    bug: Bug,
     was_readable: bool,
 }
 
@@ -179,43 +179,39 @@ impl Datapath for Broken {
         budget: usize,
         batch: &mut ReceiveBatch,
     ) -> io::Result<usize> {
-        self.inner.receive(
-            socket,
-            if self.mistake == Mistake::IgnoresBudget {
-                64
-            } else {
-                budget
-            },
-            batch,
-        )
+        let budget = if self.bug == Bug::IgnoresBudget {
+            64
+        } else {
+            budget
+        };
+        self.inner.receive(socket, budget, batch)
     }
 
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
         let mut datagrams: Vec<_> = batch.drain().collect();
-        match self.mistake {
-            Mistake::Reorders => datagrams.reverse(),
-            Mistake::SkipsEmpty => datagrams.retain(|datagram| !datagram.packet.is_empty()),
-            Mistake::StopsAtError => {
+        match self.bug {
+            Bug::Reorders => datagrams.reverse(),
+            Bug::SkipsEmpty => datagrams.retain(|datagram| !datagram.packet.is_empty()),
+            Bug::StopsAtError => {
                 datagrams.truncate(datagrams.iter().take_while(|it| it.to.port() != 0).count())
             }
-            Mistake::LosesMulticast => {
-                datagrams.retain(|datagram| !datagram.to.ip().is_multicast())
-            }
+            Bug::LosesMulticast => datagrams.retain(|datagram| !datagram.to.ip().is_multicast()),
             _ => {}
         }
-        datagrams.into_iter().for_each(
-            |Outgoing {
-                 socket, to, packet, ..
-             }| batch.push(socket, to, packet),
-        );
+        for Outgoing {
+            socket, to, packet, ..
+        } in datagrams
+        {
+            batch.push(socket, to, packet);
+        }
         self.inner.transmit(batch)
     }
 
     fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake> {
-        match self.mistake {
-            Mistake::EndsEarly => self.inner.wait(Some(Instant::ZERO)),
-            Mistake::TriggersOnEdges if self.was_readable => Ok(Wake::Deadline),
-            Mistake::ForgetsWakeUps => self
+        match self.bug {
+            Bug::EndsEarly => self.inner.wait(Some(Instant::ZERO)),
+            Bug::TriggersOnEdges if self.was_readable => Ok(Wake::Deadline),
+            Bug::ForgetsWakeUps => self
                 .inner
                 .wait(Some(Instant::ZERO))
                 .and_then(|_| self.inner.wait(deadline)),
@@ -227,7 +223,7 @@ impl Datapath for Broken {
     }
 
     fn waker(&self) -> Waker {
-        if self.mistake == Mistake::NeverWakes {
+        if self.bug == Bug::NeverWakes {
             Waker::new(|| ())
         } else {
             self.inner.waker()
@@ -243,7 +239,7 @@ impl Datapath for Broken {
     }
 
     fn counters(&self, socket: SocketId) -> SocketCounters {
-        if self.mistake == Mistake::CountsNothing {
+        if self.bug == Bug::CountsNothing {
             SocketCounters::default()
         } else {
             self.inner.counters(socket)
@@ -253,38 +249,32 @@ impl Datapath for Broken {
 
 #[test]
 fn each_deliberate_mistake_fails_its_check() {
-    for (mistake, name) in [
-        (Mistake::Reorders, "a_batch_arrives_complete_and_in_order"),
-        (Mistake::SkipsEmpty, "a_batch_arrives_complete_and_in_order"),
-        (Mistake::IgnoresBudget, "receive_respects_its_budget"),
+    for (bug, name) in [
+        (Bug::Reorders, "a_batch_arrives_complete_and_in_order"),
+        (Bug::SkipsEmpty, "a_batch_arrives_complete_and_in_order"),
+        (Bug::IgnoresBudget, "receive_respects_its_budget"),
         (
-            Mistake::StopsAtError,
+            Bug::StopsAtError,
             "a_datagram_that_cannot_be_sent_affects_no_other",
         ),
-        (Mistake::LosesMulticast, checks::MULTICAST),
+        (Bug::LosesMulticast, checks::MULTICAST),
+        (Bug::EndsEarly, "a_wait_ends_at_its_deadline_and_not_before"),
         (
-            Mistake::EndsEarly,
-            "a_wait_ends_at_its_deadline_and_not_before",
-        ),
-        (
-            Mistake::TriggersOnEdges,
+            Bug::TriggersOnEdges,
             "waits_report_a_socket_until_it_is_empty",
         ),
         (
-            Mistake::ForgetsWakeUps,
+            Bug::ForgetsWakeUps,
             "a_wake_up_before_a_wait_ends_that_wait",
         ),
-        (
-            Mistake::NeverWakes,
-            "no_wake_up_from_another_thread_is_lost",
-        ),
-        (Mistake::CountsNothing, "counters_count_datagrams_and_bytes"),
-        (Mistake::CountsNothing, COUNTS_OF_DROPS),
+        (Bug::NeverWakes, "no_wake_up_from_another_thread_is_lost"),
+        (Bug::CountsNothing, "counters_count_datagrams_and_bytes"),
+        (Bug::CountsNothing, COUNTS_DROPS),
     ] {
         let open = move |setup| {
             Ok(Broken {
                 inner: Provider::named(Provider::PORTABLE).unwrap().open(setup)?,
-                mistake,
+                bug,
                 was_readable: false,
             })
         };
@@ -296,9 +286,7 @@ fn each_deliberate_mistake_fails_its_check() {
                 .map(|check| check.0)
                 .filter(|other| *other != name),
         );
-        let failures = suite
-            .run()
-            .expect_err(&format!("{mistake:?} passes {name}"));
+        let failures = suite.run().expect_err(&format!("{bug:?} passes {name}"));
         assert!(
             failures.to_string().contains(&format!("\n- {name}: ")),
             "{failures}"

@@ -1,5 +1,3 @@
-//! The service's side of a feed: [`Feed`].
-
 use std::fmt;
 
 use hovercraft_core::service::{
@@ -11,55 +9,59 @@ use serde::{Deserialize, Serialize};
 use super::cursor::Cursor;
 use super::page::{Entry, Page};
 
-/// Maximum size of an encoded [`Page`] in bytes. `limits.reply_max` must be large enough for a page
-/// and the reply around it, as its default of 64 KiB does.
+/// The maximum size of an encoded [`Page`], in bytes.
+///
+/// `limits.reply_max` must be large enough for a page plus the reply around it. The default of 64
+/// KiB is.
 pub const PAGE_BYTES_MAX: usize = 32 << 10;
 
-/// Maximum number of events in a [`Page`].
+/// The maximum number of events in a [`Page`].
 pub const PAGE_EVENTS_MAX: usize = 256;
 
-/// Maximum size of an encoded event in bytes, so that each one fits a page.
+/// The maximum size of an encoded event, in bytes. This ensures that every event fits in a page.
 pub const EVENT_BYTES_MAX: usize = 32_000;
 
-/// Maximum nesting depth of an event. Of the [levels of a reply](NESTING_MAX), that leaves two for
-/// the [`Page`] and six for the service's types around it.
+/// The maximum nesting depth of an event.
+///
+/// Of a [reply's levels](NESTING_MAX), this leaves two for the [`Page`] and six for the service's
+/// types around it.
 pub const EVENT_NESTING_MAX: usize = NESTING_MAX - REPLY_LEVELS;
 
 const REPLY_LEVELS: usize = 8;
 
-/// Upper bound on the encoded size of a page without entries: its variant, length and head.
+/// Upper bound on an empty page's encoding: variant, length and head.
 const PAGE_HEADER_BYTES: usize = 1 + 2 + Cursor::ENCODED_BYTES_MAX;
 
-/// Maximum number of rows that one call deletes. Trimming a page therefore leaves none.
+/// Rows deleted per call, which is enough to fully trim one page.
 const DELETES_MAX: u64 = PAGE_EVENTS_MAX as u64;
 
-/// Number of trimmed rows that a push deletes. It exceeds 1, so that they go faster than new ones
-/// come.
+/// More than 1, so that trimmed rows are deleted faster than new ones arrive.
 const DELETES_PER_PUSH: u64 = 4;
 
-/// The key of the only row of `Feed::ends`.
+/// The only key in `Feed::ends`.
 const ENDS: u8 = 0;
 
-/// An ordered log of events in the state of a service, which consumers read by [`Cursor`]. See the
-/// [module documentation](super) for a service with a consumer.
+/// An ordered log of events in a service's state, which consumers read by [`Cursor`].
 ///
-/// A feed consists of [tables](Table). So it may be larger than memory, counts against the quota,
-/// and is rolled back by a failed [transaction](crate::Context::transaction). It grows until the
-/// service calls [`trim`](Self::trim) or [`keep`](Self::keep).
+/// A feed is built on [tables](Table), so it can outgrow memory, counts against the quota, and is
+/// rolled back by a failed [transaction](crate::Context::transaction). It grows until the service
+/// calls [`trim`](Self::trim) or [`keep`](Self::keep).
 ///
-/// Make `T` an enum, because a later version of the service may append variants but not add fields:
-/// cursors hash the encoded events. For the same reason `T` must not contain a `HashMap` or
-/// `HashSet`.
+/// Cursors hash the encoded events, so their encoding must be stable. Make `T` an enum, since later
+/// versions of the service can append variants but can't add fields. For the same reason, `T` must
+/// not contain a `HashMap` or `HashSet`.
+///
+/// See the [module documentation](super) for an example.
 ///
 /// # Panics
-/// Like a [`Table`], if `T` fails to serialize a value.
+/// Like a [`Table`], a feed panics if a value of `T` fails to serialize.
 #[derive(Serialize, Deserialize)]
 #[serde(bound = "T: Message")]
 pub struct Feed<T> {
-    /// The events by number, without gaps up to the head. The first ones may be trimmed already.
+    /// Events by number, contiguous up to the head. May start with trimmed ones that haven't been
+    /// deleted yet.
     rows: Table<u64, Row<T>>,
-    /// A table and not a plain field, so that a failed transaction restores it together with
-    /// `rows`.
+    /// A table rather than a plain field, so that a failed transaction rolls it back with `rows`.
     ends: Table<u8, Ends>,
 }
 
@@ -71,7 +73,7 @@ struct Row<T> {
 
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 struct Ends {
-    /// The last trimmed event. Its cursor stays valid without its row.
+    /// The last trimmed event, whose cursor stays valid after its row is gone.
     oldest: Mark,
     head: Mark,
 }
@@ -80,7 +82,7 @@ struct Ends {
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 struct Mark {
     cursor: Cursor,
-    /// The [size](Feed::size) of all events up to here, including trimmed ones.
+    /// The total [size](Feed::size) of the events up to here, including trimmed ones.
     offset: u64,
 }
 
@@ -90,18 +92,19 @@ impl<T: Message> Feed<T> {
         Self::default()
     }
 
-    /// Appends an event, and returns its cursor.
+    /// Appends an event and returns its cursor.
     ///
-    /// Pass the `Context` of the write or timer. The cursor covers its
-    /// [token](QueryContext::token), so an equal event that takes this number after a restore gets
-    /// a different cursor.
+    /// Pass the `Context` of the current write or timer. Its [token](QueryContext::token) is hashed
+    /// into the cursor, so even an identical event gets a different cursor if it reuses this number
+    /// after a restore.
     ///
     /// # Errors
-    /// If no reply could carry the event, because that would block all consumers. The feed is then
-    /// unchanged. An event of numbers and other small values is never refused, so `expect` is fine
-    /// there. If clients choose its size, let the write fail instead.
+    /// Fails, leaving the feed unchanged, if the event couldn't be delivered in a reply, since it
+    /// would then block every consumer. Events made of numbers and other small values are never
+    /// rejected, so `expect` is fine for those. If clients control the size, fail the write
+    /// instead.
     pub fn push(&mut self, event: T, context: &QueryContext) -> Result<Cursor, PushError> {
-        // Each `1` is the encoding of a `Some` around the event.
+        // Each `1` encodes a `Some` around the event, to simulate its depth in a reply.
         let nested = encode(&([1_u8; REPLY_LEVELS], &event));
         let bytes = &nested[REPLY_LEVELS..];
         if bytes.len() > EVENT_BYTES_MAX {
@@ -120,24 +123,22 @@ impl<T: Message> Feed<T> {
             cursor: ends.head.cursor.next(context.token(), bytes),
             offset: ends.head.offset + (bytes.len() + Cursor::ENCODED_BYTES_MAX) as u64,
         };
-        self.rows.put(
-            &ends.head.cursor.number(),
-            &Row {
-                mark: ends.head,
-                event,
-            },
-        );
+        let row = Row {
+            mark: ends.head,
+            event,
+        };
+        self.rows.put(&ends.head.cursor.number(), &row);
         self.ends.put(&ENDS, &ends);
 
         self.delete_trimmed(ends, DELETES_PER_PUSH);
         Ok(ends.head.cursor)
     }
 
-    /// Returns the events that follow `after`, up to [`PAGE_EVENTS_MAX`] and [`PAGE_BYTES_MAX`].
-    /// For a cursor that this feed does not know, it returns [`Page::Trimmed`] or
-    /// [`Page::Diverged`].
+    /// Returns the events that follow `after`, limited by [`PAGE_EVENTS_MAX`] and
+    /// [`PAGE_BYTES_MAX`].
     ///
-    /// Consumers need a linearizable read. A stale replica may not have their cursor yet, and would
+    /// An unknown cursor yields [`Page::Trimmed`] or [`Page::Diverged`]. Consumers must therefore
+    /// use linearizable reads, because a stale replica that hasn't reached their cursor would
     /// report `Diverged`.
     pub fn read(&self, after: Cursor) -> Page<T> {
         let ends = self.ends();
@@ -164,92 +165,89 @@ impl<T: Message> Feed<T> {
         }
     }
 
-    /// Removes all events up to and including the one at `to`, and returns the new
-    /// [`oldest`](Self::oldest) cursor.
+    /// Removes all events up to and including `to`, and returns the new [`oldest`](Self::oldest)
+    /// cursor.
     ///
-    /// A cursor that is already trimmed or from another history removes nothing. So an
-    /// acknowledgement may be repeated or late, and one from before a restore cannot remove unread
-    /// events.
+    /// This is a no-op for a cursor that is already trimmed or from another history.
+    /// Acknowledgements can therefore be duplicated or late, and one from before a restore can't
+    /// remove unread events.
     ///
-    /// The events are gone for readers immediately, however many they are. Their disk space is
-    /// [reclaimed](Self::reclaim) in steps of one page.
+    /// However many events are trimmed, readers stop seeing them immediately. Their disk space is
+    /// [reclaimed](Self::reclaim) a page at a time.
     pub fn trim(&mut self, to: Cursor) -> Cursor {
         let ends = self.ends();
         let oldest = self.find(ends, to).unwrap_or(ends.oldest);
         self.trim_to(ends, oldest)
     }
 
-    /// Removes the oldest events until the feed's [`size`](Self::size) is at most `bytes`, whether
-    /// they were read or not. Returns the new [`oldest`](Self::oldest) cursor.
+    /// Removes the oldest events, read or not, until the feed's [`size`](Self::size) is at most
+    /// `bytes`. Returns the new [`oldest`](Self::oldest) cursor.
     ///
-    /// Call it after each push. One call removes at most 256 events, so a feed that is far too
-    /// large shrinks over several calls.
+    /// Call this after each push. It removes at most 256 events at a time, so a feed that is far
+    /// over the limit shrinks over several calls.
     pub fn keep(&mut self, bytes: u64) -> Cursor {
         let ends = self.ends();
         let first_offset = ends.head.offset.saturating_sub(bytes);
 
-        // Usually one event goes, so lookups are cheaper than a scan.
+        // We usually remove just one event, so point lookups beat a scan.
         let mut oldest = ends.oldest;
         for _ in 0..DELETES_MAX {
             if oldest.offset >= first_offset {
                 break;
             }
-            oldest = self
-                .rows
-                .get(&(oldest.cursor.number() + 1))
-                .expect("events have no gaps")
-                .mark;
+            let next = oldest.cursor.number() + 1;
+            oldest = self.rows.get(&next).expect("events have no gaps").mark;
         }
         self.trim_to(ends, oldest)
     }
 
-    /// Frees the space of up to 256 trimmed events, and returns whether any are left.
+    /// Frees the space of up to 256 trimmed events, and returns `true` if more remain.
     ///
-    /// [`trim`](Self::trim) and [`keep`](Self::keep) do this themselves, and each push frees a few
-    /// more, so most services never call it. To get the space back soon after trimming a large
+    /// Most services never need this, because [`trim`](Self::trim) and [`keep`](Self::keep) do it
+    /// for you and each push frees a few more. To get the space back quickly after trimming a large
     /// backlog, call it from a timer until it returns `false`.
     pub fn reclaim(&mut self) -> bool {
         self.delete_trimmed(self.ends(), DELETES_MAX);
         self.rows.len() > self.len()
     }
 
-    /// Returns the cursor of the newest event, even if that is trimmed. Reading from there yields
-    /// only events that are pushed later.
+    /// Returns the cursor of the newest event, even if it has been trimmed. Reading from here
+    /// yields only future events.
     pub fn head(&self) -> Cursor {
         self.ends().head.cursor
     }
 
-    /// Returns the oldest cursor that can be read from: that of the last trimmed event, or the
-    /// default.
+    /// Returns the oldest readable cursor, which is the last trimmed event's or else the default.
     pub fn oldest(&self) -> Cursor {
         self.ends().oldest.cursor
     }
 
-    /// Returns the number of events that are not trimmed. For an outbox, that is its backlog.
+    /// Returns the number of untrimmed events. For an outbox, this is the backlog.
     pub fn len(&self) -> u64 {
         let ends = self.ends();
         ends.head.cursor.number() - ends.oldest.cursor.number()
     }
 
-    /// Returns whether all events are trimmed.
+    /// Returns `true` if there are no untrimmed events.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Returns the encoded size in bytes of the events that are not trimmed, plus 18 for each
-    /// cursor. The quota counts about 40 more for each event.
+    /// Returns the encoded size of the untrimmed events in bytes, including 18 per cursor.
+    ///
+    /// The quota counts about 40 more bytes per event.
     pub fn size(&self) -> u64 {
         let ends = self.ends();
         ends.head.offset - ends.oldest.offset
     }
 
-    /// Returns a hash of the feed in constant time, for a service that implements
-    /// [`state_hash`](crate::Service::state_hash) itself.
+    /// Hashes the feed in constant time, for services that implement
+    /// [`state_hash`](crate::Service::state_hash) themselves.
     pub fn state_hash(&self) -> u64 {
         self.rows.state_hash().rotate_left(1) ^ self.ends.state_hash()
     }
 
-    /// Returns a copy for a long read of a parallel service; see [`Table::read_view`].
+    /// Returns a copy for a long-running read in a parallel service. See [`Table::read_view`].
     pub fn read_view(&self) -> Option<Self> {
         Some(Self {
             rows: self.rows.read_view()?,
@@ -261,7 +259,7 @@ impl<T: Message> Feed<T> {
         self.ends.get(&ENDS).unwrap_or_default()
     }
 
-    /// Returns the mark of `cursor`, if that belongs to this history and can be read from.
+    /// Returns `None` if `cursor` is trimmed or from another history.
     fn find(&self, ends: Ends, cursor: Cursor) -> Option<Mark> {
         let mark = if cursor.number() <= ends.oldest.cursor.number() {
             ends.oldest
@@ -270,17 +268,18 @@ impl<T: Message> Feed<T> {
         } else {
             self.rows.get(&cursor.number())?.mark
         };
-        (mark.cursor == cursor).then_some(mark)
+        if mark.cursor == cursor {
+            Some(mark)
+        } else {
+            None
+        }
     }
 
-    /// Iterates over at most a page of rows after a known cursor. Every key in the range has a row,
-    /// so the scan never passes a tombstone.
+    /// Yields up to a page of rows after a valid cursor. Every key in the range has a row, so the
+    /// scan never hits a tombstone.
     fn rows_after(&self, ends: Ends, after: Cursor) -> impl Iterator<Item = Row<T>> {
-        let last = ends
-            .head
-            .cursor
-            .number()
-            .min(after.number() + PAGE_EVENTS_MAX as u64);
+        let page_end = after.number() + PAGE_EVENTS_MAX as u64;
+        let last = page_end.min(ends.head.cursor.number());
         self.rows
             .range(after.number() + 1..=last)
             .map(|(_, row)| row)
@@ -295,8 +294,8 @@ impl<T: Message> Feed<T> {
         oldest.cursor
     }
 
-    /// Deletes up to `count` rows of trimmed events. It computes their keys, because a scan from
-    /// the start of the table would pass the tombstones of all earlier ones.
+    /// Deletes up to `count` trimmed rows by key, because scanning from the start would step over
+    /// the tombstones of all earlier ones.
     fn delete_trimmed(&mut self, ends: Ends, count: u64) {
         let deleted = ends.head.cursor.number() - self.rows.len();
         let last = ends.oldest.cursor.number().min(deleted + count);
@@ -343,12 +342,11 @@ impl<T: Message> fmt::Debug for Feed<T> {
     }
 }
 
-/// An event within [`REPLY_LEVELS`] levels. If that decodes as a message, so does a reply with the
-/// event.
+/// An event wrapped in [`REPLY_LEVELS`] levels. If this decodes, so will a reply that contains it.
 type InReply<T> = InFourLevels<InFourLevels<T>>;
 type InFourLevels<T> = Option<Option<Option<Option<T>>>>;
 
-/// The reason why [`Feed::push`] has refused an event.
+/// The error returned by [`Feed::push`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PushError {
@@ -358,13 +356,13 @@ pub enum PushError {
          table, and push its key"
     )]
     TooLarge {
-        /// The size of the encoded event.
+        /// The size of the encoded event, in bytes.
         bytes: usize,
     },
     /// The event is nested deeper than [`EVENT_NESTING_MAX`] levels.
     #[error("the event is nested deeper than {EVENT_NESTING_MAX} levels; flatten it")]
     TooDeep,
-    /// The event's type refuses to deserialize what it has serialized.
+    /// The event's type fails to deserialize its own output.
     #[error(
         "the event cannot be decoded from its own encoding; check the `Deserialize` \
          implementation of its type"

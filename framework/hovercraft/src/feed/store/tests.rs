@@ -9,7 +9,7 @@ use super::*;
 use crate::Context;
 use crate::service::encoded_len;
 
-/// The context of all pushes, so that equal histories have equal cursors.
+/// Shared by all pushes, so that equal histories get equal cursors.
 const WRITE: QueryContext = QueryContext::at(1);
 
 fn feed_of(events: impl IntoIterator<Item = u32>) -> Feed<u32> {
@@ -47,7 +47,7 @@ fn a_reader_notices_that_a_restore_has_lost_its_events() {
         oldest: Cursor::default(),
     };
 
-    // Before, at and after the moment at which the number is used again.
+    // Check before, when and after the number is reused.
     let mut restored = feed_of([1]);
     for event in [7, 8, 9] {
         assert_eq!(restored.read(seen), diverged);
@@ -169,7 +169,7 @@ fn a_large_trim_takes_effect_immediately_and_frees_its_rows_in_steps() {
         (0, 0, 600 - 256)
     );
 
-    // The row of this cursor still exists.
+    // This cursor's row still exists.
     assert_eq!(feed.read(early), Page::Trimmed { oldest: head });
     feed.push(0, &WRITE).unwrap();
     assert_eq!(feed.rows.len(), 600 - 256 + 1 - DELETES_PER_PUSH);
@@ -182,7 +182,7 @@ fn a_large_trim_takes_effect_immediately_and_frees_its_rows_in_steps() {
 
 #[test]
 fn the_largest_event_fits_a_page_and_a_larger_one_is_refused() {
-    // The length of the text takes 3 bytes.
+    // The length prefix takes 3 bytes.
     let event = |bytes: usize| "x".repeat(bytes - 3);
     let mut feed = Feed::new();
     let first = feed.push(event(EVENT_BYTES_MAX), &WRITE).unwrap();
@@ -256,7 +256,7 @@ fn a_read_view_does_not_see_later_changes() {
     assert_eq!(view.read(Cursor::default()), before);
 }
 
-/// A feed without hashes. Its cursor is the whole history up to an event.
+/// A feed without hashes, where a cursor is the entire history up to an event.
 #[derive(Clone, Default)]
 struct Model {
     history: Vec<String>,
@@ -274,10 +274,10 @@ impl Model {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Pushes a text of this length. Lengths repeat, so lost histories sometimes recur.
+    /// Pushes a string of this length. Lengths repeat, so lost histories sometimes recur.
     Push(usize),
     FailedPush(usize),
-    /// Trims to a cursor that was returned at any time, also in a lost history.
+    /// Trims to any cursor issued so far, even in a lost history.
     Trim(Index),
     Keep(u64),
     Backup,
@@ -296,7 +296,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Checks the page after a cursor that was returned when the feed had the history `seen`.
+/// Checks the page after a cursor that was issued when the feed's history was `seen`.
 fn check_read(feed: &Feed<String>, model: &Model, cursor: Cursor, seen: &[String]) {
     let oldest = feed.oldest();
     if seen.len() < model.trimmed {
@@ -331,7 +331,8 @@ proptest! {
             match step {
                 Step::Push(len) => {
                     model.history.push("x".repeat(len));
-                    issued.push((feed.push("x".repeat(len), &WRITE).unwrap(), model.history.clone()));
+                    let cursor = feed.push("x".repeat(len), &WRITE).unwrap();
+                    issued.push((cursor, model.history.clone()));
                 }
                 Step::FailedPush(len) => roll_back(&mut feed, |feed| {
                     feed.push("x".repeat(len), &WRITE).unwrap();

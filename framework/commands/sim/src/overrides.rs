@@ -1,4 +1,4 @@
-//! Options that select a simulated run, or override the random choices that its seed makes.
+//! Options that select a run, or override what its seed generates.
 
 use hovercraft_commands::args::ModeArg;
 use hovercraft_commands::output::Failure;
@@ -12,41 +12,39 @@ pub(crate) struct CaseArgs {
     #[arg(long, value_parser = parse_seed)]
     seed: u64,
     #[command(flatten)]
-    departures: OverrideArgs,
-    /// Apply this deliberate mistake of the protocol.
+    overrides: OverrideArgs,
+    /// Inject this mutant, a known protocol bug.
     #[cfg(feature = "mutations")]
     #[arg(long, value_name = "NAME")]
     mutation: Option<hovercraft_core::mutation::Mutation>,
 }
 
 impl CaseArgs {
-    /// Returns the selected run. Also activates its mutation (a deliberate bug in the protocol), if
-    /// any, for this thread.
+    /// Returns the selected run, and activates its mutant on this thread.
     pub(crate) fn case(&self, simulation: &Simulation) -> Result<Case, Failure> {
         #[cfg(feature = "mutations")]
         hovercraft_core::mutation::set(self.mutation);
         Ok(Case {
             seed: self.seed,
-            overrides: self.departures.overrides(simulation)?,
+            overrides: self.overrides.overrides(simulation)?,
         })
     }
 }
 
-/// Options that change what the seeds draw.
+/// Options that override what the seed generates.
 #[derive(clap::Args, Debug)]
 pub(crate) struct OverrideArgs {
     /// Use this mode in every run.
     #[arg(long, value_enum)]
     mode: Option<ModeArg>,
-    /// Leave out features, such as loss,pauses or all,+loss; an unknown name prints the list of
-    /// all.
+    /// Disable features, such as loss,pauses or all,+loss. An unknown name lists them all.
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     without: Vec<String>,
-    /// Set quantities, such as nodes=3,clients=2,operations=10,fault-time=120ms; an unknown name
-    /// prints the list of all.
+    /// Set parameters, such as nodes=3,clients=2,operations=10,fault-time=120ms. An unknown name
+    /// lists them all.
     #[arg(long, value_name = "NAME=VALUE,...", value_delimiter = ',')]
     with: Vec<String>,
-    /// Keep only these temporary faults, such as split1,kill2; or `none`.
+    /// Keep only these temporary faults, such as split1,kill2, or `none`.
     #[arg(long, value_name = "FAULT,...", value_delimiter = ',')]
     faults: Vec<String>,
 }
@@ -57,27 +55,29 @@ impl OverrideArgs {
         if let Some(mode) = self.mode {
             overrides.set_mode(mode.into());
         }
-        let wrong =
+
+        let invalid =
             |option: &'static str| move |why: String| Failure::usage(format!("{option}: {why}"));
         for name in &self.without {
             overrides
                 .leave_out(&simulation.features(), name)
-                .map_err(wrong("--without"))?;
+                .map_err(invalid("--without"))?;
         }
         for setting in &self.with {
-            overrides.set(setting).map_err(wrong("--with"))?;
+            overrides.set(setting).map_err(invalid("--with"))?;
         }
         for fault in &self.faults {
             match fault.as_str() {
                 "none" => overrides.keep_none(),
-                fault => overrides.keep(fault.parse().map_err(wrong("--faults"))?),
+                fault => overrides.keep(fault.parse().map_err(invalid("--faults"))?),
             }
         }
+
         Ok(overrides)
     }
 }
 
-/// Parses a decimal number, or a hexadecimal one with `0x`.
+/// Parses a decimal or `0x`-prefixed hexadecimal number.
 pub(crate) fn parse_seed(text: &str) -> Result<u64, String> {
     let parsed = match text.strip_prefix("0x") {
         Some(digits) => u64::from_str_radix(digits, 16),

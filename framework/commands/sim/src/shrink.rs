@@ -1,4 +1,4 @@
-//! Reduces a failed run to a smaller one, within limits.
+//! Shrinks a failed run to a smaller one.
 
 use std::io::{self, IsTerminal};
 use std::time::Duration;
@@ -11,16 +11,16 @@ use simulator::swarm::{Case, Report};
 
 use crate::target::Target;
 
-/// Maximum number of simulation runs that are tried while shrinking a failed run to a smaller one.
+/// How many candidate runs to try at most.
 const RUNS_MAX: u64 = 2_000;
 
-/// Options of the reduction.
+/// Options for shrinking a failed run.
 #[derive(clap::Args, Debug)]
 pub(crate) struct ShrinkArgs {
-    /// Do not reduce a failed run to a smaller one with the same failure.
+    /// Do not shrink a failed run to a smaller one with the same failure.
     #[arg(long)]
     no_shrink: bool,
-    /// Time limit for the reduction in seconds.
+    /// Time limit for shrinking, in seconds.
     #[arg(
         long,
         value_name = "SECONDS",
@@ -31,9 +31,9 @@ pub(crate) struct ShrinkArgs {
 }
 
 impl ShrinkArgs {
-    /// Returns the smallest run with the same failure that a limited search finds. `None` if the
-    /// run did not fail, or with `--no-shrink`.
-    pub(crate) fn of(
+    /// Searches for a smaller run with the same failure. Returns `None` if the run didn't fail, or
+    /// with `--no-shrink`.
+    pub(crate) fn shrink(
         &self,
         target: Target<'_>,
         case: &Case,
@@ -43,10 +43,11 @@ impl ShrinkArgs {
         if self.no_shrink || !report.has_failed() {
             return None;
         }
+
         let clock = Clock::new();
-        let shows = !silent && io::stderr().is_terminal();
+        let show_progress = !silent && io::stderr().is_terminal();
         let shrunk = shrink_simulation(target.simulation, case, report, |progress| {
-            if shows {
+            if show_progress {
                 tell_progress(format_args!(
                     "\rreducing the failed run: {} runs tried, {} reductions kept ",
                     progress.tried, progress.kept
@@ -55,9 +56,10 @@ impl ShrinkArgs {
             let spent = clock.now().since(Instant::ZERO);
             progress.tried < RUNS_MAX && spent < Duration::from_secs(self.shrink_time)
         });
-        if shows {
+        if show_progress {
             tell("");
         }
+
         Some(shrunk)
     }
 }

@@ -1,4 +1,4 @@
-//! `sim replay --html` and `--pcap`: files that show a run.
+//! `sim replay --html` and `--pcap`: writes a run to files for inspection.
 
 use std::path::{Path, PathBuf};
 
@@ -10,39 +10,40 @@ use simulator::swarm::{Case, Report};
 
 use crate::target::Target;
 
-/// Files to write, and their limits.
+/// Options for recording a run.
 #[derive(clap::Args, Debug, Default)]
 pub(crate) struct RecordingArgs {
     /// Write an HTML page with a space-time diagram of the run.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
-    /// Write all sent datagrams as a capture for Wireshark, including lost ones, with virtual
+    /// Write a Wireshark capture of all sent datagrams, including lost ones, with virtual
     /// timestamps.
     #[arg(long, value_name = "FILE")]
     pcap: Option<PathBuf>,
-    /// Maximum number of datagrams in the page and in the capture; the last ones are kept.
+    /// Maximum number of datagrams in the page and the capture; the most recent are kept.
     #[arg(long, value_name = "COUNT", default_value_t = DATAGRAMS_MAX, value_parser = parse_count)]
     datagrams: usize,
 }
 
-/// Number of datagrams that a browser can still draw smoothly.
+/// About as many as a browser can render smoothly.
 const DATAGRAMS_MAX: usize = 50_000;
 
 fn parse_count(text: &str) -> Result<usize, String> {
-    text.parse()
-        .ok()
-        .filter(|count| *count > 0)
-        .ok_or_else(|| "expected a number greater than 0".to_owned())
+    match text.parse() {
+        Ok(count) if count > 0 => Ok(count),
+        _ => Err("expected a number greater than 0".to_owned()),
+    }
 }
 
 impl RecordingArgs {
-    /// Number of datagrams of the simulated run to record for the `--html` or `--pcap` file. `None`
-    /// if neither file was requested.
+    /// How many datagrams to record, or `None` if no file was requested.
     pub(crate) fn datagrams(&self) -> Option<usize> {
-        (self.html.is_some() || self.pcap.is_some()).then_some(self.datagrams)
+        if self.html.is_none() && self.pcap.is_none() {
+            return None;
+        }
+        Some(self.datagrams)
     }
 
-    /// Writes the HTML page and the packet capture of a run, if they were requested.
     pub(crate) fn write(
         &self,
         target: Target<'_>,
@@ -55,6 +56,7 @@ impl RecordingArgs {
             write(path, page::page(recording, &about).as_bytes())?;
             tell(format!("wrote {}; open it in a browser", path.display()));
         }
+
         if let Some(path) = &self.pcap {
             write(path, &pcap::pcap(recording))?;
             tell(format!("wrote {}", path.display()));

@@ -6,10 +6,10 @@ use hovercraft_commands::output::{Failure, say};
 use simulator::swarm::Report;
 use simulator::swarm::search::shrink::run_again;
 
-use crate::departures::CaseArgs;
-use crate::look::RecordingArgs;
+use crate::overrides::CaseArgs;
+use crate::recording::RecordingArgs;
 use crate::report;
-use crate::smaller::ShrinkArgs;
+use crate::shrink::ShrinkArgs;
 use crate::target::TargetArgs;
 
 /// Simulate one run.
@@ -20,13 +20,13 @@ pub(crate) struct Run {
     #[command(flatten)]
     target: TargetArgs,
     #[command(flatten)]
-    smaller: ShrinkArgs,
+    shrink: ShrinkArgs,
     /// Print the result as one JSON object.
     #[arg(long)]
     json: bool,
 }
 
-/// Repeat a run, and print its last events.
+/// Replay a run and print its last events.
 #[derive(clap::Args, Debug)]
 pub(crate) struct Replay {
     #[command(flatten)]
@@ -34,7 +34,7 @@ pub(crate) struct Replay {
     #[command(flatten)]
     target: TargetArgs,
     #[command(flatten)]
-    look: RecordingArgs,
+    recording: RecordingArgs,
     /// Print the result as one JSON object.
     #[arg(long)]
     json: bool,
@@ -47,15 +47,17 @@ impl Run {
         if !self.json {
             say(target.simulation.describe(&case));
         }
+
         let report = target.simulation.run(&case);
         if !self.json {
-            report::tell(target, &case, &report, false);
+            report::print(target, &case, &report);
         }
-        let shrunk = self.smaller.of(target, &case, &report, self.json);
-        match shrunk {
-            shrunk if self.json => say(report::to_json(target, &case, &report, shrunk.as_ref())),
-            Some(shrunk) => report::tell_shrunk(target, &case, &shrunk),
-            None => {}
+
+        let shrunk = self.shrink.shrink(target, &case, &report, self.json);
+        if self.json {
+            say(report::to_json(target, &case, &report, shrunk.as_ref()));
+        } else if let Some(shrunk) = &shrunk {
+            report::print_shrunk(target, &case, shrunk);
         }
         Ok(report::exit_code(&report.verdict))
     }
@@ -68,8 +70,9 @@ impl Replay {
         if !self.json {
             say(target.simulation.describe(&case));
         }
+
         let simulation = target.simulation;
-        let (report, recording) = match self.look.datagrams() {
+        let (report, recording) = match self.recording.datagrams() {
             Some(datagrams) => run_again(
                 simulation,
                 || simulation.record(&case, datagrams),
@@ -80,13 +83,14 @@ impl Replay {
                 None,
             ),
         };
+
         if self.json {
             say(report::to_json(target, &case, &report, None));
         } else {
-            report::tell(target, &case, &report, true);
+            report::print_with_events(target, &case, &report);
         }
         if let Some(recording) = recording {
-            self.look.write(target, &case, &report, &recording)?;
+            self.recording.write(target, &case, &report, &recording)?;
         }
         Ok(report::exit_code(&report.verdict))
     }

@@ -1,0 +1,447 @@
+//! `sim swarm`: runs simulations on all cores until one fails, or logs failures to a file and keeps
+//! going.
+
+use std::io::{self, IsTerminal};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::{Condvar, Mutex, OnceLock, mpsc};
+use std::time::Duration;
+
+use hovercraft_commands::output::{
+    EXIT_FAILED, Failure, counted, grouped, say, tell, tell_progress,
+};
+use r2p2_udp::Clock;
+use serde_json::Value;
+use simulator::swarm::{Case, Explorer, Overrides, Report, Verdict};
+
+use crate::overrides::{OverrideArgs, parse_seed};
+use crate::report::{self, EXIT_UNDECIDED};
+use crate::saved::Saved;
+use crate::shrink::ShrinkArgs;
+use crate::summary::Summary;
+use crate::target::{Target, TargetArgs};
+
+const UNPOISONED: &str = "no thread panics while it holds the lock";
+
+/// Run many simulations on all cores, until one fails.
+#[derive(clap::Args, Debug)]
+pub(crate) struct Swarm {
+    /// Number of runs, at least 1 [default: 1000; unlimited with --minutes or --hours].
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    runs: Option<u64>,
+    /// Time limit in minutes, such as 5 or 0.5 [default: none].
+    #[arg(long, value_parser = parse_minutes)]
+    minutes: Option<Duration>,
+    /// Time limit in hours, such as 12 or 0.5.
+    #[arg(long, value_parser = parse_hours, conflicts_with = "minutes")]
+    hours: Option<Duration>,
+    /// Resume the swarm saved in this file, or start one. Failed runs are saved there as they
+    /// occur, and do not stop the swarm.
+    #[arg(long, value_name = "FILE", conflicts_with = "json")]
+    resume: Option<PathBuf>,
+    /// Seed that all run seeds are derived from, decimal or hexadecimal [default: random].
+    #[arg(long, value_parser = parse_seed)]
+    seed: Option<u64>,
+    #[command(flatten)]
+    overrides: OverrideArgs,
+    #[command(flatten)]
+    target: TargetArgs,
+    #[command(flatten)]
+    shrink: ShrinkArgs,
+    /// Count the runs in which each safety guard was decisive.
+    #[cfg(feature = "mutations")]
+    #[arg(long, conflicts_with = "json")]
+    guards: bool,
+    /// Print the result as one JSON object.
+    #[arg(long)]
+    json: bool,
+}
+
+fn parse_minutes(text: &str) -> Result<Duration, String> {
+    let invalid = || "expected minutes greater than 0, such as 5 or 0.5".to_owned();
+    match text.parse::<f64>() {
+        Ok(minutes) if minutes > 0.0 => {
+            Duration::try_from_secs_f64(minutes * 60.0).map_err(|_| invalid())
+        }
+        _ => Err(invalid()),
+    }
+}
+
+fn parse_hours(text: &str) -> Result<Duration, String> {
+    let hours = parse_minutes(text)
+        .map_err(|_| "expected hours greater than 0, such as 12 or 0.5".to_owned())?;
+    hours
+        .checked_mul(60)
+        .ok_or_else(|| "expected fewer hours".to_owned())
+}
+
+impl Swarm {
+    fn time_limit(&self) -> Option<Duration> {
+        self.minutes.or(self.hours)
+    }
+
+    pub(crate) fn run(&self) -> Result<ExitCode, Failure> {
+        let target = self.target.target()?;
+        let overrides = self.overrides.overrides(target.simulation)?;
+
+        let mut swarm_seed = self.seed.unwrap_or_else(rand_seed);
+        let mut saved = None;
+        if let Some(path) = &self.resume {
+            let options = target.swarm_options(&overrides);
+            let file = Saved::open(path, self.seed, &options, swarm_seed)?;
+            swarm_seed = file.seed();
+            saved = Some(Mutex::new(file));
+        }
+
+        let Outcome { summary, failed } =
+            self.explore(target, swarm_seed, &overrides, saved.as_ref())?;
+        #[cfg(feature = "mutations")]
+        if self.guards {
+            say(format!("{}\n", summary.guards.table()));
+        }
+
+        if let Some(saved) = saved {
+            let saved = saved.into_inner().expect(UNPOISONED);
+            saved.save()?;
+            print_coverage(target, &summary, &overrides);
+            print_totals(&summary);
+
+            let failed = saved.failed_count();
+            say(format!(
+                "{} runs since the first start, {} failed",
+                grouped(saved.next()),
+                grouped(failed)
+            ));
+            return Ok(ExitCode::from(if failed == 0 { 0 } else { EXIT_FAILED }));
+        }
+
+        let Some(report) = failed else {
+            if self.json {
+                print_json(&summary, swarm_seed, Value::Null);
+            } else {
+                print_coverage(target, &summary, &overrides);
+                print_totals(&summary);
+            }
+            if !summary.undecided.is_empty() {
+                return Ok(ExitCode::from(EXIT_UNDECIDED));
+            }
+            return Ok(ExitCode::SUCCESS);
+        };
+
+        let case = Case {
+            seed: report.seed,
+            overrides,
+        };
+        if !self.json {
+            print_coverage(target, &summary, &case.overrides);
+            say(target.simulation.describe(&case));
+            report::print_with_events(target, &case, &report);
+        }
+
+        let shrunk = self.shrink.shrink(target, &case, &report, self.json);
+        if self.json {
+            let failed = report::to_json(target, &case, &report, shrunk.as_ref());
+            print_json(&summary, swarm_seed, failed);
+        } else if let Some(shrunk) = &shrunk {
+            report::print_shrunk(target, &case, shrunk);
+        }
+        Ok(report::exit_code(&report.verdict))
+    }
+
+    /// Runs simulations until a limit is reached or, without a `saved` file, until one fails.
+    fn explore(
+        &self,
+        target: Target<'_>,
+        swarm_seed: u64,
+        overrides: &Overrides,
+        saved: Option<&Mutex<Saved>>,
+    ) -> Result<Outcome, Failure> {
+        let clock = Clock::new();
+        let runs = match self.time_limit() {
+            Some(_) => self.runs,
+            None => Some(self.runs.unwrap_or(1000)),
+        };
+        let first = saved.map_or(0, |saved| saved.lock().expect(UNPOISONED).next());
+        let threads = std::thread::available_parallelism().map_or(1, usize::from);
+
+        if !self.json {
+            let runs = runs.map(|runs| counted(runs, "run"));
+            let time = self.time_limit().map(|time| format!("{time:?}"));
+            let bounds: Vec<String> = [runs, time].into_iter().flatten().collect();
+            let options = target.swarm_options(overrides);
+            let threads = counted(threads as u64, "thread");
+            say(format!(
+                "swarm with seed {swarm_seed}{options}: {} on {threads}",
+                bounds.join(" or ")
+            ));
+        }
+
+        let shared = Shared {
+            args: self,
+            target,
+            overrides,
+            saved,
+            clock,
+            end: runs.unwrap_or(u64::MAX).saturating_add(first),
+            seeds: Seeds::new(swarm_seed, first),
+            summary: Mutex::default(),
+            failed: OnceLock::new(),
+            save_error: OnceLock::new(),
+        };
+        std::thread::scope(|scope| {
+            // Nothing is ever sent. The channel closes when the last worker exits.
+            let (running_tx, running_rx) = mpsc::channel::<()>();
+            for _ in 0..threads {
+                let running_tx = running_tx.clone();
+                scope.spawn(|| {
+                    shared.work();
+                    drop(running_tx);
+                });
+            }
+            drop(running_tx);
+            shared.report_progress(&running_rx);
+        });
+        if !self.json && io::stderr().is_terminal() {
+            tell("");
+        }
+
+        if let Some(error) = shared.save_error.into_inner() {
+            return Err(error);
+        }
+        Ok(Outcome {
+            summary: shared.summary.into_inner().expect(UNPOISONED),
+            failed: shared.failed.into_inner(),
+        })
+    }
+}
+
+struct Outcome {
+    summary: Summary,
+    /// The run that stopped the swarm.
+    failed: Option<Report>,
+}
+
+/// State shared by the worker threads. Setting `failed` or `save_error` stops them.
+struct Shared<'a> {
+    args: &'a Swarm,
+    target: Target<'a>,
+    overrides: &'a Overrides,
+    saved: Option<&'a Mutex<Saved>>,
+    clock: Clock,
+    /// Exclusive upper bound on run numbers.
+    end: u64,
+    seeds: Seeds,
+    summary: Mutex<Summary>,
+    failed: OnceLock<Report>,
+    save_error: OnceLock<Failure>,
+}
+
+impl Shared<'_> {
+    fn elapsed(&self) -> Duration {
+        self.clock.now().since(r2p2::Instant::ZERO)
+    }
+
+    fn work(&self) {
+        while self.failed.get().is_none() && self.save_error.get().is_none() {
+            if self
+                .args
+                .time_limit()
+                .is_some_and(|limit| self.elapsed() >= limit)
+            {
+                break;
+            }
+            let Some((number, seed)) = self.seeds.begin(self.end) else {
+                break;
+            };
+
+            let case = Case {
+                seed,
+                overrides: self.overrides.clone(),
+            };
+            let report = self.target.simulation.run(&case);
+            self.seeds.end(number, &report);
+            self.record(number, &case, report);
+        }
+    }
+
+    fn record(&self, number: u64, case: &Case, report: Report) {
+        let mut summary = self.summary.lock().expect(UNPOISONED);
+        summary.add(&report);
+        if matches!(report.verdict, Verdict::Undecided(_)) {
+            summary.undecided.push(case.seed);
+        }
+
+        let Some(saved) = self.saved else {
+            if report.has_failed() {
+                _ = self.failed.set(report);
+            }
+            return;
+        };
+
+        // Undecided runs are saved like failures, so that they don't get lost.
+        let mut failure = None;
+        if report.verdict != Verdict::Clean {
+            say(format!(
+                "{}: {}",
+                report.verdict.name(),
+                self.target.replay_command(case)
+            ));
+            failure = Some((case, &report));
+        }
+
+        let mut saved = saved.lock().expect(UNPOISONED);
+        if let Err(error) = saved.record(self.target, number, failure) {
+            _ = self.save_error.set(error);
+        }
+    }
+
+    /// Prints progress until `running` closes. With a `saved` file, also saves it once a minute.
+    fn report_progress(&self, running: &mpsc::Receiver<()>) {
+        let mut minutes = 0;
+        while running.recv_timeout(Duration::from_millis(500))
+            == Err(mpsc::RecvTimeoutError::Timeout)
+        {
+            let elapsed = self.elapsed();
+            if let Some(saved) = self.saved {
+                if elapsed.as_secs() / 60 > minutes {
+                    minutes = elapsed.as_secs() / 60;
+                    self.save_progress(saved, minutes);
+                }
+            } else if !self.args.json && io::stderr().is_terminal() {
+                let summary = self.summary.lock().expect(UNPOISONED);
+                let runs = grouped(summary.runs);
+                let delivered = grouped(summary.delivered);
+                tell_progress(format_args!(
+                    "\r{runs} runs, {delivered} datagrams, {elapsed:.0?} "
+                ));
+            }
+        }
+    }
+
+    fn save_progress(&self, saved: &Mutex<Saved>, minutes: u64) {
+        let runs = grouped(self.summary.lock().expect(UNPOISONED).runs);
+        let saved = saved.lock().expect(UNPOISONED);
+        let total = grouped(saved.next());
+        let failed = grouped(saved.failed_count());
+        say(format!(
+            "{minutes} min: {runs} runs now, {total} in total, {failed} failed"
+        ));
+
+        // We retry in a minute, and the final save reports any error.
+        _ = saved.save();
+    }
+}
+
+fn print_json(summary: &Summary, swarm_seed: u64, failed: Value) {
+    let mut json = summary.to_json(swarm_seed);
+    json["failed"] = failed;
+    say(json);
+}
+
+fn print_coverage(target: Target<'_>, summary: &Summary, overrides: &Overrides) {
+    for table in summary.tables() {
+        say(format!("{table}\n"));
+    }
+
+    if let Some(failovers) = summary.failovers() {
+        let percentiles = failovers
+            .percentiles
+            .map(|(name, gap)| format!("{name} {gap:.3?}"))
+            .join(", ");
+        say(format!(
+            "failovers: {}; time until clients got replies again: {percentiles}",
+            grouped(failovers.count as u64)
+        ));
+    }
+    say(&summary.exercised);
+
+    for &seed in &summary.undecided {
+        let case = Case {
+            seed,
+            overrides: overrides.clone(),
+        };
+        say(format!(
+            "undecided, the history is too complex to check: {}",
+            target.replay_command(&case)
+        ));
+    }
+}
+
+fn print_totals(summary: &Summary) {
+    let verdict = match summary.failed {
+        0 if summary.undecided.is_empty() => "all clean".to_owned(),
+        0 => "none failed, some undecided".to_owned(),
+        failed => format!("{} failed", grouped(failed)),
+    };
+    say(format!(
+        "{} runs, {} datagrams, {:.0} s of virtual time: {verdict}",
+        grouped(summary.runs),
+        grouped(summary.delivered),
+        summary.virtual_time.as_secs_f64(),
+    ));
+}
+
+/// Hands out seeds to the worker threads.
+struct Seeds {
+    state: Mutex<SeedState>,
+    ended: Condvar,
+}
+
+struct SeedState {
+    explorer: Explorer,
+    next_run: u64,
+}
+
+impl Seeds {
+    fn new(swarm_seed: u64, first: u64) -> Self {
+        Self {
+            state: Mutex::new(SeedState {
+                explorer: Explorer::new(swarm_seed, first),
+                next_run: first,
+            }),
+            ended: Condvar::new(),
+        }
+    }
+
+    /// Returns the next run's number and seed, or `None` once `end` is reached. The caller must
+    /// [report the result](Self::end), because other threads may be blocked on it.
+    fn begin(&self, end: u64) -> Option<(u64, u64)> {
+        let mut state = self.state.lock().expect(UNPOISONED);
+        while state.next_run < end {
+            if let Some(run) = state.explorer.begin() {
+                state.next_run += 1;
+                return Some(run);
+            }
+            state = self.ended.wait(state).expect(UNPOISONED);
+        }
+        None
+    }
+
+    fn end(&self, number: u64, report: &Report) {
+        self.state
+            .lock()
+            .expect(UNPOISONED)
+            .explorer
+            .end(number, report);
+        self.ended.notify_all();
+    }
+}
+
+fn rand_seed() -> u64 {
+    use std::hash::{BuildHasher, RandomState};
+    // Only 32 bits, so that the printed seed is easy to retype.
+    RandomState::new().hash_one(0) >> 32
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn minutes_are_parsed() {
+        assert_eq!(parse_minutes("0.5"), Ok(Duration::from_secs(30)));
+        for wrong in ["", "0", "-1", "NaN", "1e300", "x"] {
+            assert!(parse_minutes(wrong).is_err(), "{wrong}");
+        }
+    }
+}
