@@ -1,5 +1,5 @@
-//! Compiles `module/` to a shared library, which is embedded in the program. Stable cargo cannot
-//! make one crate depend on the shared library of another.
+//! Compiles `module/` into a shared library that the crate embeds, because stable Cargo can't
+//! depend on another crate's `cdylib`.
 
 use std::env;
 use std::process::Command;
@@ -9,6 +9,7 @@ fn main() {
     if variable("CARGO_CFG_TARGET_OS") != "linux" {
         return;
     }
+
     for source in [
         "module",
         "src/event.rs",
@@ -18,6 +19,7 @@ fn main() {
     ] {
         println!("cargo::rerun-if-changed={source}");
     }
+
     let mut rustc = Command::new(variable("RUSTC"));
     rustc.args([
         "module/lib.rs",
@@ -32,16 +34,18 @@ fn main() {
         "-Cstrip=symbols",
         "-Ctarget-feature=-crt-static",
     ]);
-    rustc.arg(if variable("PROFILE") == "release" {
-        "-Copt-level=2"
+    let opt_level = if variable("PROFILE") == "release" {
+        2
     } else {
-        "-Copt-level=1"
-    });
-    rustc.args(env::var("RUSTC_LINKER").map(|linker| format!("-Clinker={linker}")));
-    let status = rustc
-        .arg("-o")
-        .arg(variable("OUT_DIR") + "/module.so")
-        .status();
+        1
+    };
+    rustc.arg(format!("-Copt-level={opt_level}"));
+    if let Ok(linker) = env::var("RUSTC_LINKER") {
+        rustc.arg(format!("-Clinker={linker}"));
+    }
+    rustc.arg("-o").arg(variable("OUT_DIR") + "/module.so");
+
+    let status = rustc.status();
     assert!(
         status.is_ok_and(|status| status.success()),
         "cannot compile module/lib.rs"

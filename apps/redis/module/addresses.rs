@@ -1,14 +1,13 @@
-//! Hides addresses in memory, which differ between replicas.
+//! Hides memory addresses, which differ between replicas.
 //!
-//! Lua formats a table or a function with `%p`, as in `tostring({})`. The C library lets a program
-//! replace that conversion.
+//! Lua prints tables and functions with `%p`, as in `tostring({})`, so we override that conversion.
 
 use std::ffi::{CStr, c_char, c_int};
 
 use crate::api::Handle;
 
 const HIDDEN: &CStr = c"hidden";
-/// The C library's code for a `printf` argument of pointer type.
+/// The `printf` argument type for pointers.
 const PA_POINTER: c_int = 5;
 
 unsafe extern "C" {
@@ -21,13 +20,14 @@ unsafe extern "C" {
 }
 
 pub(crate) fn hide() -> Result<(), &'static str> {
-    (register_printf_specifier(b'p'.into(), print, describe) == 0)
-        .then_some(())
-        .ok_or("a way to hide addresses")
+    match register_printf_specifier(b'p'.into(), print, describe) {
+        0 => Ok(()),
+        _ => Err("a way to hide addresses"),
+    }
 }
 
 unsafe extern "C" fn print(stream: Handle, _: Handle, _: Handle) -> c_int {
-    // SAFETY: the C library passes the stream to which it prints.
+    // SAFETY: libc passes a valid output stream.
     if unsafe { fputs(HIDDEN.as_ptr(), stream) } < 0 {
         -1
     } else {
@@ -35,10 +35,12 @@ unsafe extern "C" fn print(stream: Handle, _: Handle, _: Handle) -> c_int {
     }
 }
 
-/// Tells `printf` that the conversion `%p` takes one argument, a pointer.
-extern "C" fn describe(_: Handle, room: usize, kind: Option<&mut c_int>, _: Handle) -> c_int {
-    kind.filter(|_| room > 0)
-        .into_iter()
-        .for_each(|kind| *kind = PA_POINTER);
+/// Declares that `%p` consumes one pointer argument.
+extern "C" fn describe(_: Handle, capacity: usize, kind: Option<&mut c_int>, _: Handle) -> c_int {
+    if capacity > 0
+        && let Some(kind) = kind
+    {
+        *kind = PA_POINTER;
+    }
     1
 }

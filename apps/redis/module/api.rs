@@ -1,14 +1,14 @@
-//! Safe wrappers of the server's module interface.
+//! Safe wrappers around the Redis module API.
 //!
-//! Only the server creates a [`Context`] or a [`Filter`], as the argument of a callback. It is
-//! valid until the callback returns, and no code of this library keeps one.
+//! A [`Context`] or [`Filter`] only ever comes from the server, as a callback argument. It's valid
+//! until the callback returns, and we never store one.
 
 use std::ffi::{CStr, CString, c_char, c_int, c_long, c_void};
 use std::ptr::null_mut;
 use std::str::FromStr;
 use std::sync::OnceLock;
 
-/// Pointer to an object of the server.
+/// An opaque pointer to a server object.
 pub(crate) type Handle = *mut c_void;
 
 type OnCommand = extern "C" fn(Context, *const Handle, c_int) -> c_int;
@@ -19,7 +19,7 @@ type OnEvent = extern "C" fn(Context, ServerEvent, u64, Handle);
 #[derive(Clone, Copy)]
 pub(crate) struct Context(Handle);
 
-/// A command that Redis passes to the module's command filter before it executes the command.
+/// A command on its way through the command filter.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
 pub(crate) struct Filter(Handle);
@@ -30,7 +30,7 @@ pub(crate) struct ServerEvent {
     version: u64,
 }
 
-/// A reply to a Redis command.
+/// A command's reply.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Value {
     Null,
@@ -41,7 +41,7 @@ pub(crate) enum Value {
     Error(Vec<u8>),
     Array(Vec<Self>),
     Set(Vec<Self>),
-    /// A map, as alternating keys and values.
+    /// Alternating keys and values.
     Map(Vec<Self>),
 }
 
@@ -51,25 +51,23 @@ impl Value {
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
-        if let Self::String(bytes) = self {
-            bytes
-        } else {
-            &[]
+        match self {
+            Self::String(bytes) => bytes,
+            _ => &[],
         }
     }
 
     pub(crate) fn items(self) -> Vec<Self> {
-        if let Self::Array(items) = self {
-            items
-        } else {
-            Vec::new()
+        match self {
+            Self::Array(items) => items,
+            _ => Vec::new(),
         }
     }
 }
 
 macro_rules! functions {
     ($($name:ident($($parameter:tt)*) $(-> $result:ty)?;)*) => {
-        #[allow(non_snake_case, reason = "the names of the server")]
+        #[allow(non_snake_case, reason = "matches the module API")]
         struct Functions {
             $($name: unsafe extern "C" fn($($parameter)*) $(-> $result)?,)*
         }
@@ -77,8 +75,11 @@ macro_rules! functions {
         impl Functions {
             fn find(get: extern "C" fn(*const u8, Handle) -> c_int) -> Result<Self, &'static str> {
                 Ok(Self {$($name: {
-                    let mut function: Option<unsafe extern "C" fn($($parameter)*) $(-> $result)?> = None;
-                    get(concat!("RedisModule_", stringify!($name), "\0").as_ptr(), (&raw mut function).cast());
+                    let mut function: Option<
+                        unsafe extern "C" fn($($parameter)*) $(-> $result)?
+                    > = None;
+                    let name = concat!("RedisModule_", stringify!($name), "\0");
+                    get(name.as_ptr(), (&raw mut function).cast());
                     function.ok_or(stringify!($name))?
                 },)*})
             }
@@ -127,39 +128,38 @@ fn api() -> &'static Functions {
 }
 
 impl Context {
-    /// Looks up the functions of the Redis module API. The error is the name of a missing function.
+    /// Resolves the module API. The error names a missing function.
     pub(crate) fn load(self) -> Result<(), &'static str> {
-        // SAFETY: the first field of a context is the function that finds all others.
+        // SAFETY: a context's first field is the API lookup function.
         let functions = Functions::find(unsafe { *self.0.cast() })?;
+        let functions = FUNCTIONS.get_or_init(|| functions);
+
         // SAFETY: the name is a C string.
-        unsafe {
-            (FUNCTIONS.get_or_init(|| functions).SetModuleAttribs)(
-                self,
-                c"hovercraft".as_ptr(),
-                1,
-                1,
-            )
-        };
+        unsafe { (functions.SetModuleAttribs)(self, c"hovercraft".as_ptr(), 1, 1) };
         Ok(())
     }
 
-    /// Registers `commands`, given as (name, flags), with `run` as their handler. Also registers
-    /// `filter`, which sees all commands except those sent through [`Self::call`].
+    /// Registers `handler` for each (name, flags) in `commands`, and installs `filter`, which sees
+    /// every command except our own [`Self::call`]s.
     pub(crate) fn register(
         self,
         commands: &[(&CStr, &CStr)],
-        run: OnCommand,
+        handler: OnCommand,
         filter: extern "C" fn(Filter),
     ) -> Result<(), &'static str> {
         const NOT_OWN_CALLS: c_int = 1;
+
         // SAFETY: names and flags are C strings.
-        let is_done = unsafe {
+        let is_registered = unsafe {
             (api().RegisterCommandFilter)(self, filter, NOT_OWN_CALLS);
             commands.iter().all(|(name, flags)| {
-                (api().CreateCommand)(self, name.as_ptr(), run, flags.as_ptr(), 0, 0, 0) == 0
+                (api().CreateCommand)(self, name.as_ptr(), handler, flags.as_ptr(), 0, 0, 0) == 0
             })
         };
-        is_done.then_some(()).ok_or("the command flags of Redis 7")
+        if !is_registered {
+            return Err("the command flags of Redis 7");
+        }
+        Ok(())
     }
 
     pub(crate) fn on_keys(self, classes: c_int, callback: OnKey) {
@@ -168,19 +168,21 @@ impl Context {
     }
 
     pub(crate) fn on_event(self, id: u64, callback: OnEvent) -> Result<(), &'static str> {
+        let event = ServerEvent { id, version: 1 };
         // SAFETY: the context is valid.
-        let status = unsafe {
-            (api().SubscribeToServerEvent)(self, ServerEvent { id, version: 1 }, callback)
-        };
-        (status == 0).then_some(()).ok_or("the events of Redis 7")
+        let status = unsafe { (api().SubscribeToServerEvent)(self, event, callback) };
+        match status {
+            0 => Ok(()),
+            _ => Err("the events of Redis 7"),
+        }
     }
 
-    /// Executes a Redis command, and returns its reply in the RESP2 protocol version. An error
-    /// reply is returned as `Err`.
+    /// Executes a command and returns its RESP2 reply, or `Err` for an error reply.
     pub(crate) fn call(self, command: &[&[u8]]) -> Result<Value, Vec<u8>> {
         let name = CString::new(command[0]).unwrap_or_default();
-        // SAFETY: the format `v` takes an array of strings and its length. With `E`, every error is
-        // a reply. The reply is copied before it is freed.
+
+        // SAFETY: the `v` format expects an array of strings and its length, and `E` turns every
+        // error into a reply. The reply is copied before it's freed.
         let value = unsafe {
             let create =
                 |bytes: &&[u8]| (api().CreateString)(null_mut(), bytes.as_ptr(), bytes.len());
@@ -193,21 +195,22 @@ impl Context {
                 strings.len(),
             );
             let value = copy(reply);
+
             (api().FreeCallReply)(reply);
-            strings
-                .into_iter()
-                .for_each(|string| (api().FreeString)(null_mut(), string));
+            for string in strings {
+                (api().FreeString)(null_mut(), string);
+            }
             value
         };
-        if let Value::Error(message) = value {
-            Err(message)
-        } else {
-            Ok(value)
+
+        match value {
+            Value::Error(message) => Err(message),
+            value => Ok(value),
         }
     }
 
     pub(crate) fn reply(self, value: &Value) {
-        // SAFETY: the server copies the bytes, and the announced number of items follows.
+        // SAFETY: the server copies the bytes, and we follow each length with that many items.
         unsafe {
             match value {
                 Value::Null => (api().ReplyWithNull)(self),
@@ -226,8 +229,11 @@ impl Context {
                 Value::Map(items) => (api().ReplyWithMap)(self, items.len() as c_long / 2),
             };
         }
+
         if let Value::Array(items) | Value::Set(items) | Value::Map(items) = value {
-            items.iter().for_each(|item| self.reply(item));
+            for item in items {
+                self.reply(item);
+            }
         }
     }
 
@@ -237,7 +243,7 @@ impl Context {
     }
 
     pub(crate) fn select(self, db: u8) {
-        // SAFETY: the context is valid, and the server checks the number.
+        // SAFETY: the context is valid, and the server validates `db`.
         unsafe { (api().SelectDb)(self, db.into()) };
     }
 
@@ -254,39 +260,39 @@ impl Filter {
         unsafe { (api().CommandFilterArgsCount)(self) as usize }
     }
 
-    pub(crate) fn argument(&self, at: c_int) -> Option<&[u8]> {
-        // SAFETY: the result is null or a string of the command, which outlives the filter.
+    pub(crate) fn argument(&self, index: c_int) -> Option<&[u8]> {
+        // SAFETY: the result is null or one of the command's strings, which outlive the filter.
         unsafe {
-            let argument = (api().CommandFilterArgGet)(*self, at);
-            (!argument.is_null()).then(|| string(argument))
+            let argument = (api().CommandFilterArgGet)(*self, index);
+            if argument.is_null() {
+                return None;
+            }
+            Some(string(argument))
         }
     }
 
     pub(crate) fn prepend(self, name: &str) {
-        // SAFETY: the command becomes the owner of the new string.
+        // SAFETY: the command takes ownership of the new string.
         unsafe {
-            (api().CommandFilterArgInsert)(
-                self,
-                0,
-                (api().CreateString)(null_mut(), name.as_ptr(), name.len()),
-            )
-        };
+            let name = (api().CreateString)(null_mut(), name.as_ptr(), name.len());
+            (api().CommandFilterArgInsert)(self, 0, name);
+        }
     }
 }
 
 pub(crate) fn is_in_script() -> bool {
     const LUA: c_int = 1;
-    // SAFETY: without a context, the function returns the flags of the server.
+    // SAFETY: a null context is allowed, and yields the server's flags.
     unsafe { (api().GetContextFlags)(Context(null_mut())) & LUA != 0 }
 }
 
-/// The setting `notify-keyspace-events`, as bits.
+/// Returns `notify-keyspace-events` as a bit set.
 pub(crate) fn notified_classes() -> c_int {
     // SAFETY: the function has no preconditions.
     unsafe { (api().GetNotifyKeyspaceEvents)() }
 }
 
-/// Version of the server: major, minor, patch.
+/// Returns the server's major, minor and patch version.
 pub(crate) fn version() -> [u8; 3] {
     // SAFETY: the function has no preconditions.
     let [_, version @ ..] = unsafe { (api().GetServerVersion)() }.to_be_bytes();
@@ -297,59 +303,59 @@ pub(crate) fn parse<T: FromStr>(text: &[u8]) -> Option<T> {
     str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Makes [`symbol`] search the program and all its libraries. `BEHIND` searches only the libraries
-/// that were loaded after this library.
-pub(crate) const ANYWHERE: isize = 0;
-pub(crate) const BEHIND: isize = -1;
+/// Searches the executable and all of its libraries.
+pub(crate) const RTLD_DEFAULT: isize = 0;
+/// Searches only the libraries loaded after this one.
+pub(crate) const RTLD_NEXT: isize = -1;
 
-/// Finds the function `name` with `dlsym`. `place` says where to search: `ANYWHERE` in the Redis
-/// server and its libraries, or only in the libraries loaded after this module (`BEHIND`).
+/// Looks up a function with `dlsym`, in [`RTLD_DEFAULT`] or [`RTLD_NEXT`].
 ///
 /// # Safety
-/// `F` must be the type of a pointer to that function.
-pub(crate) unsafe fn symbol<F>(place: isize, name: &CStr) -> Option<F> {
+/// `F` must be that function's pointer type.
+pub(crate) unsafe fn symbol<F>(scope: isize, name: &CStr) -> Option<F> {
     unsafe extern "C" {
-        fn dlsym(place: Handle, name: *const c_char) -> Handle;
+        fn dlsym(scope: Handle, name: *const c_char) -> Handle;
     }
-    // SAFETY: the name is a C string, and null is the `None` of a function pointer.
-    unsafe { std::mem::transmute_copy(&dlsym(place as Handle, name.as_ptr())) }
+
+    // SAFETY: `name` is a C string, and a null function pointer transmutes to `None`.
+    unsafe { std::mem::transmute_copy(&dlsym(scope as Handle, name.as_ptr())) }
 }
 
-/// Returns the bytes of a string of the Redis module API.
+/// Borrows the contents of a module string.
 ///
 /// # Safety
-/// The handle is a string that lives for `'a`.
+/// `handle` must be a string that's valid for `'a`.
 pub(crate) unsafe fn string<'a>(handle: Handle) -> &'a [u8] {
     let mut len = 0;
-    // SAFETY: the server returns the bytes of the string and their number.
+    // SAFETY: the server returns a pointer to `len` bytes.
     unsafe { std::slice::from_raw_parts((api().StringPtrLen)(handle, &raw mut len), len) }
 }
 
-/// Returns the bytes of each string in an array of Redis module strings.
+/// Borrows the contents of an array of module strings.
 ///
 /// # Safety
-///
-/// `handles` points to `count` strings that live for `'a`.
+/// `handles` must point to `count` strings that are valid for `'a`.
 pub(crate) unsafe fn strings<'a>(handles: *const Handle, count: c_int) -> Vec<&'a [u8]> {
-    // SAFETY: the caller guarantees it.
+    // SAFETY: guaranteed by the caller.
     (0..count as usize)
-        .map(|at| unsafe { string(*handles.add(at)) })
+        .map(|index| unsafe { string(*handles.add(index)) })
         .collect()
 }
 
-/// Copies a reply of the Redis server into an owned value.
+/// Copies a call reply into an owned value.
 ///
 /// # Safety
-/// The handle is a reply that has not been freed.
+/// `reply` must be a reply that hasn't been freed.
 unsafe fn copy(reply: Handle) -> Value {
-    // SAFETY: each function is called for the type of reply that it expects.
+    // SAFETY: each accessor is only called on its own reply type.
     unsafe {
         let bytes = || {
             let mut len = 0;
             std::slice::from_raw_parts((api().CallReplyStringPtr)(reply, &raw mut len), len)
                 .to_vec()
         };
-        let item = |at| copy((api().CallReplyArrayElement)(reply, at));
+        let item = |index| copy((api().CallReplyArrayElement)(reply, index));
+
         match (api().CallReplyType)(reply) {
             0 => Value::String(bytes()),
             1 => Value::Error(bytes()),

@@ -1,5 +1,4 @@
-//! Counts statistics that are only visible inside the Redis server: keyspace hits and misses, and
-//! the commands that scripts call.
+//! Statistics only visible inside the server: keyspace hits and misses, and calls from scripts.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -9,36 +8,38 @@ use crate::table::{Kind, Spec};
 use crate::{api, clock};
 
 thread_local! {
-    /// Number of keys that the read commands of the current batch have looked up.
+    /// Keys looked up by read commands in the current batch.
     static LOOKUPS: Cell<u64> = const { Cell::new(0) };
     static MISSES: Cell<u64> = const { Cell::new(0) };
-    static SCRIPT_CALLS: RefCell<BTreeMap<&'static str, u64>> = const { RefCell::new(BTreeMap::new()) };
+    static SCRIPT_CALLS: RefCell<BTreeMap<&'static str, u64>> =
+        const { RefCell::new(BTreeMap::new()) };
 }
 
-/// Counts the key lookups of a command, and its call if a script has issued it. `arguments` is the
-/// number of arguments, including the command's name.
-pub(crate) fn note_command(spec: &Spec, arguments: usize) {
+/// Counts a command's key lookups, and the call if a script made it. `arguments` includes the name.
+pub(crate) fn record_command(spec: &Spec, arguments: usize) {
     if clock::may_be_in_script() && api::is_in_script() {
         SCRIPT_CALLS.with_borrow_mut(|calls| *calls.entry(spec.name).or_default() += 1);
     }
+
     let keys = match spec.name {
         _ if !matches!(spec.kind, Kind::Read | Kind::Unordered) => 0,
         "exists" | "mget" | "sdiff" | "sinter" | "sunion" => arguments as u64 - 1,
         "dbsize" | "echo" | "evalsha_ro" | "fcall_ro" | "keys" | "ping" | "randomkey" | "scan"
         | "time" => 0,
-        name => u64::from(!name.contains('|') || name.starts_with("xinfo")),
+        name if name.contains('|') && !name.starts_with("xinfo") => 0,
+        _ => 1,
     };
     LOOKUPS.set(LOOKUPS.get() + keys);
 }
 
-pub(crate) fn note_miss() {
+pub(crate) fn record_miss() {
     MISSES.set(MISSES.get() + 1);
 }
 
-/// Runs `call` without counting its lookups of absent keys in Redis's `keyspace_misses`. The
-/// statistics of writes are replicated, so they must be equal on all replicas. Without this
-/// function, a scan would count a miss for each expired key that this particular replica has not
-/// removed yet.
+/// Runs `call` without counting keyspace misses.
+///
+/// Write statistics are replicated, but a scan would count a miss for every expired key that this
+/// particular replica hasn't evicted yet.
 pub(crate) fn without_misses<T>(call: impl FnOnce() -> T) -> T {
     let before = MISSES.get();
     let result = call();
@@ -46,9 +47,9 @@ pub(crate) fn without_misses<T>(call: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Appends the counters of the current batch of commands to `events`, and resets the counters.
-pub(crate) fn take(events: &mut Vec<u8>) {
-    // The server also reports misses of some writes, and of this library's own commands.
+/// Appends the batch's counters to `events` and resets them.
+pub(crate) fn flush(events: &mut Vec<u8>) {
+    // The server also reports misses for some writes and for our own commands.
     let lookups = LOOKUPS.take();
     let misses = MISSES.take().min(lookups);
     for (name, count) in [
@@ -59,6 +60,7 @@ pub(crate) fn take(events: &mut Vec<u8>) {
             Event::Counted(name.as_bytes(), count).emit(events);
         }
     }
+
     for (name, count) in SCRIPT_CALLS.take() {
         Event::Counted(&[b"calls:", name.as_bytes()].concat(), count).emit(events);
     }

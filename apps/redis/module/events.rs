@@ -1,7 +1,7 @@
 //! Collects the events of a write: changed keys and published messages.
 //!
-//! The expiry of a key is not an event, because replicas would disagree on it. A server removes
-//! expired keys at arbitrary times, and a read removes them on one replica only.
+//! Expiry isn't an event because replicas would disagree on it: servers evict expired keys at
+//! arbitrary times, and a read evicts them on only one replica.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,15 +12,12 @@ use crate::api::{self, Context, Handle, ServerEvent, Value};
 use crate::event::{CHANNEL, Event, PATTERN, PUBLISHED_MAX, SHARD};
 use crate::{clock, counts, random, write};
 
-/// Selects 1 in 16 batches of commands for sampling. If these bits of the batch's random seed are
-/// 0, the module reports the digest of one changed value.
+/// Batches whose seed has these bits clear, 1 in 16, report the digest of one changed value.
 const SAMPLE_MASK: u64 = 15;
-/// Maximum number of elements in a changed Redis value that is hashed to compare the replicas. In a
-/// string, 64 bytes count as one element. The limit bounds the cost of the hash.
+/// Bounds the cost of a digest, in elements. In a string, 64 bytes count as one element.
 const SAMPLE_LEN_MAX: i64 = 256;
 
-/// Flag for notifications on `__keyspace@…` channels. This constant and the following ones are bits
-/// of the setting `notify-keyspace-events`.
+// Bits of `notify-keyspace-events`.
 const KEYSPACE: c_int = 1;
 const KEYEVENT: c_int = 1 << 1;
 const CHANGES: c_int = 0b1111_1100 | 1 << 10;
@@ -31,30 +28,27 @@ const NEW: c_int = 1 << 14;
 const EVENT_FLUSH: u64 = 2;
 const EVENT_SWAP: u64 = 11;
 
-/// Name of a temporary key, which exists only while the module executes one command.
+/// A temporary key that never outlives the command using it.
 pub(crate) const SCRATCH: &[u8] = b"\xff\0hovercraft scratch";
 
 type Matches = unsafe extern "C" fn(*const u8, c_int, *const u8, c_int, c_int) -> c_int;
 
-// SAFETY: this is the type of the server's function.
+// SAFETY: `Matches` is the type of `stringmatchlen`.
 static MATCHES: LazyLock<Option<Matches>> =
-    LazyLock::new(|| unsafe { api::symbol(api::ANYWHERE, c"stringmatchlen") });
+    LazyLock::new(|| unsafe { api::symbol(api::RTLD_DEFAULT, c"stringmatchlen") });
 
 thread_local! {
     static IS_WRITING: Cell<bool> = const { Cell::new(false) };
     static IS_SAMPLED: Cell<bool> = const { Cell::new(false) };
     static HAS_SCRIPT_WRITTEN: Cell<bool> = const { Cell::new(false) };
-    /// Bytes of the messages that the current batch of commands has published.
+    /// Bytes published by the current batch.
     static PUBLISHED: Cell<usize> = const { Cell::new(0) };
-    /// The Pub/Sub subscriptions that have missed a message because the current batch of commands
-    /// has published more than `PUBLISHED_MAX` bytes. Each is a kind (channel, pattern or shard
-    /// channel) and a name.
+    /// The (topic, name) subscriptions that lost a message because of `PUBLISHED_MAX`.
     static MISSED: RefCell<BTreeSet<(u8, Vec<u8>)>> = const { RefCell::new(BTreeSet::new()) };
     static EVENTS: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
-    /// Number of subscribers, by topic (channel, pattern or shard channel) and then by name.
+    /// Subscriber counts, by topic and name.
     static LISTENERS: RefCell<[BTreeMap<Vec<u8>, i64>; 3]> = RefCell::default();
-    /// Event name that overrides the name in the next keyspace notification. It is set when the
-    /// module implements one command with another, such as `SPOP` with `SREM`.
+    /// Overrides the next keyspace event's name, e.g. when `SPOP` is implemented with `SREM`.
     pub(crate) static ALIAS: Cell<Option<&'static [u8]>> = const { Cell::new(None) };
 }
 
@@ -75,12 +69,13 @@ pub(crate) fn enter(is_writing: bool, seed: u64) {
     HAS_SCRIPT_WRITTEN.set(false);
     PUBLISHED.set(0);
     MISSED.take();
-    // Commands from outside a batch reach only one replica.
-    counts::take(&mut Vec::new());
+
+    // Discard the counts of commands outside a batch, which ran on only one replica.
+    counts::flush(&mut Vec::new());
     EVENTS.set(Vec::with_capacity(2048));
 }
 
-pub(crate) fn note_write() {
+pub(crate) fn record_script_write() {
     if !HAS_SCRIPT_WRITTEN.get() && api::is_in_script() {
         HAS_SCRIPT_WRITTEN.set(true);
     }
@@ -88,14 +83,16 @@ pub(crate) fn note_write() {
 
 pub(crate) fn leave(context: Context) -> Vec<u8> {
     let mut events = EVENTS.take();
-    // Lua code can keep state outside of the log, so its writes are the likeliest to differ.
+    // Lua can keep state outside the log, so script writes are the most likely to diverge.
     if (HAS_SCRIPT_WRITTEN.get() || IS_SAMPLED.get())
         && let Some(digest) = sample(context, &events)
     {
-        // Other versions of the server may execute a command differently.
-        Event::Digest(&[&api::version()[..2], digest.bytes()].concat()).emit(&mut events);
+        // Digests are only comparable between servers of the same version.
+        let versioned = [&api::version()[..2], digest.bytes()].concat();
+        Event::Digest(&versioned).emit(&mut events);
     }
-    counts::take(&mut events);
+
+    counts::flush(&mut events);
     if HAS_SCRIPT_WRITTEN.get() {
         Event::ScriptWrote.emit(&mut events);
     }
@@ -103,13 +100,15 @@ pub(crate) fn leave(context: Context) -> Vec<u8> {
     events
 }
 
+/// Picks a random event, and returns the digest of the value it changed if that's small enough.
 fn sample(context: Context, events: &[u8]) -> Option<Value> {
     let chosen = random::below(Event::parse_all(events).count().max(1));
     let Event::Changed { db, key } = Event::parse_all(events).nth(chosen)? else {
         return None;
     };
+
     context.select(db);
-    let (length, unit): (&[u8], _) = match context.call(&[b"type", key]).ok()?.bytes() {
+    let (len_command, unit): (&[u8], _) = match context.call(&[b"type", key]).ok()?.bytes() {
         b"string" => (b"strlen", 64),
         b"list" => (b"llen", 1),
         b"set" => (b"scard", 1),
@@ -118,15 +117,13 @@ fn sample(context: Context, events: &[u8]) -> Option<Value> {
         b"stream" => (b"xlen", 1),
         _ => return None,
     };
-    context
-        .call(&[length, key])
-        .ok()
-        .filter(|len| *len <= Value::Integer(SAMPLE_LEN_MAX * unit))?;
-    context
-        .call(&[b"debug", b"digest-value", key])
-        .ok()?
-        .items()
-        .pop()
+    let len = context.call(&[len_command, key]).ok()?;
+    if len > Value::Integer(SAMPLE_LEN_MAX * unit) {
+        return None;
+    }
+
+    let digests = context.call(&[b"debug", b"digest-value", key]).ok()?;
+    digests.items().pop()
 }
 
 fn record(event: Event<'_>) {
@@ -136,22 +133,25 @@ fn record(event: Event<'_>) {
 extern "C" fn on_key(context: Context, class: c_int, name: *const c_char, key: Handle) -> c_int {
     clock::refund_reading();
     if class == MISS {
-        counts::note_miss();
+        counts::record_miss();
     }
     if class == MISS || !is_writing() {
         return 0;
     }
-    // SAFETY: the server passes a C string and a string, which live until this function returns.
-    let (name, key) = unsafe { (CStr::from_ptr(name).to_bytes(), api::string(key)) };
-    if key != SCRATCH {
-        if class != NEW {
-            record(Event::Changed {
-                db: context.db(),
-                key,
-            });
-        }
-        notify(context, class, ALIAS.take().unwrap_or(name), key);
+
+    // SAFETY: `name` is a C string, valid until this function returns.
+    let name = unsafe { CStr::from_ptr(name) }.to_bytes();
+    // SAFETY: `key` is a module string, valid until this function returns.
+    let key = unsafe { api::string(key) };
+    if key == SCRATCH {
+        return 0;
     }
+
+    if class != NEW {
+        let db = context.db();
+        record(Event::Changed { db, key });
+    }
+    notify(context, class, ALIAS.take().unwrap_or(name), key);
     0
 }
 
@@ -162,9 +162,9 @@ extern "C" fn on_flush(_: Context, _: ServerEvent, has_ended: u64, _: Handle) {
 }
 
 extern "C" fn on_swap(_: Context, _: ServerEvent, _: u64, data: Handle) {
-    // SAFETY: the data of this event is a version of 64 bits and the numbers of two databases.
-    let [_, _, one, other] = unsafe { *data.cast::<[i32; 4]>() };
-    record(Event::Swapped(one as u8, other as u8));
+    // SAFETY: this event's data is a 64-bit version followed by two database numbers.
+    let [_, _, first, second] = unsafe { *data.cast::<[i32; 4]>() };
+    record(Event::Swapped(first as u8, second as u8));
 }
 
 pub(crate) fn notify_expired(context: Context, key: &[u8]) {
@@ -172,21 +172,14 @@ pub(crate) fn notify_expired(context: Context, key: &[u8]) {
 }
 
 fn notify(context: Context, class: c_int, name: &[u8], key: &[u8]) {
-    let wanted = api::notified_classes();
+    let enabled = api::notified_classes();
     for (flag, prefix, subject, message) in [
         (KEYSPACE, "keyspace", key, name),
         (KEYEVENT, "keyevent", name, key),
     ] {
-        if wanted & class != 0 && wanted & flag != 0 {
-            publish(
-                CHANNEL,
-                &[
-                    format!("__{prefix}@{}__:", context.db()).as_bytes(),
-                    subject,
-                ]
-                .concat(),
-                message,
-            );
+        if enabled & class != 0 && enabled & flag != 0 {
+            let prefix = format!("__{prefix}@{}__:", context.db());
+            publish(CHANNEL, &[prefix.as_bytes(), subject].concat(), message);
         }
     }
 }
@@ -198,26 +191,20 @@ pub(crate) fn set_listeners(topic: u8, name: &[u8], count: i64) {
     });
 }
 
-/// Publishes a message, and returns the number of its receivers.
+/// Publishes a message and returns the number of receivers.
 pub(crate) fn publish(topic: u8, channel: &[u8], payload: &[u8]) -> i64 {
     LISTENERS.with_borrow(|listeners| {
         let mut receivers = 0;
         if let Some(count) = listeners[usize::from(topic)].get(channel) {
-            record_message(
-                topic,
-                channel,
-                &[
-                    if topic == SHARD {
-                        b"smessage"
-                    } else {
-                        b"message"
-                    },
-                    channel,
-                    payload,
-                ],
-            );
+            let kind: &[u8] = if topic == SHARD {
+                b"smessage"
+            } else {
+                b"message"
+            };
+            record_message(topic, channel, &[kind, channel, payload]);
             receivers += count;
         }
+
         for (name, count) in &listeners[usize::from(PATTERN)] {
             if topic == CHANNEL && matches(name, channel) {
                 record_message(PATTERN, name, &[b"pmessage", name, channel, payload]);
@@ -246,37 +233,40 @@ fn record_message(topic: u8, name: &[u8], strings: &[&[u8]]) {
     }
 }
 
-/// Executes a subcommand of `PUBSUB`.
-pub(crate) fn describe(name: &str, arguments: &[&[u8]]) -> Option<Value> {
+/// Executes a `PUBSUB` subcommand.
+pub(crate) fn pubsub(name: &str, arguments: &[&[u8]]) -> Option<Value> {
     LISTENERS.with_borrow(|listeners| {
-        let channels = &listeners[usize::from(if name.contains("shard") {
+        if name.ends_with("numpat") {
+            return Some(Value::Integer(listeners[usize::from(PATTERN)].len() as i64));
+        }
+
+        let topic = if name.contains("shard") {
             SHARD
         } else {
             CHANNEL
-        })];
-        if name.ends_with("numpat") {
-            Some(Value::Integer(listeners[usize::from(PATTERN)].len() as i64))
-        } else if name.ends_with("numsub") {
-            let count = |name: &&[u8]| {
-                [
-                    Value::String(name.to_vec()),
-                    Value::Integer(*channels.get(*name).unwrap_or(&0)),
-                ]
+        };
+        let channels = &listeners[usize::from(topic)];
+        if name.ends_with("numsub") {
+            let row = |name: &&[u8]| {
+                let count = *channels.get(*name).unwrap_or(&0);
+                [Value::String(name.to_vec()), Value::Integer(count)]
             };
-            Some(Value::Array(arguments.iter().flat_map(count).collect()))
-        } else {
-            let found = channels
-                .keys()
-                .filter(|name| arguments.iter().all(|pattern| matches(pattern, name)));
-            (arguments.len() <= 1)
-                .then(|| Value::Array(found.cloned().map(Value::String).collect()))
+            return Some(Value::Array(arguments.iter().flat_map(row).collect()));
         }
+
+        if arguments.len() > 1 {
+            return None;
+        }
+        let found = channels
+            .keys()
+            .filter(|name| arguments.iter().all(|pattern| matches(pattern, name)));
+        Some(Value::Array(found.cloned().map(Value::String).collect()))
     })
 }
 
 pub(crate) fn matches(pattern: &[u8], text: &[u8]) -> bool {
     let terminated = [pattern, b"\0"].concat();
-    // SAFETY: the function reads both strings, and at most the zero behind the pattern.
+    // SAFETY: the function reads only the two strings and the pattern's terminator.
     MATCHES.is_some_and(|matches| unsafe {
         matches(
             terminated.as_ptr(),

@@ -1,22 +1,22 @@
-//! A library that makes an unmodified Redis server deterministic.
+//! Makes an unmodified Redis server deterministic.
 //!
-//! The server loads it twice. Through `LD_PRELOAD` it replaces the clocks and the seed of the hash
-//! tables. As a module it adds the commands below, and sees every command, also those of scripts.
+//! The server loads this library twice: through `LD_PRELOAD`, to replace the clocks and the hash
+//! seed, and as a module, to filter every command (including those from scripts) and add these:
 //!
-//! | command | does |
+//! | Command | Effect |
 //! |---|---|
-//! | `hc.enter MICROS SEED WRITES` | sets the time and the random numbers of the next commands |
+//! | `hc.enter MICROS SEED WRITES` | sets the time and random seed for the following commands |
 //! | `hc.leave` | returns the events since `hc.enter` |
 //! | `hc.listeners TOPIC NAME COUNT` | sets the number of subscribers |
-//! | `hc.expired KEY` | publishes the notification that a key has expired |
-//! | `hc.refuse` | returns the error for a write whose reply is too long |
+//! | `hc.expired KEY` | publishes an expiry notification |
+//! | `hc.refuse` | returns the error for a write whose reply is too large |
 //! | `hc.crashed` | returns the error for a write that crashes the server |
-//! | `hc.deny` | returns the error for a command that scripts must not call |
-//! | `hc.forbid` | returns the error for a command that only operators may use |
+//! | `hc.deny` | returns the error for a command that scripts can't call |
+//! | `hc.forbid` | returns the error for an operator-only command |
 //! | `hc.save DIRECTORY` | forks a process that writes an RDB file |
 //!
-//! The time travels in the stream of commands. So it never changes during a command, and entries
-//! with different times still share a batch. All state belongs to the server's main thread.
+//! Because the time is sent in band, it never changes during a command, and entries with different
+//! times can share a batch. All state lives on the server's main thread.
 
 #![cfg(target_os = "linux")]
 
@@ -50,9 +50,23 @@ use table::{Kind, Spec};
 const CRASHED: &str = "ERR the outcome is unknown: this command or one beside it crashes the \
                        Redis server; the log of the nodes has details";
 
-/// Entry point that the server calls when it loads the module. Returns 0 for success.
+/// The module's entry point. Returns 0 on success.
 #[unsafe(export_name = "RedisModule_OnLoad")]
 extern "C" fn on_load(context: Context, _: Handle, _: c_int) -> c_int {
+    let result = init(context);
+    clock::take_over();
+
+    match result {
+        Ok(()) => 0,
+        Err(missing) => {
+            eprintln!("this server does not offer {missing}");
+            1
+        }
+    }
+}
+
+/// Sets up the module. The error names the feature that the server is missing.
+fn init(context: Context) -> Result<(), &'static str> {
     let commands = [
         (c"hc.enter", c"deny-script"),
         (c"hc.leave", c"deny-script"),
@@ -62,66 +76,61 @@ extern "C" fn on_load(context: Context, _: Handle, _: c_int) -> c_int {
         (c"hc.crashed", c"deny-script"),
         (c"hc.forbid", c"deny-script"),
         (c"hc.save", c"deny-script"),
-        // These precede a command that the module executes. The server checks scripts by their
-        // flags.
+        // Prefixes for redirected commands. The server checks scripts against their flags.
         (c"hc.read", c"readonly"),
         (c"hc.deny", c"readonly"),
         (c"hc.write", c"write"),
         (c"hc.grow", c"write deny-oom"),
         (c"hc.publish", c"may-replicate"),
     ];
-    let loaded = context
-        .load()
-        .and_then(|()| random::check())
-        .and_then(|()| {
-            context.register(&commands, on_command, on_filter)?;
-            events::subscribe(context)?;
-            addresses::hide()?;
-            memory::watch();
-            sandbox::enter(context)?;
-            process::watch_node(context)
-        });
-    clock::take_over();
-    loaded
-        .inspect_err(|missing| eprintln!("this server does not offer {missing}"))
-        .is_err()
-        .into()
+
+    context.load()?;
+    random::check()?;
+    context.register(&commands, on_command, on_filter)?;
+    events::subscribe(context)?;
+    addresses::hide()?;
+    memory::watch();
+    sandbox::enter(context)?;
+    process::watch_node(context)
 }
 
-/// Command filter that the Redis server calls before it executes a command. Redirects the command
-/// to this Redis module if the server must not execute it unchanged.
+/// Runs before every command, and redirects it to this module if it can't run unchanged.
 extern "C" fn on_filter(filter: Filter) {
     let spec = Spec::find(filter.argument(0).unwrap_or_default(), filter.argument(1));
-    // The server knows more names than the table: newer commands, and names with a zero byte.
+
+    // The table doesn't cover newer commands, or names that contain a zero byte.
     if spec.is_none_or(|spec| spec.kind == Kind::Container) && api::is_in_script() {
-        return filter.prepend("hc.read");
+        filter.prepend("hc.read");
+        return;
     }
-    // Inside the command, the step of the clock would make it appear in `SLOWLOG`.
-    if spec.is_none() && filter.argument(0) == Some(b"hc.enter") {
-        filter
-            .argument(1)
-            .and_then(parse)
-            .into_iter()
-            .for_each(clock::set);
+
+    // If the clock jumped while `hc.enter` was running, it would show up in `SLOWLOG`.
+    if spec.is_none()
+        && filter.argument(0) == Some(b"hc.enter")
+        && let Some(micros) = filter.argument(1).and_then(parse)
+    {
+        clock::set(micros);
     }
     // The server may accept more arguments than the table, as in `DEBUG RELOAD NOSAVE`.
     if clock::may_be_in_script()
         && spec.is_some_and(|spec| is_denied_to_scripts(spec, filter))
         && api::is_in_script()
     {
-        return filter.prepend("hc.deny");
+        filter.prepend("hc.deny");
+        return;
     }
     let Some(spec) = spec.filter(|spec| spec.accepts(filter.len())) else {
         return;
     };
     if !spec.kind.is_read() && clock::may_be_in_script() {
-        events::note_write();
+        events::record_script_write();
     }
-    counts::note_command(spec, filter.len());
+    counts::record_command(spec, filter.len());
     if clock::count_command(spec) {
         random::seed_lua();
     }
-    filter.prepend(match (spec.name, spec.kind) {
+
+    let prefix = match (spec.name, spec.kind) {
         ("publish" | "spublish", _) => "hc.publish",
         (name, Kind::Read) if name.starts_with("pubsub") => "hc.read",
         (_, Kind::Refused(_)) => "hc.read",
@@ -131,15 +140,16 @@ extern "C" fn on_filter(filter: Filter) {
         ("sort", _) => "hc.grow",
         (_, Kind::Unordered | Kind::Process) => "hc.read",
         _ => return,
-    });
+    };
+    filter.prepend(prefix);
 }
 
-/// Whether the `XADD` command in `filter` has the option `IDMP` or `IDMPAUTO` of Redis 8.6. Only
-/// the arguments before the id of the stream entry count as options.
+/// Whether an `XADD` uses Redis 8.6's `IDMP` or `IDMPAUTO`. Options end at the entry id.
 fn is_idempotent(filter: Filter) -> bool {
     let mut arguments = (2..filter.len() as c_int)
-        .filter_map(|at| filter.argument(at))
-        .filter(|it| !matches!(*it, b"~" | b"="));
+        .filter_map(|index| filter.argument(index))
+        .filter(|argument| !matches!(*argument, b"~" | b"="));
+
     while let Some(option) = arguments.next() {
         let is_one_of = |names: &[&str]| names.iter().any(|name| table::is_keyword(option, name));
         if is_one_of(&["maxlen", "minid", "limit"]) {
@@ -151,11 +161,10 @@ fn is_idempotent(filter: Filter) -> bool {
     false
 }
 
-/// Whether this Redis command is forbidden in Lua scripts. The ban holds even after
-/// `DEBUG SET-DISABLE-DENY-SCRIPTS`.
+/// Whether scripts are barred from a command, even after `DEBUG SET-DISABLE-DENY-SCRIPTS`.
 fn is_denied_to_scripts(spec: &Spec, filter: Filter) -> bool {
     match (spec.name, spec.kind) {
-        // The module itself kills a script, which is still running then.
+        // The module sends the kill commands itself, while the script is still running.
         ("select" | "script|kill" | "function|kill", _) => false,
         ("debug|protocol", _) => filter
             .argument(2)
@@ -163,14 +172,15 @@ fn is_denied_to_scripts(spec: &Spec, filter: Filter) -> bool {
         (_, Kind::Script | Kind::Subscription | Kind::Setting | Kind::Connection) => true,
         (name, _) => ["config|", "debug|", "eval", "fcall", "function|", "script|"]
             .iter()
-            .any(|it| name.starts_with(it)),
+            .any(|prefix| name.starts_with(prefix)),
     }
 }
 
 extern "C" fn on_command(context: Context, arguments: *const Handle, count: c_int) -> c_int {
-    // SAFETY: the server passes so many strings, which live until this function returns.
+    // SAFETY: the server passes `count` strings, which stay valid until this function returns.
     let arguments = unsafe { api::strings(arguments, count) };
     clock::refund_reading();
+
     let reply = execute(context, &arguments);
     context.reply(&reply.unwrap_or_else(|| Value::error("ERR syntax error")));
     0
@@ -197,26 +207,26 @@ fn execute(context: Context, arguments: &[&[u8]]) -> Option<Value> {
             ));
         }
         [b"hc.save", directory] => {
-            let saved = process::save(context, str::from_utf8(directory).ok()?);
-            return Some(saved.map_or_else(
-                |error| Value::error(&format!("ERR {error}")),
-                |()| Value::Null,
-            ));
+            let reply = match process::save(context, str::from_utf8(directory).ok()?) {
+                Ok(()) => Value::Null,
+                Err(error) => Value::error(&format!("ERR {error}")),
+            };
+            return Some(reply);
         }
-        _ => return redirected(context, &arguments[1..]),
+        _ => return execute_redirected(context, &arguments[1..]),
     }
     Some(Value::Null)
 }
 
-/// Executes a Redis command that the module has intercepted instead of letting the server run it
-/// directly. Returns `None` for a syntax error.
-fn redirected(context: Context, command: &[&[u8]]) -> Option<Value> {
+/// Executes a command that [`on_filter`] redirected. Returns `None` on a syntax error.
+fn execute_redirected(context: Context, command: &[&[u8]]) -> Option<Value> {
     let spec = Spec::find(command.first()?, command.get(1).copied());
     let Some(spec) =
         spec.filter(|spec| spec.kind != Kind::Container && spec.accepts(command.len()))
     else {
         return Some(Value::error("ERR Unknown Redis command called from script"));
     };
+
     let refuse = |reason: &str| {
         let name = spec.name;
         Some(Value::error(&format!(
@@ -231,20 +241,19 @@ fn redirected(context: Context, command: &[&[u8]]) -> Option<Value> {
             "ERR IDMP is not supported: replicas would forget the ids of a producer at different \
              times",
         )),
-        (name, _) if name.starts_with("pubsub|") => events::describe(name, &command[2..]),
+        (name, _) if name.starts_with("pubsub|") => events::pubsub(name, &command[2..]),
         _ if !events::is_writing() => Some(Value::error(
             "ERR Write commands are not allowed from read-only scripts.",
         )),
-        ("publish", _) => Some(Value::Integer(events::publish(
-            event::CHANNEL,
-            command[1],
-            command[2],
-        ))),
-        ("spublish", _) => Some(Value::Integer(events::publish(
-            event::SHARD,
-            command[1],
-            command[2],
-        ))),
+        ("publish" | "spublish", _) => {
+            let topic = if spec.name == "publish" {
+                event::CHANNEL
+            } else {
+                event::SHARD
+            };
+            let receivers = events::publish(topic, command[1], command[2]);
+            Some(Value::Integer(receivers))
+        }
         (name, _) => Some(ordered::execute(context, name, command).unwrap_or_else(Value::Error)),
     }
 }

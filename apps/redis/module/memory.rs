@@ -1,23 +1,22 @@
-//! Makes a Redis server that runs out of memory exit with a dedicated exit code.
+//! Gives the server a dedicated exit code for running out of memory.
 //!
-//! By default the server aborts, as it does for a bug, and its node would blame the command. A log
-//! message could not tell the two cases apart, because scripts can log any text.
+//! By default it aborts, just as on a bug, and the node would blame the command. The log can't
+//! distinguish the two, because scripts can write anything to it.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 
 use crate::handover::OUT_OF_MEMORY;
 use crate::{api, process};
 
-/// Allocation size in bytes from which a failure is blamed on the command, because the allocation
-/// would fail on every replica.
+/// Allocations of this many bytes would fail on every replica, so they are the command's fault.
 const ABSURD: usize = 1 << 40;
 
-/// Installs this module's out-of-memory handler in the Redis server. It replaces the default
-/// handler, which aborts the process.
+/// Replaces the server's out-of-memory handler.
 pub(crate) fn watch() {
     type Set = extern "C" fn(extern "C" fn(usize));
     // SAFETY: the function has this type in Redis and in Valkey.
-    if let Some(set) = unsafe { api::symbol::<Set>(api::ANYWHERE, c"zmalloc_set_oom_handler") } {
+    if let Some(set) = unsafe { api::symbol::<Set>(api::RTLD_DEFAULT, c"zmalloc_set_oom_handler") }
+    {
         set(on_failure);
     }
 }
@@ -30,8 +29,7 @@ extern "C" fn on_failure(len: usize) {
     process::_exit(OUT_OF_MEMORY)
 }
 
-/// The allocator of this library. It wraps the system allocator, and handles a failed allocation in
-/// the same way as for the Redis server.
+/// The system allocator, with failures handled like the server's.
 struct Watched;
 
 #[global_allocator]
@@ -44,7 +42,7 @@ fn checked(memory: *mut u8, len: usize) -> *mut u8 {
     memory
 }
 
-// SAFETY: each method passes its arguments to the allocator of the system, and returns the result.
+// SAFETY: every method forwards to the system allocator.
 unsafe impl GlobalAlloc for Watched {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller has the same obligations.

@@ -1,4 +1,4 @@
-//! Ties the Redis server process to its parent node, and forks the processes that write snapshots.
+//! Ties the server's lifetime to its node, and forks snapshot writers.
 
 use std::cell::RefCell;
 use std::ffi::c_int;
@@ -25,12 +25,11 @@ unsafe extern "C" {
 
 thread_local!(static CHILDREN: RefCell<Vec<c_int>> = const { RefCell::new(Vec::new()) });
 
-/// Makes the Redis server exit with the node that started it. The two communicate through the
-/// server's standard input, which is a socket.
+/// Makes the server exit with its node, which holds the other end of the socket on stdin.
 ///
-/// The server writes a byte when it is ready, and exits when it reads a byte. If the node dies,
-/// even by `kill -9`, the server removes its files and exits. The Landlock sandbox prevents it from
-/// removing the empty directory, so the next node does that.
+/// The server writes a byte once it's ready and exits when it reads one. If the node dies, even by
+/// `kill -9`, the server deletes its files first. Landlock keeps it from removing the empty
+/// directory, so the next node does that.
 pub(crate) fn watch_node(context: Context) -> Result<(), &'static str> {
     let directory = std::env::var_os(DIRECTORY_VARIABLE).ok_or("the directory of a node")?;
     std::thread::spawn(move || {
@@ -44,6 +43,7 @@ pub(crate) fn watch_node(context: Context) -> Result<(), &'static str> {
 
 extern "C" fn on_idle(_: Context, _: ServerEvent, _: u64, _: Handle) {
     static READY: Once = Once::new();
+
     sandbox::restrict_calls();
     READY.call_once(|| {
         _ = io::stdin()
@@ -51,35 +51,34 @@ extern "C" fn on_idle(_: Context, _: ServerEvent, _: u64, _: Handle) {
             .try_clone_to_owned()
             .and_then(|node| File::from(node).write_all(b"!"))
     });
+
     clock::end_script();
     CHILDREN
         .with_borrow_mut(|children| children.retain(|child| waitpid(*child, &mut 0, WNOHANG) == 0));
 }
 
-/// Forks a process that writes `dump.rdb` into `directory`. The directory stays locked until that
-/// process exits.
+/// Forks a process that writes `dump.rdb` to `directory`, which stays locked until it exits.
 ///
-/// `BGSAVE` is not suitable: `FLUSHALL` kills its process, and only one `BGSAVE` can run at a time.
+/// `BGSAVE` won't do, because only one can run at a time and `FLUSHALL` kills it.
 pub(crate) fn save(context: Context, directory: &str) -> io::Result<()> {
     let lock = File::open(directory)?;
     if flock(lock.as_raw_fd(), LOCK_EX) != 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the child does the same as that of `BGSAVE`, and never returns.
+
+    // SAFETY: the child does the same as a `BGSAVE` child, and never returns.
     match unsafe { fork() } {
         -1 => return Err(io::Error::last_os_error()),
         0 => {
-            // The node notices the end of the server by its sockets, so the child must not hold
-            // them.
+            // The node detects the server's exit by its sockets closing, so we mustn't hold them.
             for descriptor in (3..256).filter(|descriptor| *descriptor != lock.as_raw_fd()) {
                 // SAFETY: the child uses none of them.
                 unsafe { close(descriptor) };
             }
-            _exit(
-                (std::env::set_current_dir(directory).is_err()
-                    || context.call(&[b"save"]).is_err())
-                .into(),
-            )
+
+            let failed =
+                std::env::set_current_dir(directory).is_err() || context.call(&[b"save"]).is_err();
+            _exit(failed.into())
         }
         child => CHILDREN.with_borrow_mut(|children| children.push(child)),
     }

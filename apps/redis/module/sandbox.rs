@@ -1,9 +1,8 @@
-//! Applies the sandbox rules that the node has compiled in `src/server/sandbox.rs`.
+//! Applies the sandbox rules that the node compiles in `src/server/sandbox.rs`.
 //!
-//! Landlock restricts only the calling thread and its later children, so it is applied while the
-//! server still has one thread. Seccomp forbids new sockets, so it is applied once the server
-//! listens, to all threads at once. Both are in force before the server reads any RDB file or
-//! command.
+//! Landlock only covers the calling thread and its future children, so it's applied while the
+//! server is single-threaded. Seccomp forbids new sockets, so it's applied to all threads once the
+//! server is listening. Both take effect before any RDB file or command is read.
 
 use std::ffi::{c_int, c_long, c_ulong};
 use std::fs::{self, File};
@@ -30,25 +29,29 @@ const SECCOMP: c_long = if cfg!(target_arch = "x86_64") {
 const SET_FILTER: c_long = 1;
 const ALL_THREADS: c_long = 1;
 
-/// A `landlock_path_beneath_attr`: rights, and the descriptor of a file.
+/// A `landlock_path_beneath_attr`.
 #[repr(C, packed)]
-struct PathRule(u64, c_int);
+struct PathRule {
+    allowed_access: u64,
+    parent_fd: c_int,
+}
 
-/// A `sock_fprog`: the number of instructions, and their address.
+/// A `sock_fprog`.
 #[repr(C)]
-struct Program(u16, *const u64);
+struct Program {
+    len: u16,
+    filter: *const u64,
+}
 
 unsafe extern "C" {
     fn syscall(number: c_long, ...) -> c_long;
     fn prctl(option: c_int, ...) -> c_int;
 }
 
-/// The Redis server's connection to itself. It is set when the sandbox's seccomp filter is
-/// installed.
+/// The server's connection to itself, opened just before seccomp is applied.
 static OWN_CONNECTION: OnceLock<UnixStream> = OnceLock::new();
 
-/// Restricts the Redis server's file access now. Also schedules [`restrict_calls`], which restricts
-/// its system calls, to run before the server loads data.
+/// Restricts file access now, and schedules [`restrict_calls`] for before the server loads data.
 pub(crate) fn enter(context: Context) -> Result<(), &'static str> {
     or_exit("Landlock", restrict_files());
     context.on_event(EVENT_LOADING, on_loading)
@@ -59,27 +62,31 @@ extern "C" fn on_loading(_: Context, _: ServerEvent, _: u64, _: Handle) {
 }
 
 fn restrict_files() -> io::Result<()> {
-    let [on, unused]: [c_ulong; 2] = [1, 0];
+    let on: c_ulong = 1;
+    let unused: c_ulong = 0;
     // SAFETY: the call accesses no memory.
     check(unsafe { prctl(PR_SET_NO_NEW_PRIVS, on, unused, unused, unused) }.into())?;
+
     let Ok(descriptor) = std::env::var(RULESET_VARIABLE) else {
         return Ok(());
     };
-    // SAFETY: the node has passed this descriptor for this function alone.
+    // SAFETY: the node passed this descriptor for our exclusive use.
     let ruleset = unsafe { OwnedFd::from_raw_fd(descriptor.parse().map_err(io::Error::other)?) };
     let ruleset = c_long::from(ruleset.as_raw_fd());
+
     let threads = fs::read_dir("/proc/self/task")?.count();
     if threads > 1 {
         return Err(io::Error::other(format!(
-            "the server already has {threads} threads, and only one would be bound"
+            "the server already has {threads} threads, and only one would be restricted"
         )));
     }
-    // The server reads the size of its memory there. The rule holds only while the file stays open,
-    // because `/proc` would create another inode.
-    let statistics = PathRule(
-        ACCESS_READ_FILE,
-        File::open("/proc/self/stat")?.into_raw_fd(),
-    );
+
+    // The server reads its memory usage from this file. We leak the descriptor because `/proc`
+    // would otherwise create a new inode, which the rule wouldn't cover.
+    let statistics = PathRule {
+        allowed_access: ACCESS_READ_FILE,
+        parent_fd: File::open("/proc/self/stat")?.into_raw_fd(),
+    };
     // SAFETY: the calls only read the rule.
     unsafe {
         check(syscall(
@@ -93,13 +100,13 @@ fn restrict_files() -> io::Result<()> {
     }
 }
 
-/// Installs the seccomp filter on all threads of the Redis server, and returns a connection to the
-/// server's own Unix socket. The server must already be listening. Later calls only return that
-/// connection.
+/// Installs the seccomp filter on the first call, and returns the server's connection to itself.
+/// The server must already be listening.
 pub(crate) fn restrict_calls() -> &'static UnixStream {
     let restrict = || {
         let connection = UnixStream::connect("socket")?;
         connection.set_nonblocking(true)?;
+
         let mut bytes = fs::read(FILTER_FILE)?;
         let instructions = bytes.as_chunks_mut::<8>().0;
         for [_, _, _, _, operand @ ..] in &mut *instructions {
@@ -107,14 +114,18 @@ pub(crate) fn restrict_calls() -> &'static UnixStream {
                 *operand = std::process::id().to_ne_bytes();
             }
         }
+
         let aligned: Vec<_> = instructions
             .iter()
             .copied()
             .map(u64::from_ne_bytes)
             .collect();
         if !aligned.is_empty() {
-            let program = Program(aligned.len() as u16, aligned.as_ptr());
-            // SAFETY: the call only reads the program, which has so many instructions.
+            let program = Program {
+                len: aligned.len() as u16,
+                filter: aligned.as_ptr(),
+            };
+            // SAFETY: the call only reads `program` and its `len` instructions.
             check(unsafe { syscall(SECCOMP, SET_FILTER, ALL_THREADS, &raw const program) })?;
         }
         Ok(connection)
@@ -122,7 +133,7 @@ pub(crate) fn restrict_calls() -> &'static UnixStream {
     OWN_CONNECTION.get_or_init(|| or_exit("seccomp", restrict()))
 }
 
-/// Sends commands to this server as another client would, and discards the earlier replies.
+/// Sends commands to this server as a client, discarding any earlier replies.
 pub(crate) fn send_to_self(commands: &[u8]) -> io::Result<()> {
     let mut connection = restrict_calls();
     while connection.read(&mut [0; 1024]).is_ok_and(|len| len > 0) {}
@@ -134,7 +145,7 @@ fn check(result: c_long) -> io::Result<()> {
         0 => Ok(()),
         -1 => Err(io::Error::last_os_error()),
         thread => Err(io::Error::other(format!(
-            "thread {thread} has a filter of its own"
+            "thread {thread} already has its own filter"
         ))),
     }
 }

@@ -1,9 +1,8 @@
-//! An unmodified Redis as a replicated service, and a front end for its clients
-//! (docs/guide/redis.md).
+//! Runs an unmodified Redis as a replicated service, with a front end for its clients.
 //!
-//! The [`FrontEnd`] keeps the state of TCP connections and sends their commands to the cluster. On
-//! each node, the service [`Redis`] passes them to a server process of its own. The library in
-//! `module/` runs inside that process and makes it deterministic.
+//! The [`FrontEnd`] holds per-connection state and forwards commands to the cluster. On each node,
+//! the [`Redis`] service passes them to a private server process, which the library in `module/`
+//! makes deterministic. See docs/guide/redis.md.
 
 #![cfg(target_os = "linux")]
 
@@ -27,13 +26,13 @@ pub use json::Json;
 pub use server::sandbox;
 pub use service::Redis;
 
-/// Default of `limits.log_bytes_max`: four times the longest request.
+/// Default `limits.log_bytes_max`, four times the largest request.
 const LOG_BYTES_MAX: usize = 64 << 20;
-/// Default of `limits.reply_cache_bytes_max`: four times the longest reply.
+/// Default `limits.reply_cache_bytes_max`, four times the largest reply.
 const REPLY_CACHE_BYTES_MAX: usize = 64 << 20;
 
-/// Adapts `config` to the Redis service: where a setting still has the general default, applies
-/// this service's own default. Also clamps `limits.reply_max` to the range that the service needs.
+/// Replaces the generic defaults in `config` with those for Redis, and clamps `limits.reply_max` to
+/// the range that the service supports.
 pub fn configure(config: &mut ClusterConfig) {
     let limits = &mut config.limits;
     let default = LimitsSection::default();
@@ -43,23 +42,26 @@ pub fn configure(config: &mut ClusterConfig) {
     if limits.reply_cache_bytes_max == default.reply_cache_bytes_max {
         limits.reply_cache_bytes_max = REPLY_CACHE_BYTES_MAX;
     }
+
     let reply_max = if limits.reply_max == default.reply_max {
         limits.reply_cache_bytes_max / 2
     } else {
         limits.reply_max
     };
-    // The messages to a front end need that much.
+    // Messages to a front end need at least the default.
     limits.reply_max = reply_max.clamp(default.reply_max, request::LEN_MAX);
-    // The server holds the data, so the log would be most of the node's own memory.
+
+    // The data lives in the server, so the log would otherwise dominate the node's memory.
     if limits.log_bytes_max == default.log_bytes_max {
         limits.log_bytes_max = LOG_BYTES_MAX;
     }
-    // A round trip to the server outlasts a spin, and a spinning follower wakes up for every
-    // request.
+
+    // A round trip to the server outlasts a spin, and spinning followers wake on every request.
     if config.spin_us == ClusterConfig::SPIN_US_DEFAULT {
         config.spin_us = 0;
     }
-    // A command can take seconds, and heartbeats must not wait for it.
+
+    // A command can take seconds, and mustn't hold up heartbeats.
     if config.threads == Threads::Auto {
         config.threads = Threads::Two;
     }

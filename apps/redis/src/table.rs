@@ -1,12 +1,11 @@
-//! The table of commands, which has the commands of Redis 7.0. It is compiled into the program, so
-//! that the front end, all nodes and the module treat a command alike.
+//! The commands of Redis 7.0. Built in, so that front ends, nodes and the module all agree.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::LazyLock;
 
-/// Maximum number of random elements that one command, such as `SRANDMEMBER`, may request. A larger
-/// result would not fit into a reply, and would only exhaust the Redis server's memory.
+/// Limits the count in commands like `SRANDMEMBER`. More wouldn't fit in a reply, and would only
+/// exhaust the server's memory.
 pub(crate) const DRAWS_MAX: i64 = 3_000_000;
 pub(crate) const TOO_MANY_DRAWS: &str =
     "value is out of range: the reply would be too long; request less at a time";
@@ -16,27 +15,26 @@ pub(crate) const TOO_MANY_DRAWS: &str =
 pub(crate) enum Kind {
     /// A read whose reply is the same on all replicas.
     Read,
-    /// A read whose reply depends on hash table order or on random numbers. If it runs as part of a
-    /// write, this crate's Redis module replaces it with a deterministic version.
+    /// A read that depends on hash table order or randomness. Inside a write, the module
+    /// substitutes a deterministic version.
     Unordered,
-    /// A read that describes one Redis server process rather than the replicated data. It cannot be
-    /// a part of a write request.
+    /// A read that describes one server process, and so can't be part of a write.
     Process,
     Write,
-    /// A write that may add data, and so is refused once the memory limit is reached.
+    /// A write that may add data, and is rejected at the memory limit.
     Grow,
     /// A write that runs Lua code.
     Script,
     /// A write that may block, such as `BLPOP`.
     Blocking,
     Subscription,
-    /// A change of a replicated setting of the server.
+    /// Changes a replicated setting.
     Setting,
-    /// A command that is executed by the front end (the proxy to which Redis clients connect).
+    /// Executed by the front end.
     Connection,
-    /// A command that only has subcommands.
+    /// Only has subcommands.
     Container,
-    /// An unsupported command, with the reason.
+    /// Unsupported, for the given reason.
     Refused(&'static str),
 }
 
@@ -46,11 +44,10 @@ impl Kind {
     }
 }
 
-/// The properties of one Redis command, such as its name and kind: a row of the built-in command
-/// table.
+/// A row of the command table.
 #[derive(Debug)]
 pub(crate) struct Spec {
-    /// Name in lower case, such as `get` or `config|get`.
+    /// In lower case, such as `get` or `config|get`.
     pub(crate) name: &'static str,
     pub(crate) kind: Kind,
     /// Number of arguments, including the name. A negative number is a minimum.
@@ -59,13 +56,17 @@ pub(crate) struct Spec {
 }
 
 impl Spec {
-    /// Finds a command by its first two arguments.
+    /// Looks up a command by its first two arguments.
     pub(crate) fn find(name: &[u8], second: Option<&[u8]>) -> Option<&'static Self> {
-        let spec = row(&[name]).filter(|_| !name.contains(&b'|'))?;
-        second
-            .filter(|_| spec.has_subcommands)
-            .and_then(|second| row(&[name, b"|", second]))
-            .or(Some(spec))
+        let spec = row(&[name])?;
+        if name.contains(&b'|') {
+            return None;
+        }
+
+        match second {
+            Some(second) if spec.has_subcommands => row(&[name, b"|", second]).or(Some(spec)),
+            _ => Some(spec),
+        }
     }
 
     pub(crate) fn accepts(&self, arguments: usize) -> bool {
@@ -74,10 +75,13 @@ impl Spec {
     }
 }
 
-/// Compares an argument with a keyword as Redis does: without regard to case, and up to a zero
-/// byte. Otherwise `SORT … "STORE\0"` would pass as a read, and change one replica.
+/// Compares as Redis does, ignoring case and stopping at a zero byte. Otherwise `SORT … "STORE\0"`
+/// would pass as a read and change one replica.
 pub(crate) fn is_keyword(argument: &[u8], keyword: &str) -> bool {
-    matches!(argument.split_at_checked(keyword.len()), Some((word, [] | [0, ..])) if word.eq_ignore_ascii_case(keyword.as_bytes()))
+    match argument.split_at_checked(keyword.len()) {
+        Some((word, [] | [0, ..])) => word.eq_ignore_ascii_case(keyword.as_bytes()),
+        _ => false,
+    }
 }
 
 fn row(pieces: &[&[u8]]) -> Option<&'static Spec> {
@@ -91,7 +95,7 @@ fn row(pieces: &[&[u8]]) -> Option<&'static Spec> {
     SPECS.get(&name[..len])
 }
 
-/// FNV-1a. The table is fixed, so it needs no protection against chosen collisions.
+/// FNV-1a. The table is fixed, so collision attacks don't matter.
 #[derive(Default)]
 struct NameHasher(u64);
 
@@ -114,17 +118,16 @@ static SPECS: LazyLock<HashMap<&[u8], Spec, BuildHasherDefault<NameHasher>>> =
             for row in rows.split_whitespace() {
                 let (name, arity) = row.rsplit_once(':').unwrap_or((row, "-1"));
                 let arity = arity.parse().expect("a number follows the colon");
-                specs.insert(
-                    name.as_bytes(),
-                    Spec {
-                        name,
-                        kind,
-                        arity,
-                        has_subcommands: false,
-                    },
-                );
+                let spec = Spec {
+                    name,
+                    kind,
+                    arity,
+                    has_subcommands: false,
+                };
+                specs.insert(name.as_bytes(), spec);
             }
         }
+
         for (name, _) in ROWS
             .iter()
             .flat_map(|(_, rows)| rows.split_whitespace())
@@ -144,7 +147,7 @@ static SPECS: LazyLock<HashMap<&[u8], Spec, BuildHasherDefault<NameHasher>>> =
         specs
     });
 
-/// Commands as `name:arity`. Without an arity, any number of arguments is accepted.
+/// Commands as `name:arity`, or just `name` for any number of arguments.
 const ROWS: &[(Kind, &str)] = &[
     (
         Kind::Read,

@@ -1,4 +1,4 @@
-//! Smoke test of redis-rs against the port in the first argument.
+//! Smoke test for redis-rs. The first argument is the port to connect to.
 
 use redis::Commands;
 
@@ -11,6 +11,7 @@ fn main() -> redis::RedisResult<()> {
             redis::Client::open(format!("redis://127.0.0.1:{port}/3?protocol={protocol}"))?;
         let mut connection = client.get_connection()?;
         let mut other = client.get_connection()?;
+
         let () = connection.set("a", 20)?;
         let (doubled,): (i64,) =
             redis::transaction(&mut connection, &["a"], |connection, pipeline| {
@@ -19,11 +20,13 @@ fn main() -> redis::RedisResult<()> {
                     .query(connection)
             })?;
         assert_eq!(doubled, 40);
+
         let mut listener = other.as_pubsub();
         listener.subscribe(protocol)?;
         assert_eq!(connection.publish::<_, _, i64>(protocol, "hello")?, 1);
         assert_eq!(listener.get_message()?.get_payload::<String>()?, "hello");
     }
+
     println!("redis-rs passed");
     Ok(())
 }

@@ -1,8 +1,7 @@
-//! [`Connection`]: the state of one client, and the execution of its commands.
+//! Per-client state and command dispatch.
 //!
-//! A connection itself answers the commands that concern only its own state. It sends all other
-//! commands to the cluster in *parts*: batches of consecutive commands, one batch at a time. The
-//! commands stay in its queue until their replies arrive.
+//! Commands that can't be answered locally go to the cluster in *parts*: batches of consecutive
+//! commands, one in flight at a time. They stay queued until their replies arrive.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -20,39 +19,32 @@ use super::tally::{Answered, Tally};
 use super::transaction::Transaction;
 use super::users::Users;
 use crate::listing::Host;
-use crate::request::{BURST_MAX, DATABASES, Job, Mode, Part, Route, Watched, comes_alone};
+use crate::request::{BURST_MAX, DATABASES, Job, Mode, Part, Route, Watched, must_run_alone};
 use crate::resp::{Command, Parser, Pipeline, read, write};
 use crate::table::{Kind, is_keyword};
 
-/// Bytes of unsent output at which a connection pauses its commands, and at which a subscriber is
-/// disconnected.
+/// Unsent bytes at which commands are paused and subscribers are disconnected.
 const OUTPUT_MAX: usize = 32 << 20;
-/// Time without write progress after which a client with a full output buffer is assumed not to
-/// read its replies.
+/// How long full output can go without progress before we assume the client isn't reading.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of commands in the first part (batch of commands) that a connection sends to the
-/// cluster.
+/// Initial limit on the commands in a part.
 const WINDOW_START: usize = 16;
-/// Maximum number of commands in one part (the batch that a connection sends to the cluster).
 const WINDOW_MAX: usize = 256;
-/// Target size in bytes of the replies to one batch of a connection's commands. The Redis server
-/// holds all these replies in memory at once.
+/// Target size of the replies to one part, which the server holds in memory all at once.
 const WINDOW_BYTES: usize = 256 << 10;
-/// Maximum length of a command before `AUTH` in bytes.
+/// Size limit for commands before `AUTH`.
 const UNAUTHENTICATED_LEN_MAX: usize = 16 << 10;
 
 const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 pub(super) const SYNTAX: &str = "ERR syntax error";
 
-/// The state outside of a connection that its commands depend on.
+/// The front end state that commands depend on.
 #[derive(Debug)]
 pub(super) struct Context<'a> {
     pub(super) now: Instant,
-    /// Maximum length of a command or a transaction in bytes.
+    /// Size limit for a command or transaction, in bytes.
     pub(super) len_max: usize,
-    /// Number of nodes in the cluster.
     pub(super) nodes: usize,
-    /// Whether the operator permits `DEBUG`.
     pub(super) allows_debugging: bool,
     pub(super) users: &'a Users,
     pub(super) sentinel: &'a Sentinel,
@@ -69,32 +61,30 @@ impl Context<'_> {
     }
 }
 
-/// The reason why [`Connection::serve`] has returned.
+/// Why [`Connection::serve`] returned.
 #[derive(Debug)]
 pub(super) enum Served {
-    /// The connection waits for its socket or for the cluster, or is closing.
+    /// Waiting for the socket or the cluster, or closing.
     Waiting,
-    /// The connection has more work, but lets the other connections run first.
+    /// There's more to do, but other connections get a turn first.
     Yielded,
-    /// The output is full. The caller has to serve the connection again after [`STALL_TIMEOUT`].
+    /// The output is full. Serve again after [`STALL_TIMEOUT`].
     Stalled,
-    /// The caller must send this batch of commands to the cluster. The `usize` is the index of a
-    /// Redis user, and selects that user's session with the cluster.
+    /// Send this part over the given user's link.
     Send(usize, Part),
-    /// `CLIENT INFO`, `LIST` or `KILL`. The caller has to [`answer`](Connection::answer) it.
+    /// The caller must [`answer`](Connection::answer) this `CLIENT INFO`, `LIST` or `KILL`.
     AboutClients(Command),
-    /// The client has sent `SYNC`. The caller must send it an RDB file, using the rights of the
-    /// user with this index.
+    /// Answer `SYNC` with an RDB file, exported with the given user's permissions.
     Export(usize),
 }
 
-/// The action to take for the first command in a connection's queue.
+/// What to do with the command at the head of the queue.
 enum Step {
     Reply(Vec<u8>),
     Send(Job),
     AboutClients,
     Export(usize),
-    /// No action is needed: the command has already been answered, or will be answered later.
+    /// The command has already been answered, or will be later.
     Nothing,
 }
 
@@ -104,32 +94,29 @@ impl Step {
     }
 }
 
-/// The result of dispatching a command: the next action, or an error message for the client.
+/// The next step, or an error reply.
 type Handled = Result<Step, String>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
     Idle,
-    /// The first commands in the connection's queue were passed on for execution by the cluster,
-    /// and await their replies.
+    /// The commands at the head of the queue are waiting for the cluster.
     InFlight,
-    /// The first command is a blocking command, such as `BLPOP`, and waits in the service's
-    /// replicated queue of blocked clients.
+    /// The first command is blocked in the service, like `BLPOP`.
     Blocked,
 }
 
-/// Tracks when a client whose output buffer is full last read any of that output.
+/// Tracks a client whose output buffer is full.
 #[derive(Clone, Copy, Debug)]
 struct Stall {
-    /// The last value of [`Stream::progress`], a byte counter that shows whether a slow client is
-    /// still reading, and the time when that value was first seen.
-    sent: (u64, Instant),
-    /// Time at which the connection's output buffer became full, or at which input was last read
-    /// from the client since then.
+    /// The last value of [`Stream::progress`].
+    progress: u64,
+    progress_at: Instant,
+    /// The later of `progress_at` and our last read from the client.
     read_at: Instant,
 }
 
-/// The setting of `CLIENT REPLY`.
+/// The `CLIENT REPLY` mode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Replying {
     On,
@@ -140,11 +127,18 @@ enum Replying {
 #[derive(Clone, Debug)]
 enum Input {
     Command(Command),
-    /// An unknown command or a wrong number of arguments, with the error.
+    /// The error for an unknown command or wrong argument count.
     Invalid(String),
-    /// Input that violates the Redis protocol. The client gets this error message, and the
-    /// connection is then closed.
+    /// A protocol error, after which the connection is closed.
     Fatal(String),
+}
+
+/// Set by `CLIENT SETNAME` and `CLIENT SETINFO`.
+#[derive(Debug, Default)]
+struct Labels {
+    name: String,
+    lib_name: String,
+    lib_version: String,
 }
 
 #[derive(Debug)]
@@ -156,51 +150,45 @@ pub(super) struct Connection {
     stall: Option<Stall>,
     parser: Parser,
     queue: VecDeque<Input>,
-    /// Bytes of commands that have entered `queue` since it was last empty.
+    /// Bytes added to `queue` since it was last empty.
     queued: usize,
-    /// Maximum number of commands in the next part (the batch that is sent to the cluster).
+    /// Limits the commands in the next part.
     window: usize,
-    /// Whether reads and writes must be sent in separate batches, because the user has only read
-    /// permission.
+    /// Whether reads and writes need separate parts, because the user is read-only.
     separates_writes: bool,
-    /// Total length in bytes of the replies to the last batch of commands. It serves as the
-    /// estimate for the next batch.
+    /// Size of the last part's replies, as an estimate for the next.
     output_len: usize,
     phase: Phase,
-    /// Whether the connection ends when its output is sent.
+    /// Whether to close once the output is flushed.
     is_closing: bool,
-    /// Whether the client has sent `REPLCONF rdb-only 1`, and so expects no replication stream
-    /// after the RDB file.
+    /// Set by `REPLCONF rdb-only 1`: no replication stream follows the RDB file.
     wants_only_rdb: bool,
-    /// Position of the user in [`Users`]; `None` before `AUTH`.
+    /// Index into [`Users`], or `None` before `AUTH`.
     user: Option<usize>,
-    /// The user to which `RESET` returns.
+    /// The user that `RESET` restores.
     initial_user: Option<usize>,
-    /// Whether the client has authenticated with the sentinel password, or has used the sentinel's
-    /// commands or channels.
+    /// Whether the client has used Sentinel's password, commands or channels.
     is_sentinel_client: bool,
-    /// Whether the client has asked the sentinel for the address of the master.
+    /// Whether the client has queried the master's address.
     has_asked: bool,
-    /// Whether the client uses this connection as an ordinary Redis connection, and not only to
-    /// talk to Redis Sentinel. It is set once the client does something that a Sentinel client
-    /// would not do.
+    /// Whether the client has done anything that a Sentinel client wouldn't.
     uses_data: bool,
     listening: Listening,
-    /// The answered commands that [`count`](Self::count) has not yet added to the statistics.
+    /// Commands not yet passed to [`record_stats`](Self::record_stats).
     answered: Vec<Answered>,
     mode: Mode,
     replying: Replying,
     transaction: Transaction,
-    /// Number of subscribed channels, patterns and shard channels.
+    /// Number of subscriptions, by topic.
     subscriptions: [usize; 3],
-    /// The name of the connection, the name of its library, and the library's version.
-    labels: [String; 3],
+    labels: Labels,
     opened: Instant,
-    last_command: (Instant, &'static str),
+    last_command: &'static str,
+    last_command_at: Instant,
 }
 
 impl Connection {
-    /// Creates a connection that acts as `user` until `AUTH`. With `None` it needs `AUTH` first.
+    /// Creates a connection logged in as `user`, or one that requires `AUTH` if that's `None`.
     pub(super) fn new(
         id: u64,
         stream: Stream,
@@ -235,9 +223,10 @@ impl Connection {
             replying: Replying::On,
             transaction: Transaction::default(),
             subscriptions: [0; 3],
-            labels: Default::default(),
+            labels: Labels::default(),
             opened: now,
-            last_command: (now, "NULL"),
+            last_command: "NULL",
+            last_command_at: now,
         }
     }
 
@@ -249,7 +238,6 @@ impl Connection {
         self.peer
     }
 
-    /// Position of the connection's user in [`Users`]; `None` before `AUTH`.
     pub(super) fn user(&self) -> Option<usize> {
         self.user
     }
@@ -262,14 +250,11 @@ impl Connection {
         self.mode.resp3
     }
 
-    /// Whether this connection's oldest unanswered command is waiting for the cluster, or for the
-    /// end of a script.
+    /// Whether a command is waiting for the cluster, or for a script to end.
     pub(super) fn is_waiting(&self) -> bool {
         self.phase != Phase::Idle
     }
 
-    /// Whether this connection's oldest unanswered command is a blocking command, such as `BLPOP`,
-    /// that is now waiting in the replicated service.
     pub(super) fn is_blocked(&self) -> bool {
         self.phase == Phase::Blocked
     }
@@ -286,57 +271,54 @@ impl Connection {
         }
     }
 
-    /// Whether the client treats this port as a Redis Sentinel rather than as a data server. This
-    /// proxy acts as both Redis master and Sentinel on the same port.
+    /// Whether the client treats us as a Sentinel. The same port also serves as the master.
     fn expects_sentinel(&self) -> bool {
         self.is_sentinel_client && !self.uses_data
     }
 
     fn as_client(&self) -> sentinel::Client {
-        let at = self.stream.local_address();
-        let resp3 = self.mode.resp3;
         sentinel::Client {
-            at,
+            at: self.stream.local_address(),
             host: self.host,
-            resp3,
+            resp3: self.mode.resp3,
             has_asked: self.has_asked,
         }
     }
 
-    /// Whether the connection is in RESP2 subscriber mode, which allows only subscription commands,
-    /// `PING`, `QUIT` and `RESET`.
-    fn only_listens(&self) -> bool {
+    /// Whether RESP2 restricts the client to subscription commands, `PING`, `QUIT` and `RESET`.
+    fn is_in_subscriber_mode(&self) -> bool {
         (self.is_subscribed() || !self.listening.is_empty()) && !self.mode.resp3
     }
 
-    /// Whether every command that was parsed has been answered.
     pub(super) fn needs_commands(&self) -> bool {
         self.queue.is_empty()
     }
 
-    /// The oldest unanswered command. `None` if there is none, or if it is invalid.
+    /// Returns the oldest unanswered command, if it's valid.
     pub(super) fn first_command(&self) -> Option<&Command> {
-        if let Some(Input::Command(command)) = self.queue.front() {
-            Some(command)
-        } else {
-            None
+        match self.queue.front() {
+            Some(Input::Command(command)) => Some(command),
+            _ => None,
         }
     }
 
-    /// The commands since `MULTI`.
     pub(super) fn queued_commands(&self) -> &[Command] {
         self.transaction.commands()
     }
 
-    /// Whether the connection can be dropped.
     pub(super) fn has_ended(&self) -> bool {
         (self.is_closing && self.stream.output().is_empty())
             || (self.is_blocked() && self.stream.has_hung_up())
     }
 
-    /// Memory of the buffers in bytes.
+    /// Returns the memory used by buffers, in bytes.
     pub(super) fn memory(&self) -> usize {
-        let labels: usize = self.labels.iter().map(String::len).sum();
+        let Labels {
+            name,
+            lib_name,
+            lib_version,
+        } = &self.labels;
+        let labels = name.len() + lib_name.len() + lib_version.len();
         let items = self.queue.len() + self.transaction.items();
         self.stream.memory()
             + labels
@@ -345,25 +327,22 @@ impl Connection {
             + items * size_of::<Input>()
     }
 
-    /// Notes that the socket has become readable or writable.
-    pub(super) fn note(&mut self, event: &Event) {
-        self.stream.note(event);
+    pub(super) fn on_event(&mut self, event: &Event) {
+        self.stream.on_event(event);
     }
 
-    /// Applies the result of a read or write that was batched with those of other sockets into one
-    /// system call.
+    /// Applies the result of a batched read or write.
     pub(super) fn transferred(&mut self, transferred: Transferred<'_>) {
         self.stream.transferred(transferred);
     }
 
-    /// Writes as much output as the socket takes.
     pub(super) fn flush(&mut self) {
         self.stream.flush();
     }
 
-    /// Executes this connection's commands until it has to wait. To be fair to other connections,
-    /// one call answers a limited number of commands, and reads the socket only once. `scratch` is
-    /// the buffer for that read.
+    /// Executes commands until the connection has to wait.
+    ///
+    /// For fairness, each call answers a limited number of commands and reads into `scratch` once.
     pub(super) fn serve(&mut self, context: &mut Context<'_>, scratch: &mut [u8]) -> Served {
         let yield_if = |has_more| {
             if has_more {
@@ -372,6 +351,7 @@ impl Connection {
                 Served::Waiting
             }
         };
+
         let mut has_read = false;
         while self.phase == Phase::Idle && !self.is_closing {
             if self.answered.len() > 2 * WINDOW_MAX {
@@ -382,6 +362,7 @@ impl Connection {
             {
                 return served;
             }
+
             self.parse(context.len_max);
             match self.queue.front().cloned() {
                 Some(Input::Command(command)) => match self.dispatch(&command, context) {
@@ -400,11 +381,15 @@ impl Connection {
                 None if has_read || !self.stream.is_readable() => {
                     return yield_if(self.stream.is_readable());
                 }
-                None => (has_read, self.is_closing) = (true, !self.stream.fill(scratch)),
+                None => {
+                    self.is_closing = !self.stream.fill(scratch);
+                    has_read = true;
+                }
             }
         }
-        // The end of a blocked client arrives only behind its other input. A client that has sent
-        // `QUIT` or a bad command may read its replies only when it has sent the rest.
+
+        // We only see a blocked client's EOF after the rest of its input. And a client that sent
+        // `QUIT` or a bad command may not read its replies until it's done sending.
         let has_read = (self.is_blocked() || self.is_closing) && self.read_ahead(scratch);
         if self.is_closing {
             self.stream.input_mut().clear();
@@ -412,81 +397,88 @@ impl Connection {
         yield_if(has_read)
     }
 
-    /// Decides what to do while the connection's output buffer is full. Returns `None` if the next
-    /// command must run anyway.
+    /// Applies backpressure while the output is full. Returns `None` if the next command must run
+    /// anyway.
     ///
-    /// As long as the client keeps reading its replies, further commands wait. A client that has
-    /// stopped reading may itself be blocked, either sending the rest of its pipeline or waiting
-    /// for a command to take effect. Redis never blocks such a client, because it reads and
-    /// executes without a limit. This proxy first buffers more input, since commands are shorter
-    /// than their replies, and only then executes more commands. The memory limit for all
-    /// connections bounds both the buffered input and the replies.
+    /// Commands wait as long as the client keeps reading. One that has stopped may be stuck sending
+    /// the rest of its pipeline, or waiting for a command to take effect, because Redis itself
+    /// never pushes back. We then buffer input, which is smaller than its replies, and only execute
+    /// it as a last resort. The memory limit for all connections bounds both buffers.
     fn await_reader(&mut self, now: Instant, scratch: &mut [u8]) -> Option<Served> {
         self.stream.flush();
         if self.stream.output().len() < OUTPUT_MAX {
             self.stall = None;
             return Some(Served::Yielded);
         }
-        let sent = self.stream.progress();
-        let stall = self.stall.filter(|stall| stall.sent.0 == sent);
-        let mut stall = stall.unwrap_or(Stall {
-            sent: (sent, now),
-            read_at: now,
-        });
-        let has_read = now >= stall.sent.1 + STALL_TIMEOUT && self.read_ahead(scratch);
+
+        let progress = self.stream.progress();
+        let mut stall = match self.stall {
+            Some(stall) if stall.progress == progress => stall,
+            _ => Stall {
+                progress,
+                progress_at: now,
+                read_at: now,
+            },
+        };
+        let has_read = now >= stall.progress_at + STALL_TIMEOUT && self.read_ahead(scratch);
         if has_read {
             stall.read_at = now;
         }
         self.stall = Some(stall);
-        (now < stall.read_at + STALL_TIMEOUT).then_some(if has_read {
-            Served::Yielded
+
+        if now >= stall.read_at + STALL_TIMEOUT {
+            None
+        } else if has_read {
+            Some(Served::Yielded)
         } else {
-            Served::Stalled
-        })
+            Some(Served::Stalled)
+        }
     }
 
-    /// Reads input into the buffer without executing it. Returns whether any bytes arrived.
+    /// Buffers input without executing it. Returns whether any arrived.
     fn read_ahead(&mut self, scratch: &mut [u8]) -> bool {
         let len = self.stream.input().len();
-        // At the end of the input, later reads find it again.
+        // It's safe to ignore EOF here, because later reads will see it again.
         self.stream.is_readable() && self.stream.fill(scratch) && self.stream.input().len() > len
     }
 
-    /// Moves complete commands of at most `len_max` bytes from the input into the queue.
+    /// Moves complete commands from the input buffer to the queue.
     fn parse(&mut self, len_max: usize) {
         let (count, len_max) = if self.user.is_some() {
             (self.window, len_max)
         } else {
             (1, UNAUTHENTICATED_LEN_MAX)
         };
+
         let input = self.stream.input_mut();
         let before = input.len();
         while self.queue.len() < count && !matches!(self.queue.back(), Some(Input::Fatal(_))) {
-            self.queue
-                .push_back(match self.parser.next(input, len_max) {
-                    Ok(None) => break,
-                    Ok(Some(bytes)) => {
-                        Command::new(bytes).map_or_else(Input::Invalid, Input::Command)
-                    }
-                    Err(error) => Input::Fatal(format!("ERR Protocol error: {error}")),
-                });
+            let parsed = match self.parser.next(input, len_max) {
+                Ok(None) => break,
+                Ok(Some(bytes)) => Command::new(bytes).map_or_else(Input::Invalid, Input::Command),
+                Err(error) => Input::Fatal(format!("ERR Protocol error: {error}")),
+            };
+            self.queue.push_back(parsed);
         }
-        let taken = before - input.len();
+
+        let consumed = before - input.len();
         self.queued = if self.queue.is_empty() {
             0
         } else {
-            self.queued + taken
+            self.queued + consumed
         };
-        // A short rest must not keep the memory of a long command.
-        if taken > input.len() {
+
+        // Don't let a small remainder pin a large command's buffer.
+        if consumed > input.len() {
             self.stream.shrink_input();
         }
     }
 
     fn dispatch(&mut self, command: &Command, context: &mut Context<'_>) -> Handled {
-        self.last_command = (context.now, command.name);
+        self.last_command = command.name;
+        self.last_command_at = context.now;
         if let Some(refusal) = self.refusal(command, context) {
-            // Client libraries ask the sentinels again when a connection ends.
+            // Closing makes client libraries query the sentinels again.
             self.is_closing = true;
             return Err(refusal.into());
         }
@@ -494,7 +486,7 @@ impl Connection {
             return Ok(step);
         }
         if let Err(error) = self.permit(command, context) {
-            // A web page can send commands in the body of a request. A monitor would wait for ever.
+            // Web pages can smuggle commands in an HTTP body, and a monitor would wait forever.
             self.is_closing = matches!(command.name, "post" | "host:" | "monitor");
             if command.name == "exec" {
                 self.transaction = Transaction::default();
@@ -505,24 +497,25 @@ impl Connection {
             self.transaction.fail();
             return Err(error);
         }
+
         match command.name {
-            "multi" | "exec" | "discard" | "watch" => Ok(self
-                .transaction
-                .control(command, context.len_max)?
-                .map_or_else(Step::ok, Step::Send)),
+            "multi" | "exec" | "discard" | "watch" => {
+                let job = self.transaction.control(command, context.len_max)?;
+                Ok(job.map_or_else(Step::ok, Step::Send))
+            }
             "quit" | "reset" => self.execute(command, context),
-            _ if self.transaction.is_open() => self
-                .transaction
-                .enqueue(command, context.len_max)
-                .map(|()| Step::Reply(b"+QUEUED\r\n".into())),
-            "ping" if self.only_listens() => {
+            _ if self.transaction.is_open() => {
+                self.transaction.enqueue(command, context.len_max)?;
+                Ok(Step::Reply(b"+QUEUED\r\n".into()))
+            }
+            "ping" if self.is_in_subscriber_mode() => {
                 Ok(Step::Reply(write::array(&[b"pong", command.argument(1)])))
             }
-            // A client that polls for `BUSY` must not wait behind the script.
+            // A client polling for `BUSY` mustn't queue behind the script.
             "ping" if command.len() == 1 && context.scripts.may_become_busy() => {
                 Ok(Step::Reply(b"+PONG\r\n".into()))
             }
-            // The client would wait for ever, with a stale cache.
+            // The client would wait forever with a stale cache.
             "subscribe" if command.has(1, "__redis__:invalidate") => {
                 Err("ERR this channel needs CLIENT TRACKING, which is not supported".into())
             }
@@ -538,29 +531,34 @@ impl Connection {
                     .into(),
             ),
             "ping" | "info" | "role" if self.is_for_sentinel(command) => {
-                Ok(Step::Reply(match command.name {
-                    "info" => {
-                        let version = context.probe.version().unwrap_or_default();
-                        context
-                            .sentinel
-                            .info(command, version, self.as_client(), context.cluster())
-                    }
-                    "role" => context.sentinel.role(),
-                    _ if command.len() > 1 => write::bulk(command.argument(1)),
-                    _ => b"+PONG\r\n".into(),
-                }))
+                Ok(Step::Reply(self.reply_as_sentinel(command, context)))
             }
             _ if command.kind == Kind::Connection => self.execute(command, context),
             _ => Ok(Step::Send(Job::Commands(self.gather(command, context)))),
         }
     }
 
-    /// Handles the `REPLCONF` and `SYNC` commands that `redis-cli --rdb` sends. Returns `None` for
-    /// any other command, so a real Redis replica is still refused.
+    /// Answers `INFO`, `ROLE` or `PING` the way a sentinel does.
+    fn reply_as_sentinel(&self, command: &Command, context: &Context<'_>) -> Vec<u8> {
+        match command.name {
+            "info" => {
+                let version = context.probe.version().unwrap_or_default();
+                context
+                    .sentinel
+                    .info(command, version, self.as_client(), context.cluster())
+            }
+            "role" => context.sentinel.role(),
+            _ if command.len() > 1 => write::bulk(command.argument(1)),
+            _ => b"+PONG\r\n".into(),
+        }
+    }
+
+    /// Handles the `REPLCONF` and `SYNC` of `redis-cli --rdb`, but not those of a real replica.
     fn negotiate_export(&mut self, command: &Command) -> Option<Step> {
-        let user = self
-            .user
-            .filter(|_| !self.transaction.is_open() && !self.is_subscribed())?;
+        let user = self.user?;
+        if self.transaction.is_open() || self.is_subscribed() {
+            return None;
+        }
         match command.name {
             "replconf" if is_keyword(command.argument(1), "capa") => {}
             "replconf" if is_keyword(command.argument(1), "rdb-only") && command.len() == 3 => {
@@ -575,7 +573,7 @@ impl Connection {
         Some(Step::ok())
     }
 
-    /// Sends a part of the reply to `SYNC`. Returns false if the client cannot get the whole reply.
+    /// Writes a chunk of the reply to `SYNC`. Returns false if the client is going away.
     pub(super) fn write_export(&mut self, bytes: &[u8]) -> bool {
         let is_open = !self.is_closing && !self.stream.has_hung_up();
         self.stream.write(if is_open { bytes } else { b"" });
@@ -585,52 +583,56 @@ impl Connection {
     fn send(&mut self, job: Job, context: &mut Context<'_>) -> Served {
         context.scripts.begin(self.id, &job, context.now);
         self.phase = Phase::InFlight;
-        // Health checks use no data. StackExchange.Redis has a channel of its own at each sentinel.
-        let is_neutral = |it: &Command| {
-            matches!(it.name, "ping" | "info")
-                || (self.is_sentinel_client && it.kind == Kind::Subscription)
+
+        // Health checks don't count, nor does the channel that StackExchange.Redis subscribes to on
+        // every sentinel.
+        let is_neutral = |command: &Command| {
+            matches!(command.name, "ping" | "info")
+                || (self.is_sentinel_client && command.kind == Kind::Subscription)
         };
         self.uses_data = self.uses_data || !job.commands().iter().all(is_neutral);
+
         let user = self
             .user
             .expect("a connection needs `AUTH` before it sends anything");
-        // Only its execution shows whether a script adds data.
+        // We can't know whether a script adds data until it runs.
         let is_out_of_memory = context.probe.is_out_of_memory()
-            && job.commands().iter().any(|it| it.kind == Kind::Script);
+            && job
+                .commands()
+                .iter()
+                .any(|command| command.kind == Kind::Script);
         let mode = Mode {
             is_out_of_memory,
             ..self.mode
         };
-        Served::Send(
-            user,
-            Part {
-                connection: self.id,
-                mode,
-                job,
-                output_len: self.output_len,
-            },
-        )
+        let part = Part {
+            connection: self.id,
+            mode,
+            job,
+            output_len: self.output_len,
+        };
+        Served::Send(user, part)
     }
 
-    /// Whether the front end answers the command as Redis Sentinel would, which needs neither an
-    /// authenticated user nor the cluster.
+    /// Whether we answer this command as a sentinel, which needs neither a user nor the cluster.
     fn is_for_sentinel(&self, command: &Command) -> bool {
         match command.name {
             "sentinel" | "client|setinfo" | "client|setname" => true,
             "client|id" | "client|getname" => self.is_sentinel_client,
-            "ping" => self.expects_sentinel() || (self.is_sentinel_client && self.only_listens()),
+            "ping" => {
+                self.expects_sentinel() || (self.is_sentinel_client && self.is_in_subscriber_mode())
+            }
             "info" => self.expects_sentinel(),
             "role" => self.expects_sentinel() && self.user.is_none(),
             _ if command.kind != Kind::Subscription || self.is_subscribed() => false,
-            // Lettuce begins with `PSUBSCRIBE *`. For other names, a client that lacks its password
-            // must get an error, and not silence.
+            // Lettuce starts with `PSUBSCRIBE *`. For other names, a client that's missing its
+            // password should get an error rather than silence.
             name => {
                 let is_lettuce =
                     name == "psubscribe" && command.len() == 2 && command.argument(1) == b"*";
-                self.listening.takes(
-                    command,
-                    self.user.is_none() && (self.is_sentinel_client || is_lettuce),
-                )
+                let is_sentinel_only =
+                    self.user.is_none() && (self.is_sentinel_client || is_lettuce);
+                self.listening.handles(command, is_sentinel_only)
             }
         }
     }
@@ -639,61 +641,60 @@ impl Connection {
         self.user.is_some() || self.is_sentinel_client || users.is_sentinel_open()
     }
 
-    /// Returns the error to reply with if `command` needs the cluster, and this Redis front end
-    /// currently cannot reach the cluster.
+    /// Returns an error reply if `command` needs the cluster and that's unreachable.
     fn refusal<'a>(&self, command: &Command, context: &Context<'a>) -> Option<&'a str> {
-        let is_local = || {
-            command.kind == Kind::Connection && !matches!(command.name, "exec" | "role" | "watch")
-        };
-        context
-            .probe
-            .refusal()
-            .filter(|_| self.user.is_some() && !is_local() && !self.is_for_sentinel(command))
+        let refusal = context.probe.refusal()?;
+        let is_local =
+            command.kind == Kind::Connection && !matches!(command.name, "exec" | "role" | "watch");
+        if self.user.is_none() || is_local || self.is_for_sentinel(command) {
+            return None;
+        }
+        Some(refusal)
     }
 
-    /// Checks whether this client may run `command` in the connection's current state, for example
-    /// before authentication or inside a transaction. `Err` holds the error reply for the client.
-    fn permit(
-        &self,
-        command @ &Command { name, kind, .. }: &Command,
-        context: &Context<'_>,
-    ) -> Result<(), String> {
-        // A client may have to load the script with which it frees memory.
-        let grows = |name, kind| kind == Kind::Grow && name != "script|load";
-        let mut queued = self.transaction.commands().iter();
+    /// Checks that `command` is allowed in the current state, or returns the error reply.
+    fn permit(&self, command: &Command, context: &Context<'_>) -> Result<(), String> {
+        let &Command { name, kind, .. } = command;
         if self.user.is_none()
             && !matches!(name, "auth" | "hello" | "quit" | "reset")
             && !(self.may_ask_sentinel(context.users) && self.is_for_sentinel(command))
         {
-            Err("NOAUTH Authentication required.".into())
-        } else if command.is_for_debugging() && !context.allows_debugging {
-            Err(write::DEBUG_DENIED.into())
-        } else if self.transaction.is_open() && matches!(name, "save" | "shutdown") {
-            Err("ERR Command not allowed inside a transaction".into())
-        } else if let Kind::Refused(reason) = kind {
-            Err(format!("ERR '{name}' is not supported: {reason}"))
-        } else if self.only_listens()
+            return Err("NOAUTH Authentication required.".into());
+        }
+        if command.is_for_debugging() && !context.allows_debugging {
+            return Err(write::DEBUG_DENIED.into());
+        }
+        if self.transaction.is_open() && matches!(name, "save" | "shutdown") {
+            return Err("ERR Command not allowed inside a transaction".into());
+        }
+        if let Kind::Refused(reason) = kind {
+            return Err(format!("ERR '{name}' is not supported: {reason}"));
+        }
+        if self.is_in_subscriber_mode()
             && kind != Kind::Subscription
             && !matches!(name, "ping" | "quit" | "reset")
         {
-            Err(format!(
+            return Err(format!(
                 "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT \
-                 / RESET are allowed in this context"
-            ))
-        } else if context.probe.is_out_of_memory()
-            && (grows(name, kind) || (name == "exec" && queued.any(|it| grows(it.name, it.kind))))
-        {
-            Err("OOM command not allowed when used memory > 'maxmemory'.".into())
-        } else {
-            context.scripts.permit(name, kind, context.now)
+                     / RESET are allowed in this context"
+            ));
         }
+
+        // A client may need to load a script in order to free memory.
+        let grows = |command: &Command| command.kind == Kind::Grow && command.name != "script|load";
+        if context.probe.is_out_of_memory()
+            && (grows(command) || (name == "exec" && self.queued_commands().iter().any(grows)))
+        {
+            return Err("OOM command not allowed when used memory > 'maxmemory'.".into());
+        }
+
+        context.scripts.permit(name, kind, context.now)
     }
 
-    /// Returns `first` and the following queued commands that can be sent to the cluster in the
-    /// same batch.
+    /// Returns `first` and the commands after it that can share its part.
     fn gather(&self, first: &Command, context: &Context<'_>) -> Pipeline {
         let is_alone = |command: &Command| {
-            comes_alone(command) || command.kind == Kind::Connection || command.is_amended()
+            must_run_alone(command) || command.kind == Kind::Connection || command.is_amended()
         };
         if self.queue.len() == 1
             || is_alone(first)
@@ -702,6 +703,7 @@ impl Connection {
         {
             return Pipeline::One(first.clone());
         }
+
         let mut commands = Vec::new();
         let mut len = 0;
         let mut writes = false;
@@ -712,28 +714,26 @@ impl Connection {
             };
             len += command.bytes.len() + 4;
             writes |= command.writes();
-            // Inside a write these would be sorted or refused.
+            // These would be sorted or rejected inside a write.
             needs_read |= matches!(command.kind, Kind::Unordered | Kind::Process);
-            let is_apart = || {
-                (writes && needs_read)
-                    || (self.separates_writes && command.writes() != first.writes())
-            };
-            let fits = || !(is_alone(command) || len > context.len_max || is_apart());
-            if !(commands.is_empty() || (fits() && self.permit(command, context).is_ok())) {
-                break;
+
+            if !commands.is_empty() {
+                let conflicts = (writes && needs_read)
+                    || (self.separates_writes && command.writes() != first.writes());
+                let fits = !is_alone(command) && len <= context.len_max && !conflicts;
+                if !fits || self.permit(command, context).is_err() {
+                    break;
+                }
             }
             commands.push(command.clone());
         }
         Pipeline::Many(commands)
     }
 
-    /// Executes a command that concerns only connections and accesses no data, such as `AUTH` or
-    /// `SELECT`.
+    /// Executes a command that doesn't touch data, such as `AUTH` or `SELECT`.
     fn execute(&mut self, command: &Command, context: &mut Context<'_>) -> Handled {
-        let arguments: Vec<_> = command
-            .arguments()
-            .skip(1 + usize::from(command.name.contains('|')))
-            .collect();
+        let name_words = if command.name.contains('|') { 2 } else { 1 };
+        let arguments: Vec<_> = command.arguments().skip(name_words).collect();
         match (command.name, &arguments[..]) {
             ("select", [db]) => self.mode.db = database(db)?,
             ("unwatch", _) => self.transaction = Transaction::default(),
@@ -749,12 +749,12 @@ impl Connection {
             }
             ("auth", [password]) => self.authenticate(b"default", password, context.users)?,
             ("auth", [user, password]) => self.authenticate(user, password, context.users)?,
-            ("client|setname", [name]) => self.labels[0] = label(name)?,
+            ("client|setname", [name]) => self.labels.name = label(name)?,
             ("client|setinfo", [what, name]) if is_keyword(what, "lib-name") => {
-                self.labels[1] = label(name)?
+                self.labels.lib_name = label(name)?
             }
             ("client|setinfo", [what, name]) if is_keyword(what, "lib-ver") => {
-                self.labels[2] = label(name)?
+                self.labels.lib_version = label(name)?
             }
             ("client|reply", [how]) if is_keyword(how, "on") => self.replying = Replying::On,
             ("client|reply", [how]) if is_keyword(how, "off") => self.replying = Replying::Off,
@@ -799,22 +799,19 @@ impl Connection {
                     .sentinel
                     .execute(arguments, client, context.cluster())?
             }
-            "role" => [
-                &b"*3\r\n$6\r\nmaster\r\n"[..],
-                &write::integer(context.probe.status().index),
-                b"*0\r\n",
-            ]
-            .concat(),
+            "role" => {
+                let offset = write::integer(context.probe.status().index);
+                [&b"*3\r\n$6\r\nmaster\r\n"[..], &offset, b"*0\r\n"].concat()
+            }
             "acl|whoami" => write::bulk(context.users.name(self.user).as_bytes()),
             "client|id" => write::integer(self.id),
-            "client|getname" if self.labels[0].is_empty() => write::null(resp3),
-            "client|getname" => write::bulk(self.labels[0].as_bytes()),
+            "client|getname" if self.labels.name.is_empty() => write::null(resp3),
+            "client|getname" => write::bulk(self.labels.name.as_bytes()),
             "wait" => {
-                arguments
-                    .iter()
-                    .try_for_each(|number| read::number(number).map(drop))
-                    .ok_or(NOT_AN_INTEGER)?;
-                // A majority has every write that was answered.
+                for argument in arguments {
+                    read::number(argument).ok_or(NOT_AN_INTEGER)?;
+                }
+                // Every acknowledged write is already on a majority.
                 write::integer(context.nodes / 2)
             }
             _ => return Err(SYNTAX.into()),
@@ -822,14 +819,16 @@ impl Connection {
     }
 
     fn reset(&mut self) {
-        (self.user, self.mode, self.replying) = (self.initial_user, Mode::default(), Replying::On);
-        (self.transaction, self.subscriptions, self.labels[0]) = Default::default();
-        (
-            self.is_sentinel_client,
-            self.has_asked,
-            self.uses_data,
-            self.listening,
-        ) = Default::default();
+        self.user = self.initial_user;
+        self.mode = Mode::default();
+        self.replying = Replying::On;
+        self.transaction = Transaction::default();
+        self.subscriptions = [0; 3];
+        self.labels.name = String::new();
+        self.is_sentinel_client = false;
+        self.has_asked = false;
+        self.uses_data = false;
+        self.listening = Listening::default();
     }
 
     fn authenticate(
@@ -862,14 +861,16 @@ impl Connection {
                 return Err("ERR Protocol version is not an integer or out of range".into());
             }
         };
+
         let mut options = arguments.get(1..).unwrap_or_default();
         while let [option, rest @ ..] = options {
             options = match rest {
-                [user, password, rest @ ..] if is_keyword(option, "auth") => self
-                    .authenticate(user, password, context.users)
-                    .map(|()| rest)?,
+                [user, password, rest @ ..] if is_keyword(option, "auth") => {
+                    self.authenticate(user, password, context.users)?;
+                    rest
+                }
                 [name, rest @ ..] if is_keyword(option, "setname") => {
-                    self.labels[0] = label(name)?;
+                    self.labels.name = label(name)?;
                     rest
                 }
                 _ => {
@@ -880,6 +881,7 @@ impl Connection {
                 }
             };
         }
+
         if !self.may_ask_sentinel(context.users) {
             return Err(
                 "NOAUTH HELLO must be called with the client already authenticated, or with AUTH"
@@ -887,37 +889,28 @@ impl Connection {
             );
         }
         self.mode.resp3 = resp3;
-        let is_sentinel = self.user.is_none();
+
+        let (mode, role) = match self.user {
+            Some(_) => ("standalone", "master"),
+            None => ("sentinel", "sentinel"),
+        };
+        let version = context.probe.version().unwrap_or_default();
         let fields = [
             ("server", write::bulk(b"redis")),
-            (
-                "version",
-                write::bulk(context.probe.version().unwrap_or_default().as_bytes()),
-            ),
-            ("proto", write::integer(2 + u8::from(resp3))),
+            ("version", write::bulk(version.as_bytes())),
+            ("proto", write::integer(if resp3 { 3 } else { 2 })),
             ("id", write::integer(self.id)),
-            (
-                "mode",
-                write::bulk(if is_sentinel {
-                    b"sentinel"
-                } else {
-                    b"standalone"
-                }),
-            ),
-            (
-                "role",
-                write::bulk(if is_sentinel { b"sentinel" } else { b"master" }),
-            ),
+            ("mode", write::bulk(mode.as_bytes())),
+            ("role", write::bulk(role.as_bytes())),
             ("modules", write::array(&[])),
         ];
         Ok(write::map(&fields, resp3))
     }
 
-    /// Removes the first `count` commands from the queue, and writes `output` to the client as
-    /// their replies.
+    /// Dequeues `count` commands and writes `output` as their replies.
     pub(super) fn answer(&mut self, count: usize, output: &[u8]) {
-        // Most output has no error, and needs no parsing. An error is a line that begins with `-`.
-        // The search for that byte alone is faster, so it comes first.
+        // Skip parsing unless a line starts with `-`. Searching for the byte alone is faster, so we
+        // try that first.
         let may_have_error = || {
             output.starts_with(b"-")
                 || output.contains(&b'-') && output.windows(2).any(|pair| pair == b"\n-")
@@ -927,26 +920,27 @@ impl Connection {
         } else {
             output
         };
-        for (at, input) in self.queue.drain(..count.min(self.queue.len())).enumerate() {
+
+        for (index, input) in self.queue.drain(..count.min(self.queue.len())).enumerate() {
             let kind = rest
                 .strip_prefix(b"-")
                 .and_then(|error| error.split(u8::is_ascii_whitespace).next());
             let error =
                 kind.map(|kind| String::from_utf8_lossy(&kind[..kind.len().min(32)]).into_owned());
-            let name = if let Input::Command(command) = input {
-                command.name
-            } else {
-                ""
+            let name = match input {
+                Input::Command(command) => command.name,
+                _ => "",
             };
             self.answered.push(Answered {
                 name,
                 error,
                 is_rejected: false,
             });
-            if at + 1 < count && !rest.is_empty() {
+            if index + 1 < count && !rest.is_empty() {
                 _ = read::reply(&mut rest, &mut Vec::new(), 0);
             }
         }
+
         self.mode.route = Route::Undecided;
         match self.replying {
             Replying::On => self.stream.write(output),
@@ -955,53 +949,46 @@ impl Connection {
         }
     }
 
-    /// Answers the first queued command with an error from the front end, and counts the command as
-    /// rejected.
+    /// Answers the first command with an error, and counts it as rejected.
     fn reject(&mut self, error: &str) {
         self.answer(1, &write::error(error));
-        self.answered
-            .last_mut()
-            .into_iter()
-            .for_each(|last| last.is_rejected = true);
+        if let Some(last) = self.answered.last_mut() {
+            last.is_rejected = true;
+        }
     }
 
-    /// Adds the commands that this connection has answered, and the bytes that it has transferred,
-    /// since the last call to the statistics in `tally`.
-    pub(super) fn count(&mut self, tally: &mut Tally) {
-        self.answered
-            .drain(..)
-            .for_each(|answered| tally.add_command(answered));
+    /// Moves the command and traffic counts into `tally`.
+    pub(super) fn record_stats(&mut self, tally: &mut Tally) {
+        for answered in self.answered.drain(..) {
+            tally.add_command(answered);
+        }
         tally.add_traffic(self.stream.take_traffic());
     }
 
-    /// Sends Redis Sentinel events to the client, if it has subscribed to them. `changes` lists the
-    /// front ends (the proxies to which Redis clients connect) that have appeared or disappeared.
+    /// Publishes the Sentinel events for `changes`, if the client is subscribed.
     pub(super) fn announce(&mut self, sentinel: &Sentinel, changes: &Changes) {
         if self.listening.is_empty() {
             return;
         }
-        for (channel, message) in sentinel.events(
-            changes,
-            self.as_client(),
-            self.listening.has_pattern_for(SWITCH),
-        ) {
-            self.listening
-                .messages(channel, &message)
-                .iter()
-                .for_each(|message| _ = self.publish(message));
+
+        let by_pattern = self.listening.has_pattern_for(SWITCH);
+        for (channel, message) in sentinel.events(changes, self.as_client(), by_pattern) {
+            for encoded in self.listening.messages(channel, &message) {
+                self.publish(&encoded);
+            }
         }
     }
 
-    /// Completes the part (batch of commands) in flight. `output` has the replies to its first
-    /// `answered` commands; the remaining commands are sent again.
+    /// Completes the part in flight. Commands after the first `answered` will be resent.
     pub(super) fn complete(&mut self, answered: usize, output: &[u8]) {
         self.phase = Phase::Idle;
-        // A part that found no room gets a request of its own.
+        // A part that didn't fit is retried in a request of its own.
         self.output_len = if answered == 0 {
             BURST_MAX
         } else {
             output.len()
         };
+
         let Some(first) = self.first_command() else {
             return;
         };
@@ -1011,48 +998,49 @@ impl Connection {
                 self.mode.route = Route::Reply;
                 return;
             }
-            // `INFO` comes alone, so its length says nothing about the next replies.
+            // `INFO` is sent alone, and its size says nothing about later replies.
             "info" => {}
             "reset" if output.starts_with(b"+") => self.reset(),
             "exec" => {
                 let transaction = std::mem::take(&mut self.transaction);
                 let was_executed = !read::is_null(output) && output.starts_with(b"*");
-                let mut selects = transaction
+                let selected = transaction
                     .commands()
                     .iter()
                     .rev()
-                    .filter(|command| was_executed && command.name == "select");
-                let selected = selects.find_map(|command| database(command.argument(1)).ok());
-                self.mode.db = selected.unwrap_or(self.mode.db);
+                    .filter(|command| command.name == "select")
+                    .find_map(|command| database(command.argument(1)).ok());
+                if was_executed && let Some(db) = selected {
+                    self.mode.db = db;
+                }
             }
-            // Confirmations are messages, which `CLIENT REPLY` does not switch off.
+            // Confirmations are pushed messages, so `CLIENT REPLY` doesn't suppress them.
             _ if first.kind == Kind::Subscription => {
                 self.stream.write(output);
-                return self.answer(answered, b"");
+                self.answer(answered, b"");
+                return;
             }
-            _ => self.adapt(answered, output.len()),
+            _ => self.adapt_window(answered, output.len()),
         }
         self.answer(answered, output);
     }
 
-    /// Handles the cluster's refusal of the first `count` queued commands, which were sent as one
-    /// batch for a read-only user. If the batch mixed reads with writes, this connection sends the
-    /// two kinds in separate batches from now on. Returns whether it has just made that switch, so
-    /// that the commands must be sent again.
+    /// Handles the rejection of a read-only user's part of `count` commands. If it contained reads,
+    /// starts sending those separately and returns true, meaning that it should be resent.
     pub(super) fn separate_writes(&mut self, count: usize) -> bool {
         let is_read = |input: &Input| matches!(input, Input::Command(command) if !command.writes());
         let is_mixed = count > 1 && self.queue.iter().take(count).any(is_read);
         is_mixed && !std::mem::replace(&mut self.separates_writes, true)
     }
 
-    /// Adapts the number of commands per batch to the size of the last replies: `output_len` bytes
-    /// for `answered` commands.
-    fn adapt(&mut self, answered: usize, output_len: usize) {
-        self.window = (answered * WINDOW_BYTES / output_len.max(1))
-            .clamp(1, (2 * answered).clamp(WINDOW_START, WINDOW_MAX));
+    /// Sizes the next part so that its replies come to about [`WINDOW_BYTES`].
+    fn adapt_window(&mut self, answered: usize, output_len: usize) {
+        let ideal = answered * WINDOW_BYTES / output_len.max(1);
+        let limit = (2 * answered).clamp(WINDOW_START, WINDOW_MAX);
+        self.window = ideal.clamp(1, limit);
     }
 
-    /// Notes the reply to `WATCH`: its log index, and whether each of its keys exists.
+    /// Records the log index of a `WATCH`, and which of its keys exist.
     pub(super) fn watch(&mut self, index: u64, exist: Vec<bool>) {
         let Some(Input::Command(command)) = self.queue.front() else {
             return;
@@ -1067,50 +1055,49 @@ impl Connection {
         }
     }
 
-    /// Notes that the reply to the first queued read is too long for one burst of packets. The
-    /// replicated service must instead push that reply to this proxy in separate messages.
+    /// Retries the first read with its reply pushed as messages, because it's too large for a
+    /// burst.
     pub(super) fn expect_long_reply(&mut self) {
         self.mode.route = Route::Messages;
     }
 
-    /// Notes that the command in flight is blocked, like `BLPOP`, in the service's replicated queue
-    /// of blocked clients.
     pub(super) fn block(&mut self) {
         self.phase = Phase::Blocked;
     }
 
-    /// Notes the numbers of subscribed channels, patterns and shard channels.
     pub(super) fn set_subscriptions(&mut self, counts: [usize; 3]) {
         self.subscriptions = counts;
     }
 
-    /// Passes a published message, a RESP array, to the client. Returns false, and closes the
-    /// connection, if the client has left too much output unread.
+    /// Delivers a RESP-encoded message. If the output is full, closes instead and returns false.
     pub(super) fn publish(&mut self, message: &[u8]) -> bool {
-        let has_room = self.stream.output().len() < OUTPUT_MAX;
-        if !has_room {
+        if self.stream.output().len() >= OUTPUT_MAX {
             self.stream.discard_output();
             self.is_closing = true;
-        } else if !self.is_closing {
+            return false;
+        }
+
+        if !self.is_closing {
             self.stream.write(&[write::push_tag(self.mode.resp3)]);
             self.stream.write(&message[1..]);
         }
-        has_room
+        true
     }
 
-    /// Makes the connection end when its output is sent.
+    /// Closes the connection once its output is flushed.
     pub(super) fn close(&mut self) {
         self.is_closing = true;
     }
 
-    /// Sends an error, and then closes the connection.
+    /// Sends an error and closes the connection.
     pub(super) fn fail(&mut self, error: &str) {
-        if !std::mem::replace(&mut self.is_closing, true) {
+        if !self.is_closing {
+            self.is_closing = true;
             self.stream.write(&write::error(error));
         }
     }
 
-    /// Returns the line of the connection in `CLIENT LIST`. `local` is the front end's address.
+    /// Formats this connection's `CLIENT LIST` line.
     pub(super) fn describe(&self, local: SocketAddr, context: &Context<'_>) -> String {
         let Self {
             id,
@@ -1120,30 +1107,35 @@ impl Connection {
             transaction,
             ..
         } = self;
-        let [name, library, version] = &self.labels;
+        let Labels {
+            name,
+            lib_name,
+            lib_version,
+        } = &self.labels;
         let [sub, psub, ssub] = self.subscriptions;
-        let (used, command) = self.last_command;
-        let [age, idle] = [self.opened, used].map(|time| context.now.since(time).as_secs());
+        let command = self.last_command;
+        let age = context.now.since(self.opened).as_secs();
+        let idle = context.now.since(self.last_command_at).as_secs();
         let multi = if transaction.is_open() {
             transaction.commands().len() as i64
         } else {
             -1
         };
-        let flags = [
-            (self.is_blocked(), 'b'),
-            (multi >= 0, 'x'),
-            (self.is_subscribed(), 'P'),
-        ];
-        let flag = flags
-            .iter()
-            .find(|(is_set, _)| *is_set)
-            .map_or('N', |(_, flag)| *flag);
-        // Client libraries expect all fields, also those of buffers that a front end does not have.
+        let flag = if self.is_blocked() {
+            'b'
+        } else if transaction.is_open() {
+            'x'
+        } else if self.is_subscribed() {
+            'P'
+        } else {
+            'N'
+        };
+        // Client libraries expect every field, even for buffers that we don't have.
         format!(
             "id={id} addr={peer} laddr={} fd={} name={name} age={age} idle={idle} flags={flag} \
              db={} sub={sub} psub={psub} ssub={ssub} multi={multi} qbuf={} qbuf-free=0 argv-mem=0 \
              multi-mem={} rbs=0 rbp=0 obl=0 oll=0 omem={} tot-mem={} events=r cmd={command} \
-             user={} redir=-1 resp={} lib-name={library} lib-ver={version}\n",
+             user={} redir=-1 resp={} lib-name={lib_name} lib-ver={lib_version}\n",
             local,
             stream.descriptor(),
             mode.db,
@@ -1152,13 +1144,10 @@ impl Connection {
             stream.output().len(),
             self.memory(),
             context.users.name(self.user),
-            2 + u8::from(mode.resp3),
+            if mode.resp3 { 3 } else { 2 },
         )
     }
 
-    /// Panics if an invariant of the connection is violated. A connection that waits for a
-    /// command's result must have that command and a logged-in user. The batch size, the length of
-    /// the command queue and the database number must be in range.
     pub(super) fn check(&self) {
         assert!(!self.is_waiting() || (self.user.is_some() && self.first_command().is_some()));
         assert!((1..=WINDOW_MAX).contains(&self.window) && self.queue.len() <= WINDOW_MAX);
@@ -1167,13 +1156,12 @@ impl Connection {
     }
 }
 
-/// Parses the arguments of `CLIENT UNBLOCK` into a job that the front end sends to the cluster.
+/// Parses the arguments of `CLIENT UNBLOCK`.
 fn unblock(arguments: &[&[u8]]) -> Handled {
     let with_error = match arguments[1..] {
         [] => false,
-        [reason] if is_keyword(reason, "error") || is_keyword(reason, "timeout") => {
-            is_keyword(reason, "error")
-        }
+        [reason] if is_keyword(reason, "timeout") => false,
+        [reason] if is_keyword(reason, "error") => true,
         _ => return Err("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR".into()),
     };
     Ok(Step::Send(Job::Unblock {
@@ -1192,11 +1180,10 @@ fn database(number: &[u8]) -> Result<u8, &'static str> {
 }
 
 fn label(name: &[u8]) -> Result<String, &'static str> {
-    let label = name
-        .iter()
-        .all(u8::is_ascii_graphic)
-        .then(|| String::from_utf8_lossy(name).into_owned());
-    label.ok_or("ERR Client names cannot contain spaces, newlines or special characters.")
+    if !name.iter().all(u8::is_ascii_graphic) {
+        return Err("ERR Client names cannot contain spaces, newlines or special characters.");
+    }
+    Ok(String::from_utf8_lossy(name).into_owned())
 }
 
 #[cfg(test)]
@@ -1206,7 +1193,7 @@ pub(super) mod tests {
     use crate::front_end::probe::tests::round;
     use crate::front_end::users::tests::users;
 
-    /// Returns the context of a front end for three nodes, at time zero.
+    /// Returns a context for a three-node cluster, at time zero.
     pub(in crate::front_end) fn context<'a>(
         users: &'a Users,
         sentinel: &'a Sentinel,
@@ -1225,7 +1212,7 @@ pub(super) mod tests {
         }
     }
 
-    /// A connection with its surroundings. Input and output bypass the socket.
+    /// A connection and its context. Input and output bypass the socket.
     struct Client {
         connection: Connection,
         users: Users,
@@ -1258,7 +1245,7 @@ pub(super) mod tests {
             Self::new(Users::read(&[], &[], None).unwrap())
         }
 
-        /// Adds input and serves the connection. Returns the part that it sends.
+        /// Feeds in `input`, and returns the part that the connection sends.
         fn send(&mut self, input: &str) -> Option<Part> {
             self.connection.transferred(Transferred::Read {
                 bytes: input.as_bytes(),
@@ -1279,7 +1266,7 @@ pub(super) mod tests {
             }
         }
 
-        /// Returns the names of the commands that [`send`](Self::send) passes to the cluster.
+        /// Like [`send`](Self::send), but returns the command names.
         fn names(&mut self, input: &str) -> Vec<&'static str> {
             self.send(input)
                 .iter()
@@ -1303,12 +1290,14 @@ pub(super) mod tests {
             ["set", "get"]
         );
         assert!(client.send("").is_none(), "one part is in flight at a time");
+
         client.connection.complete(1, b"+first\r\n");
         assert_eq!(
             client.names(""),
             ["get"],
             "the unanswered command is sent again"
         );
+
         client.connection.complete(1, b"+second\r\n");
         assert_eq!(client.send("").unwrap().mode.db, 2);
         assert_eq!(client.take_output(), "+first\r\n+second\r\n+OK\r\n");
@@ -1330,6 +1319,7 @@ pub(super) mod tests {
                 .send("GET a\nAUTH shop wrong\nAUTH shop SHOP\nRESET\nGET a\n")
                 .is_none()
         );
+
         let output = client.take_output();
         let replies: Vec<_> = output
             .lines()
@@ -1369,6 +1359,7 @@ pub(super) mod tests {
                      main\nPING\nROLE\nGET a\nEXEC\nSUBSCRIBE +switch-master\nSSUBSCRIBE \
                      a\nPUNSUBSCRIBE\nUNSUBSCRIBE\n";
         assert!(client.send(input).is_none());
+
         let output = client
             .take_output()
             .replace("\r\n", " ")
@@ -1392,9 +1383,10 @@ pub(super) mod tests {
             |now, client: &mut Client| client.connection.await_reader(now, &mut [0]).is_some();
         let [first, second] = [1, 2].map(|count| Instant::ZERO + count * STALL_TIMEOUT);
         assert!(waits_at(Instant::ZERO, &mut client));
+
         client.connection.transferred(Transferred::Written(1));
         assert!(waits_at(first, &mut client));
-        // The kernel may still take output while it enlarges its buffers.
+        // The kernel may still accept output while it grows its buffers.
         assert!((0..1000).any(|count| !waits_at(second + count * STALL_TIMEOUT, &mut client)));
     }
 

@@ -1,5 +1,4 @@
-//! [`Connections`]: all connections of a front end, the order in which they are served, and the
-//! limits on their number and memory.
+//! The set of client connections: scheduling, and limits on their number and memory.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::Write as _;
@@ -10,67 +9,66 @@ use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
 
 use super::connection::{Connection, Context, STALL_TIMEOUT, SYNTAX, Served};
+use super::exports::ExportRequest;
 use super::info;
 use super::probe::Probe;
 use super::sentinel::Usage;
 use super::stream::Stream;
 use super::tally::Tally;
 use super::tls::Certificate;
-use super::transfers::Transfers;
+use super::transfers::{Candidate, Transfers};
 use crate::listing::Host;
 use crate::request::Part;
 use crate::resp::{Command, read, write};
 use crate::table::is_keyword;
 
-/// Maximum number of connections, as in Redis.
+/// Same limit as in Redis.
 pub(super) const CONNECTIONS_MAX: usize = 10_000;
-/// Memory limit for the buffers of all connections, in bytes. Above it, the largest connection is
-/// closed. Unauthenticated connections are closed first.
+/// Limits the buffers of all connections together. Past it we evict the largest connection,
+/// starting with unauthenticated ones.
 const MEMORY_MAX: usize = 256 << 20;
+
+/// A part to be sent over a user's link.
+#[derive(Debug)]
+pub(super) struct Outgoing {
+    pub(super) user: usize,
+    pub(super) part: Part,
+}
 
 #[derive(Debug)]
 struct Entry {
     connection: Connection,
-    /// Whether the connection is in `Connections::ready`, the queue of connections that may have
-    /// work.
+    /// Whether the id is in `Connections::ready`.
     is_ready: bool,
-    /// Bytes that this connection contributes to `Connections::memory`.
+    /// This connection's share of `Connections::memory`.
     memory: usize,
 }
 
 #[derive(Debug)]
 pub(super) struct Connections {
     by_id: BTreeMap<u64, Box<Entry>>,
-    /// Ids of the connections that may have work, and of some that were closed since.
+    /// Connections that may have work. Some may have closed since.
     ready: VecDeque<u64>,
-    /// Ids of the connections whose output buffer is full, and the time at which they are all
-    /// served again.
-    stalled: (BTreeSet<u64>, Instant),
-    /// Whether the [`Usage`] of some connection is missing from the list of client hosts that this
-    /// front end (Redis proxy) publishes to the other front ends.
+    /// Connections with full output, to be served again at `stalled_until`.
+    stalled: BTreeSet<u64>,
+    stalled_until: Instant,
+    /// Whether our published listing is missing some connection's [`Usage`].
     has_unlisted: bool,
-    /// Closed connections that [`take_closed`](Self::take_closed) has yet to return.
     closed: VecDeque<Connection>,
-    /// Pending `SYNC` requests, as (connection id, user index), that
-    /// [`take_export`](Self::take_export) has not yet returned.
-    exports: Vec<(u64, usize)>,
+    exports: Vec<ExportRequest>,
     count_max: usize,
-    /// Sum of the memory of all connections in bytes.
+    /// Total over all connections, in bytes.
     memory: usize,
-    /// The address on which the front end listens.
     address: SocketAddr,
-    /// Buffer for a read from one socket.
     scratch: Vec<u8>,
     transfers: Option<Transfers>,
-    /// Number of accepted connections, which is also the id of the last one.
+    /// Number of connections accepted so far, and so the latest id.
     accepted: u64,
     tally: Tally,
     certificate: Option<Certificate>,
 }
 
 impl Connections {
-    /// Creates an empty set of at most `count_max` connections, for a front end that listens on
-    /// `address`. With a `certificate`, the connections use TLS.
     pub(super) fn new(
         count_max: usize,
         address: SocketAddr,
@@ -79,7 +77,8 @@ impl Connections {
         Self {
             by_id: BTreeMap::new(),
             ready: VecDeque::new(),
-            stalled: Default::default(),
+            stalled: BTreeSet::new(),
+            stalled_until: Instant::default(),
             has_unlisted: false,
             closed: VecDeque::new(),
             exports: Vec::new(),
@@ -98,12 +97,10 @@ impl Connections {
         self.by_id.values().map(|entry| &entry.connection)
     }
 
-    /// Adds a connection for `socket`, and registers the socket in `registry` with the connection's
-    /// id as the token. `user` is the index of the Redis user that is logged in at first, or `None`
-    /// if the client must authenticate.
+    /// Adds a connection, logged in as `user` if any, and registers it with its id as the token.
     ///
-    /// At the connection limit, an unauthenticated connection is closed to make room. If there is
-    /// still no room, or `refusal` is set, the client gets an error instead.
+    /// At the connection limit we evict an unauthenticated connection. If there is none, or
+    /// `refusal` is set, the new client gets an error.
     pub(super) fn admit(
         &mut self,
         mut socket: TcpStream,
@@ -114,21 +111,18 @@ impl Connections {
         now: Instant,
     ) {
         if self.by_id.len() >= self.count_max {
-            let stranger = self
-                .iter()
-                .find(|it| it.user().is_none())
-                .map(Connection::id);
-            stranger.into_iter().for_each(|id| self.evict(id));
+            let unauthenticated = self.iter().find(|connection| connection.user().is_none());
+            if let Some(id) = unauthenticated.map(Connection::id) {
+                self.evict(id);
+            }
         }
+
         let id = self.accepted + 1;
+        let interest = Interest::READABLE | Interest::WRITABLE;
         if refusal.is_none()
             && self.by_id.len() < self.count_max
             && registry
-                .register(
-                    &mut socket,
-                    Token(id as usize),
-                    Interest::READABLE | Interest::WRITABLE,
-                )
+                .register(&mut socket, Token(id as usize), interest)
                 .is_ok()
             && let Ok(tls) = self
                 .certificate
@@ -139,24 +133,20 @@ impl Connections {
             self.accepted = id;
             self.tally.add("total_connections_received", 1);
             let connection = Connection::new(id, Stream::new(socket, tls), peer, host, user, now);
-            self.by_id.insert(
-                id,
-                Box::new(Entry {
-                    connection,
-                    is_ready: false,
-                    memory: 0,
-                }),
-            );
+            let entry = Entry {
+                connection,
+                is_ready: false,
+                memory: 0,
+            };
+            self.by_id.insert(id, Box::new(entry));
         } else {
             self.tally.add("rejected_connections", 1);
-            _ = socket.write(&write::error(
-                refusal.unwrap_or("ERR max number of clients reached"),
-            ));
+            let error = refusal.unwrap_or("ERR max number of clients reached");
+            _ = socket.write(&write::error(error));
         }
     }
 
-    /// Changes a connection, and queues it for [`serve_next`](Self::serve_next). Returns `None` if
-    /// the connection does not exist.
+    /// Modifies a connection, if it exists, and queues it for [`serve_next`](Self::serve_next).
     pub(super) fn change<T>(
         &mut self,
         id: u64,
@@ -165,10 +155,8 @@ impl Connections {
         self.update(id, |entry, _| (change(&mut entry.connection), true))
     }
 
-    /// Calls `update` on the connection `id`, and then enforces the memory limit for all
-    /// connections. `update` also gets a scratch buffer for socket reads. It returns this method's
-    /// result, and whether to queue the connection for further processing. Returns `None` if there
-    /// is no such connection.
+    /// Calls `update` with a connection and the read buffer, then enforces the memory limit.
+    /// `update` returns its result, and whether the connection has more work.
     fn update<T>(
         &mut self,
         id: u64,
@@ -176,62 +164,70 @@ impl Connections {
     ) -> Option<T> {
         let entry = self.by_id.get_mut(&id)?;
         let (result, has_work) = update(entry, &mut self.scratch);
-        if has_work && !std::mem::replace(&mut entry.is_ready, true) {
+        if has_work && !entry.is_ready {
+            entry.is_ready = true;
             self.ready.push_back(id);
         }
-        entry.connection.count(&mut self.tally);
+
+        entry.connection.record_stats(&mut self.tally);
         let memory = entry.connection.memory();
-        self.memory = self.memory + memory - std::mem::replace(&mut entry.memory, memory);
+        self.memory = self.memory + memory - entry.memory;
+        entry.memory = memory;
+
         if entry.connection.has_ended() {
             self.close(id);
         }
         while self.memory > MEMORY_MAX
-            && let Some((&id, _)) = self
-                .by_id
-                .iter()
-                .max_by_key(|(_, it)| (it.connection.user().is_none(), it.memory))
+            && let Some(id) = self.eviction_victim()
         {
-            if let Some(entry) = self
-                .by_id
-                .get(&id)
-                .filter(|entry| entry.connection.user().is_some())
-            {
-                let stream = entry.connection.stream();
-                let client = entry.connection.peer();
-                tracing::warn!(
-                    %client, unread_replies = stream.output().len(), waiting_commands = stream.input().len(),
-                    "the buffers of all connections exceed {MEMORY_MAX} bytes; closing the largest"
-                );
-            }
             self.evict(id);
         }
         Some(result)
     }
 
-    /// Calls `change` on every client connection.
-    pub(super) fn change_all(&mut self, mut change: impl FnMut(&mut Connection)) {
-        let ids: Vec<_> = self.by_id.keys().copied().collect();
-        ids.into_iter()
-            .for_each(|id| _ = self.change(id, &mut change));
+    /// Picks the connection to evict for memory, and logs it if it's authenticated.
+    fn eviction_victim(&self) -> Option<u64> {
+        let entries = self.by_id.values();
+        let entry =
+            entries.max_by_key(|entry| (entry.connection.user().is_none(), entry.memory))?;
+
+        let connection = &entry.connection;
+        if connection.user().is_some() {
+            tracing::warn!(
+                            client = %connection.peer(),
+                            unread_replies = connection.stream().output().len(),
+                            waiting_commands = connection.stream().input().len(),
+                            "the buffers of all connections exceed {MEMORY_MAX} bytes; closing the \
+                             largest"
+            );
+        }
+        Some(connection.id())
     }
 
-    /// Queues the stalled connections, whose output buffer is full, to be served again once their
-    /// timer has expired.
-    pub(super) fn wake_stalled(&mut self, now: Instant) {
-        if now >= self.stalled.1 {
-            let (ids, _) =
-                std::mem::replace(&mut self.stalled, (BTreeSet::new(), now + STALL_TIMEOUT));
-            ids.into_iter().for_each(|id| _ = self.change(id, |_| {}));
+    pub(super) fn change_all(&mut self, mut change: impl FnMut(&mut Connection)) {
+        let ids: Vec<_> = self.by_id.keys().copied().collect();
+        for id in ids {
+            self.change(id, &mut change);
         }
     }
 
-    /// Returns when [`wake_stalled`](Self::wake_stalled) must next serve the connections whose
-    /// output buffer is full. It is the far future if there are none.
+    pub(super) fn wake_stalled(&mut self, now: Instant) {
+        if now < self.stalled_until {
+            return;
+        }
+
+        self.stalled_until = now + STALL_TIMEOUT;
+        for id in std::mem::take(&mut self.stalled) {
+            self.change(id, |_| {});
+        }
+    }
+
+    /// Returns when to next call [`wake_stalled`](Self::wake_stalled).
     pub(super) fn due(&self) -> Instant {
-        if self.stalled.0.is_empty() {
+        if self.stalled.is_empty() {
             Instant::FAR_FUTURE
         } else {
-            self.stalled.1
+            self.stalled_until
         }
     }
 
@@ -239,26 +235,22 @@ impl Connections {
         self.has_unlisted
     }
 
-    /// Returns, for each connection, the client's host and whether the connection accesses data or
-    /// listens for Sentinel events. This Redis proxy (front end) publishes those hosts to the other
-    /// proxies. Clears the flag `has_unlisted`.
+    /// Returns every connection's usage, for refreshing our listing.
     pub(super) fn take_usage(&mut self) -> impl Iterator<Item = Usage> {
         self.has_unlisted = false;
         self.iter().map(Connection::usage)
     }
 
-    /// Returns the usage statistics, such as calls per command, that all connections have
-    /// accumulated since they were last reported to the service.
+    /// Returns the statistics not yet reported to the service.
     pub(super) fn tally(&mut self) -> &mut Tally {
         &mut self.tally
     }
 
-    /// Number of connections that are queued for [`serve_next`](Self::serve_next).
     pub(super) fn ready(&self) -> usize {
         self.ready.len()
     }
 
-    /// Reads and writes the sockets of the next connections in the queue with one system call.
+    /// Batches the socket I/O of the next ready connections into one system call.
     pub(super) fn transfer(&mut self) {
         let Some(transfers) = &mut self.transfers else {
             return;
@@ -268,7 +260,12 @@ impl Connections {
             .iter()
             .filter_map(|id| self.by_id.get(id))
             .map(|entry| &entry.connection);
-        transfers.run(next.map(|it| (it.id(), it.stream(), it.needs_commands())));
+
+        transfers.run(next.map(|connection| Candidate {
+            id: connection.id(),
+            stream: connection.stream(),
+            needs_commands: connection.needs_commands(),
+        }));
         for (id, transferred) in transfers.results() {
             self.by_id
                 .get_mut(&id)
@@ -278,9 +275,8 @@ impl Connections {
         }
     }
 
-    /// Serves the next connection in the queue. If that connection has a part (batch of commands)
-    /// for the cluster, returns the index of its user and the part.
-    pub(super) fn serve_next(&mut self, context: &mut Context<'_>) -> Option<(usize, Part)> {
+    /// Serves the next ready connection, and returns the part it wants to send, if any.
+    pub(super) fn serve_next(&mut self, context: &mut Context<'_>) -> Option<Outgoing> {
         let id = self.ready.pop_front()?;
         let (served, is_unlisted) = self.update(id, |entry, scratch| {
             let before = entry.connection.usage();
@@ -293,43 +289,45 @@ impl Connections {
             ((served, is_unlisted), has_work)
         })?;
         self.has_unlisted |= is_unlisted;
+
         match served {
-            Served::Send(user, part) => return Some((user, part)),
+            Served::Send(user, part) => return Some(Outgoing { user, part }),
             Served::AboutClients(command) => self.execute(id, &command, context),
-            Served::Export(user) => self.exports.push((id, user)),
-            Served::Stalled => _ = self.stalled.0.insert(id),
+            Served::Export(user) => self.exports.push(ExportRequest {
+                connection: id,
+                user,
+            }),
+            Served::Stalled => _ = self.stalled.insert(id),
             Served::Waiting | Served::Yielded => {}
         }
         None
     }
 
-    /// Takes a pending `SYNC` command (a request for an RDB dump), which the caller must answer.
-    /// Returns the id of the connection that sent it, and the index of that connection's Redis
-    /// user.
-    pub(super) fn take_export(&mut self) -> Option<(u64, usize)> {
+    /// Returns a `SYNC` that the caller must answer.
+    pub(super) fn take_export(&mut self) -> Option<ExportRequest> {
         self.exports.pop()
     }
 
-    /// Passes a published message to a subscriber, or closes a subscriber that reads too slowly.
+    /// Delivers a message to a subscriber, or evicts it if it has fallen too far behind.
     pub(super) fn publish(&mut self, id: u64, message: &[u8]) {
         if self.change(id, |connection| connection.publish(message)) == Some(false) {
             self.tally.add("evicted_clients", 1);
         }
     }
 
-    /// Returns the ids of the connections of `user` that may be waiting for a message from the
-    /// service. `unaffected` lists the connections whose pending commands cannot cause a message.
+    /// Returns the connections of `user` that may be expecting a message. The pending commands of
+    /// those in `unaffected` can't cause one.
     pub(super) fn awaiting_messages(&self, user: usize, unaffected: &BTreeSet<u64>) -> Vec<u64> {
-        let awaits = |it: &Connection| {
-            (it.is_waiting() && !unaffected.contains(&it.id())) || it.is_subscribed()
+        let awaits = |connection: &Connection| {
+            (connection.is_waiting() && !unaffected.contains(&connection.id()))
+                || connection.is_subscribed()
         };
         self.iter()
-            .filter(|it| it.user() == Some(user) && awaits(it))
+            .filter(|connection| connection.user() == Some(user) && awaits(connection))
             .map(Connection::id)
             .collect()
     }
 
-    /// Closes a connection at once, and counts it in `evicted_clients`.
     pub(super) fn evict(&mut self, id: u64) {
         self.tally.add("evicted_clients", 1);
         self.close(id);
@@ -343,17 +341,17 @@ impl Connections {
         self.closed.push_back(entry.connection);
     }
 
-    /// Returns a connection that was closed, so that the caller ends its waits and subscriptions.
-    /// Any method that changes a connection may close some.
+    /// Returns a closed connection for cleanup. Any method that changes connections may close some.
     pub(super) fn take_closed(&mut self) -> Option<Connection> {
         self.closed.pop_front()
     }
 
-    /// Answers `CLIENT INFO`, `LIST` or `KILL` of the connection `id`.
+    /// Answers `CLIENT INFO`, `LIST` or `KILL`.
     fn execute(&mut self, id: u64, command: &Command, context: &Context<'_>) {
         let Some(me) = self.by_id.get(&id).map(|entry| &entry.connection) else {
             return;
         };
+
         let arguments: Vec<_> = command.arguments().skip(2).collect();
         let text = |text: String| (write::verbatim(&text, me.is_resp3()), Vec::new());
         let result = match (command.name, &arguments[..]) {
@@ -373,10 +371,12 @@ impl Connections {
                 .map(|victims| (write::integer(victims.len()), victims)),
         };
         let (reply, victims) = result.unwrap_or_else(|error| (write::error(error), Vec::new()));
-        victims
-            .iter()
-            .filter(|victim| **victim != id)
-            .for_each(|victim| self.close(*victim));
+
+        for &victim in &victims {
+            if victim != id {
+                self.close(victim);
+            }
+        }
         self.change(id, |me| {
             me.answer(1, &reply);
             if victims.contains(&id) {
@@ -385,7 +385,7 @@ impl Connections {
         });
     }
 
-    /// The connections of the same user as `me`, including `me`, in the order of their ids.
+    /// Returns the connections of `me`'s user, in id order.
     fn visible(&self, me: &Connection) -> Vec<&Connection> {
         self.iter()
             .filter(|other| other.user() == me.user())
@@ -412,13 +412,14 @@ impl Connections {
             }
             _ => return Err(SYNTAX.into()),
         }
+
         Ok(found
             .into_iter()
             .map(|connection| connection.describe(self.address, context))
             .collect())
     }
 
-    /// Returns the ids of the connections that match the filters of `CLIENT KILL`.
+    /// Returns the connections that match the filters of `CLIENT KILL`.
     fn victims(
         &self,
         me: &Connection,
@@ -427,6 +428,7 @@ impl Connections {
     ) -> Result<Vec<u64>, String> {
         let mut found = self.visible(me);
         let mut skips_me = true;
+
         for filter in arguments.chunks(2) {
             let &[option, value] = filter else {
                 return Err(SYNTAX.into());
@@ -456,6 +458,7 @@ impl Connections {
                 _ => return Err(SYNTAX.into()),
             }
         }
+
         Ok(found
             .into_iter()
             .map(Connection::id)
@@ -463,38 +466,45 @@ impl Connections {
             .collect())
     }
 
-    /// Rewrites a Redis server's reply to `INFO` or `CONFIG GET`, also inside a transaction, with
-    /// the values that only the front end knows. Returns `None` if the reply for connection `id`
-    /// needs no change.
+    /// Patches the front end's values into a reply to `INFO` or `CONFIG GET`, including inside a
+    /// transaction. Returns `None` if there's nothing to patch.
     pub(super) fn amend(&self, id: u64, reply: &[u8], probe: &Probe) -> Option<Vec<u8>> {
-        let asker = &self.by_id.get(&id)?.connection;
-        let first = asker.first_command()?;
+        let client = &self.by_id.get(&id)?.connection;
+        let first = client.first_command()?;
         if first.name != "exec" {
-            return self.amend_one(asker, first, reply, probe);
+            return self.amend_one(client, first, reply, probe);
         }
-        let commands =
-            Some(asker.queued_commands()).filter(|all| all.iter().any(Command::is_amended))?;
-        let (_, mut rest) =
-            read::header(reply).filter(|(count, _)| *count == commands.len() as i64)?;
+
+        let commands = client.queued_commands();
+        if !commands.iter().any(Command::is_amended) {
+            return None;
+        }
+        let (count, mut rest) = read::header(reply)?;
+        if count != commands.len() as i64 {
+            return None;
+        }
+
         let mut amended = reply[..reply.len() - rest.len()].to_vec();
         for command in commands {
             let mut own = Vec::new();
             read::reply(&mut rest, &mut own, usize::MAX).ok()?;
-            amended.extend(self.amend_one(asker, command, &own, probe).unwrap_or(own));
+            amended.extend(self.amend_one(client, command, &own, probe).unwrap_or(own));
         }
         Some(amended)
     }
 
     fn amend_one(
         &self,
-        asker: &Connection,
+        client: &Connection,
         command: &Command,
         reply: &[u8],
         probe: &Probe,
     ) -> Option<Vec<u8>> {
-        let memory_max = command
-            .is_amended()
-            .then(|| probe.memory_max().unwrap_or(0))?;
+        if !command.is_amended() {
+            return None;
+        }
+
+        let memory_max = probe.memory_max().unwrap_or(0);
         if command.name != "info" {
             let pair = |bytes: u64| {
                 format!(
@@ -502,20 +512,17 @@ impl Connections {
                     bytes.to_string().len()
                 )
             };
-            return Some(
-                str::from_utf8(reply)
-                    .ok()?
-                    .replace(&pair(0), &pair(memory_max))
-                    .into(),
-            );
+            let reply = str::from_utf8(reply).ok()?;
+            return Some(reply.replace(&pair(0), &pair(memory_max)).into());
         }
+
         let text = str::from_utf8(read::string(reply)?.0)
             .ok()?
             .trim_start_matches("txt:");
         let own = |name: &str| {
             Some(match name {
                 "connected_clients" => self.by_id.len() as u64,
-                "blocked_clients" => self.iter().filter(|it| it.is_blocked()).count() as u64,
+                "blocked_clients" => self.iter().filter(|other| other.is_blocked()).count() as u64,
                 "maxclients" => self.count_max as u64,
                 "maxmemory" => memory_max,
                 "mem_clients_normal" => self.memory as u64,
@@ -525,36 +532,23 @@ impl Connections {
                 _ => return None,
             })
         };
-        Some(write::verbatim(
-            &info::amend(text, probe.totals(), own),
-            asker.is_resp3(),
-        ))
+        let amended = info::amend(text, probe.totals(), own);
+        Some(write::verbatim(&amended, client.is_resp3()))
     }
 
-    /// Checks the invariants, and panics if one is violated. The number of connections and their
-    /// memory must be within the limits, and `memory` must equal the sum over all connections. An
-    /// open connection must be in the `ready` queue exactly if it waits to be served, and only
-    /// once.
     pub(super) fn check(&self) {
         assert!(self.by_id.len() <= self.count_max && self.memory <= MEMORY_MAX);
         assert_eq!(
             self.memory,
             self.by_id.values().map(|entry| entry.memory).sum::<usize>()
         );
+
         let ready: BTreeSet<_> = self.ready.iter().collect();
         assert_eq!(ready.len(), self.ready.len());
-        for (
-            id,
-            Entry {
-                connection,
-                is_ready,
-                ..
-            },
-        ) in self.by_id.iter().map(|(id, entry)| (id, &**entry))
-        {
-            assert_eq!(*is_ready, ready.contains(id));
-            assert!(*is_ready || !connection.has_ended());
-            connection.check();
+        for (id, entry) in &self.by_id {
+            assert_eq!(entry.is_ready, ready.contains(id));
+            assert!(entry.is_ready || !entry.connection.has_ended());
+            entry.connection.check();
         }
     }
 }
@@ -562,7 +556,7 @@ impl Connections {
 fn retain_type(connections: &mut Vec<&Connection>, name: &[u8]) -> Result<(), String> {
     match String::from_utf8_lossy(name).to_lowercase().as_str() {
         name @ ("normal" | "pubsub") => {
-            connections.retain(|it| it.is_subscribed() == (name == "pubsub"))
+            connections.retain(|connection| connection.is_subscribed() == (name == "pubsub"))
         }
         "master" | "replica" | "slave" => connections.clear(),
         name => return Err(format!("ERR Unknown client type '{name}'")),
@@ -582,7 +576,7 @@ mod tests {
     use crate::front_end::stream::Transferred;
     use crate::front_end::users::tests::users;
 
-    /// Offers a connection for each of these users. Their ids begin at 1. Returns the clients too.
+    /// Connects a client for each user. Ids start at 1.
     fn admit(count_max: usize, users: &[Option<usize>]) -> (Connections, Vec<std::net::TcpStream>) {
         let mut connections = Connections::new(count_max, ([127, 0, 0, 1], 6379).into(), None);
         let poll = mio::Poll::new().unwrap();
@@ -646,6 +640,7 @@ mod tests {
             read_to_end(&clients[3]),
             "-ERR max number of clients reached\r\n"
         );
+
         let counts = connections.tally().take();
         assert_eq!(
             [
@@ -653,7 +648,7 @@ mod tests {
                 "evicted_clients",
                 "rejected_connections"
             ]
-            .map(|it| counts.get(it)),
+            .map(|name| counts.get(name)),
             [3, 1, 1]
         );
     }
@@ -666,6 +661,7 @@ mod tests {
             receive(&mut connections, id, &input[..len]);
         }
         assert_eq!(closed(&mut connections), [0; 0]);
+
         receive(&mut connections, 2, &input[..1000]);
         assert_eq!(closed(&mut connections), [3, 1]);
     }
@@ -686,9 +682,9 @@ mod tests {
     #[test]
     fn each_of_many_connections_gets_its_own_output_once() {
         let (mut connections, clients) = admit(99, &[Some(0); 70]);
-        (1..=70).for_each(|id| {
-            _ = connections.change(id, |connection| connection.fail(&id.to_string()))
-        });
+        for id in 1..=70 {
+            connections.change(id, |connection| connection.fail(&id.to_string()));
+        }
         serve_all(&mut connections);
         assert_eq!(closed(&mut connections).len(), 70);
         assert!(

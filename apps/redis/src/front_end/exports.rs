@@ -1,8 +1,8 @@
-//! [`Exports`]: the RDB files for `redis-cli --rdb`.
+//! Serves RDB files to `redis-cli --rdb`.
 //!
-//! A thread takes each [`Export`] with the key of the connection's user, and writes the reply to
-//! `SYNC` into a pipe. The event loop moves bytes from the pipe to the connection while its output
-//! buffer has room. So a slow client blocks only the thread, and the file is never in memory.
+//! A thread runs each [`Export`] with the user's key, and writes the reply to `SYNC` into a pipe
+//! that the event loop drains into the connection. This way a slow client only blocks that thread,
+//! and the file is never held in memory.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::fd::OwnedFd;
@@ -18,28 +18,29 @@ use super::connections::Connections;
 use crate::moving::{Directory, Export};
 use crate::resp::write;
 
-/// Maximum number of RDB files that are exported for one Redis user at a time (`redis-cli --rdb`).
-/// Each export needs a thread, and room in `TMPDIR`.
+/// Concurrent exports per user. Each needs a thread and disk space in `TMPDIR`.
 const EXPORTS_MAX: usize = 2;
-/// Bytes of unsent output on a connection at which the transfer of an RDB file to that client
-/// pauses.
+/// Unsent bytes at which a transfer pauses.
 const OUTPUT_MAX: usize = 256 << 10;
-/// Bytes of one read from a pipe.
+/// Bytes per pipe read.
 const STEP_LEN: usize = 64 << 10;
-/// Maximum number of consecutive reads from the pipe that delivers an RDB file. The event loop then
-/// serves the other connections.
+/// Pipe reads before we yield to other connections.
 const STEPS_MAX: usize = 8;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ExportRequest {
+    pub(super) connection: u64,
+    pub(super) user: usize,
+}
 
 #[derive(Debug)]
 struct Running {
     connection: u64,
     user: usize,
-    /// The pipe from which a thread's output, an RDB file for a Redis client, is read. `None` once
-    /// the client's connection needs no more bytes.
+    /// `None` once the connection needs no more data.
     pipe: Option<Receiver>,
     thread: JoinHandle<()>,
-    /// Temporary directory of the export, removed on drop. The event loop owns it, because the
-    /// export thread would not be unwound when the process exits.
+    /// Removed on drop. Owned here because the thread isn't unwound when the process exits.
     _directory: Directory,
 }
 
@@ -47,30 +48,28 @@ struct Running {
 pub(super) struct Exports(Vec<Running>);
 
 impl Exports {
-    /// Starts a thread that answers the `SYNC` of a connection with an RDB file. New output of the
-    /// thread causes a poll event with `token`.
-    pub(super) fn begin(
+    /// Starts an export thread, whose output wakes the event loop with `token`.
+    pub(super) fn start(
         &mut self,
-        (connection, user): (u64, usize),
+        request: ExportRequest,
         options: &ClientOptions,
-        (registry, token): (&Registry, Token),
+        registry: &Registry,
+        token: Token,
     ) -> io::Result<()> {
-        if self
-            .0
-            .iter()
-            .filter(|it| it.user == user && !it.thread.is_finished())
-            .count()
-            >= EXPORTS_MAX
-        {
+        let ExportRequest { connection, user } = request;
+        let is_running = |export: &&Running| export.user == user && !export.thread.is_finished();
+        if self.0.iter().filter(is_running).count() >= EXPORTS_MAX {
             return Err(io::Error::other(format!(
                 "{EXPORTS_MAX} exports of this user are running; try later"
             )));
         }
+
         let directory = Directory::temporary()?;
         let (reader, writer) = io::pipe()?;
         let mut pipe = Receiver::from(OwnedFd::from(reader));
         pipe.set_nonblocking(true)?;
         registry.register(&mut pipe, token, Interest::READABLE)?;
+
         let options = options.clone();
         let path = directory.path().to_owned();
         let thread = thread::Builder::new()
@@ -86,19 +85,19 @@ impl Exports {
         Ok(())
     }
 
-    /// Forwards the available bytes of each RDB file to the client that downloads it, as far as
-    /// that connection's buffer has room. Closes a connection when its download has ended.
-    pub(super) fn pass_on(
+    /// Forwards available data to each client, and closes those whose download is over.
+    pub(super) fn forward(
         &mut self,
         connections: &mut Connections,
-        (registry, token): (&Registry, Token),
+        registry: &Registry,
+        token: Token,
     ) {
         for export in &mut self.0 {
             let Some(pipe) = &mut export.pipe else {
                 continue;
             };
             let step = |connection: &mut Connection| {
-                let continues = pass_on(pipe, connection, (registry, token)).unwrap_or(false);
+                let continues = forward(pipe, connection, registry, token).unwrap_or(false);
                 if !continues {
                     connection.close();
                 }
@@ -108,17 +107,18 @@ impl Exports {
                 export.pipe = None;
             }
         }
+
         self.0
             .retain(|export| export.pipe.is_some() || !export.thread.is_finished());
     }
 }
 
-/// Moves bytes of an RDB file from `pipe` to a Redis client's `connection`. Returns whether more
-/// bytes follow. If so, a poll event of the pipe or the socket signals when to call again.
-fn pass_on(
+/// Returns whether more data follows, in which case a poll event says when to call again.
+fn forward(
     pipe: &mut Receiver,
     connection: &mut Connection,
-    (registry, token): (&Registry, Token),
+    registry: &Registry,
+    token: Token,
 ) -> io::Result<bool> {
     let mut buffer = [0; STEP_LEN];
     for _ in 0..STEPS_MAX {
@@ -133,25 +133,24 @@ fn pass_on(
             _ => return Ok(false),
         }
     }
-    // The kernel reports the bytes that are left in the pipe only after this call.
-    registry
-        .reregister(pipe, token, Interest::READABLE)
-        .map(|()| true)
+
+    // Without this, we'd get no event for the data left in the pipe.
+    registry.reregister(pipe, token, Interest::READABLE)?;
+    Ok(true)
 }
 
-/// Exports the cluster's data as an RDB file, and writes the reply to `SYNC` to the pipe `to`. The
-/// reply is the file's length and contents, or an error. `directory` holds the temporary files, and
-/// is removed.
-fn answer(options: &ClientOptions, directory: &Path, mut to: io::PipeWriter) {
+/// Exports the data by way of `directory`, and writes the reply to `SYNC` to `pipe`.
+fn answer(options: &ClientOptions, directory: &Path, mut pipe: io::PipeWriter) {
     let export = Export::take(options, directory, &mut |_, _| {});
-    // The open export needs no name, and a killed front end would leave the file behind.
+    // Unlink the open file now, so that it isn't left behind if we're killed.
     _ = std::fs::remove_dir_all(directory);
+
     let written = match export {
-        Ok(mut export) => write!(to, "${}\r\n", export.size())
-            .and_then(|()| io::copy(&mut export, &mut to).map(drop)),
-        Err(error) => to.write_all(&write::error(format!("ERR no export: {error}"))),
+        Ok(mut export) => write!(pipe, "${}\r\n", export.size())
+            .and_then(|()| io::copy(&mut export, &mut pipe).map(drop)),
+        Err(error) => pipe.write_all(&write::error(format!("ERR no export: {error}"))),
     };
     if let Err(error) = written {
-        tracing::warn!(%error, "a client has not received its whole export");
+        tracing::warn!(%error, "failed to send an export to a client");
     }
 }

@@ -1,61 +1,48 @@
-//! Decides when a link (a session with the cluster) sends its waiting parts. A part is a batch of
-//! commands from one connection.
+//! Decides when a link sends its waiting parts.
 //!
-//! A log entry wakes three threads on every node, which costs as much as dozens of commands. So
-//! parts wait for the requests in flight, and then briefly for the next commands of the clients
-//! that were just answered. With up to [`FEW_PARTS`] connections, parts never wait. Many
-//! connections form two groups that alternate.
+//! A log entry wakes three threads on every node, which costs as much as dozens of commands. Parts
+//! therefore wait for the requests in flight, and then briefly for the clients that were just
+//! answered. With up to [`FEW_PARTS`] connections they never wait, and many connections form two
+//! alternating groups.
 //!
-//! Writers also form two groups if the cluster replies faster than they all send their next
-//! commands. The clients of one group then work while the cluster works for the other group. With a
-//! distant cluster or a slow disk, this would halve the throughput. Reads stay together, so that
-//! they can be spread over the nodes.
+//! Writers also split into two groups if the cluster replies faster than they can all send their
+//! next commands, so that clients and cluster work in parallel. With a distant cluster or slow disk
+//! that would halve throughput. Reads stay together so they can be spread over the nodes.
 
 use std::time::Duration;
 
 use hovercraft::Instant;
 
-/// Time for which Redis commands may be held back for batching while a request to the cluster is in
-/// flight. It is multiplied by the number of active connections.
+/// How long parts may wait for a request in flight, per active connection.
 const INTERVAL_PER_PART: Duration = Duration::from_micros(80);
-/// Upper bound on the time for which commands are held back, however many connections are active.
+/// Caps every wait.
 const INTERVAL_MAX: Duration = Duration::from_millis(10);
-/// Expected time for a Redis client to send its next command after a reply. The proxy waits for
-/// these commands, to batch them into one request to the cluster. It waits this long per connection
-/// that got a reply, because one client thread may serve many connections.
+/// Expected time from a reply to the next command. We wait this long per answered connection,
+/// because one client thread may serve many.
 const TURNAROUND: Duration = Duration::from_micros(20);
-/// Time without a new command after which the front end stops waiting for slow clients, and sends
-/// the commands that it has.
+/// We stop waiting for slow clients after this long without a command.
 const GAP: Duration = Duration::from_micros(100);
-/// Time that the front end sleeps per command that it still expects from clients. `PAUSE_MIN` and
-/// `PAUSE_MAX` bound the total.
+/// Sleep time per part that we still expect.
 const PAUSE_PER_PART: Duration = Duration::from_micros(5);
 const PAUSE_MIN: Duration = Duration::from_micros(25);
 const PAUSE_MAX: Duration = Duration::from_micros(250);
-/// With at most this many active connections, commands are sent to the cluster without delay. For
-/// so few connections, sending requests in parallel is faster than batching them into one log
-/// entry.
+/// With this few active connections, parallel requests are faster than batching.
 const FEW_PARTS: usize = 4;
-/// Minimum number of queued commands that get their own log entry without waiting for more. They
-/// must also be at least as many as the commands in flight and the expected ones together.
+/// Commands that justify their own log entry, unless more than that are in flight or expected.
 const ENOUGH_COMMANDS: usize = 64;
-/// Bytes of waiting commands that justify a separate log entry, without waiting for more.
+/// Bytes that justify their own log entry.
 const ENOUGH_BYTES: usize = 64 << 10;
-/// Percentage of the active connections whose commands are sent to the cluster together, when
-/// connections take turns in two groups. It is less than half, so that a group does not wait for
-/// its slowest clients.
+/// Share of the active connections in each of two groups. Below half, so that a group doesn't wait
+/// for its slowest clients.
 const GROUP_PERCENT: usize = 45;
-/// Number of command batches that are sampled to compare the speed of the Redis clients with that
-/// of the cluster. Each batch comes from one connection. The comparison decides whether all
-/// connections send their commands to the cluster together, or take turns in two groups.
+/// Parts to sample before choosing between one group and two.
 const SAMPLE_PARTS: usize = 256;
 
-/// The size of a set of parts (batches of commands from one connection each), counted in parts,
-/// commands and bytes.
+/// The size of a set of parts.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Load {
     pub(super) parts: usize,
-    /// Number of parts (batches of commands) that contain only reads.
+    /// Number of read-only parts.
     pub(super) reads: usize,
     pub(super) commands: usize,
     pub(super) bytes: usize,
@@ -79,27 +66,31 @@ impl std::ops::SubAssign for Load {
     }
 }
 
-/// A decision to delay sending the clients' waiting commands to the cluster, so that more commands
-/// can share a request. The delay ends at `until` at the latest.
+/// A decision to delay the waiting parts, so that more can share a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hold {
     pub(super) until: Instant,
-    /// Time for which the event loop sleeps without being woken by clients' commands. `None` if the
-    /// loop waits for the cluster rather than for clients. The pause works like interrupt
-    /// coalescing: a wake-up for each command would cost more than the command.
+    /// How long to sleep without waking for clients, or `None` if we're waiting for the cluster. As
+    /// with interrupt coalescing, a wake-up per command would cost more than the command.
     pub(super) pause: Option<Duration>,
 }
 
-/// Timing measurements that decide how the Redis connections' commands are batched for the cluster:
-/// all connections together, or in two groups that take turns.
+/// Timings that decide between one group and two.
 #[derive(Debug, Default)]
 struct Sample {
     parts: usize,
-    /// Total time that the Redis clients took to send their next commands, summed over the `parts`
-    /// (batches of one connection's commands) in this sample.
+    /// Total time that clients took to send these parts.
     turnaround: Duration,
-    /// The shortest time that the cluster has needed for a reply.
+    /// The cluster's fastest reply.
     round_trip: Option<Duration>,
+}
+
+/// When the expected parts are due.
+#[derive(Debug)]
+struct Deadline {
+    at: Instant,
+    /// How far `at` can be extended while parts keep arriving.
+    limit: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -107,16 +98,13 @@ pub(super) struct GroupCommit {
     waiting: Load,
     in_flight: Load,
     last_sent: Option<Instant>,
-    /// Number of connections that got their replies and are expected to send their next commands
-    /// soon.
+    /// Connections that were just answered, and should send again soon.
     expected: usize,
-    /// Deadline for the next commands of the `expected` connections, which have just been answered,
-    /// and the latest time to which that deadline may be extended. `None` until their replies have
-    /// been written.
-    expected_until: Option<(Instant, Instant)>,
-    /// Whether a part (batch of commands) was queued in this iteration of the event loop.
-    has_news: bool,
-    /// When the last commands of a client, or the last reply of the cluster, arrived.
+    /// `None` until the replies to the `expected` connections have been written.
+    deadline: Option<Deadline>,
+    /// Whether a part was queued in this loop iteration.
+    has_queued: bool,
+    /// When the last part or reply arrived.
     last_input: Instant,
     sample: Sample,
     has_two_groups: bool,
@@ -125,12 +113,11 @@ pub(super) struct GroupCommit {
 impl GroupCommit {
     pub(super) fn queued(&mut self, load: Load) {
         self.waiting += load;
-        self.has_news = true;
+        self.has_queued = true;
         self.sample.parts += load.parts;
         self.expected = self.expected.saturating_sub(load.parts);
     }
 
-    /// Notes that a part (batch of commands) of size `load` has left the queue without being sent.
     pub(super) fn withdrawn(&mut self, load: Load) {
         self.waiting -= load;
     }
@@ -152,22 +139,20 @@ impl GroupCommit {
     pub(super) fn answered(&mut self, load: Load, now: Instant) {
         self.in_flight -= load;
         self.last_input = now;
-        if let Some(took) = self
-            .last_sent
-            .filter(|_| self.in_flight.parts == 0)
-            .map(|sent| now.since(sent))
+
+        if let Some(sent) = self.last_sent
+            && self.in_flight.parts == 0
         {
-            self.sample.round_trip = Some(
-                self.sample
-                    .round_trip
-                    .map_or(took, |shortest| shortest.min(took)),
-            );
+            let elapsed = now.since(sent);
+            let shortest = self.sample.round_trip.unwrap_or(elapsed);
+            self.sample.round_trip = Some(shortest.min(elapsed));
         }
-        (self.expected, self.expected_until) = (self.expected + load.parts, None);
+
+        self.expected += load.parts;
+        self.deadline = None;
     }
 
-    /// Decides whether to keep holding the waiting commands back; `None` means that they may be
-    /// sent now. Call this at the end of every iteration of the event loop.
+    /// Returns `None` if the waiting parts should be sent now. Call at the end of every iteration.
     pub(super) fn hold(&mut self, now: Instant) -> Option<Hold> {
         let Self {
             waiting,
@@ -176,18 +161,18 @@ impl GroupCommit {
             ..
         } = *self;
         let span = |each: Duration, parts: usize| (each * parts as u32).min(INTERVAL_MAX);
-        let (expected_until, limit) = self.expected_until.get_or_insert_with(|| {
-            (
-                now + span(TURNAROUND, expected),
-                now + span(2 * TURNAROUND, expected),
-            )
+
+        let deadline = self.deadline.get_or_insert_with(|| Deadline {
+            at: now + span(TURNAROUND, expected),
+            limit: now + span(2 * TURNAROUND, expected),
         });
-        if self.has_news {
-            *expected_until = (now + GAP).clamp(*expected_until, *limit);
+        if self.has_queued {
+            deadline.at = (now + GAP).clamp(deadline.at, deadline.limit);
         }
-        let expected_until = *expected_until;
+        let expected_until = deadline.at;
+
         let active = waiting.parts + in_flight.parts + expected;
-        if std::mem::take(&mut self.has_news) {
+        if std::mem::take(&mut self.has_queued) {
             self.measure(now, active);
         }
         let percent = if self.has_two_groups && waiting.reads == 0 {
@@ -199,6 +184,7 @@ impl GroupCommit {
         if waiting.parts == 0 || (missing == 0 && in_flight.parts == 0) {
             return None;
         }
+
         let is_enough = waiting.commands >= (in_flight.commands + expected).max(ENOUGH_COMMANDS)
             || waiting.bytes >= ENOUGH_BYTES;
         let hold = match in_flight.parts {
@@ -218,24 +204,21 @@ impl GroupCommit {
         Some(hold)
     }
 
-    /// Records how long clients took to send new commands after their replies. Once there are
-    /// enough measurements, decides whether the commands of all connections go to the cluster
-    /// together, or in two alternating groups.
+    /// Samples client turnaround, and picks one group or two once the sample is complete.
     fn measure(&mut self, now: Instant, active: usize) {
-        self.sample.turnaround += now
-            .since(std::mem::replace(&mut self.last_input, now))
-            .min(INTERVAL_MAX);
-        if self.sample.parts >= SAMPLE_PARTS {
-            let Sample {
-                parts,
-                turnaround,
-                round_trip,
-            } = std::mem::take(&mut self.sample);
-            let of_all = turnaround / parts as u32 * active as u32;
-            // The margin pays for twice as many entries.
-            self.has_two_groups = active > FEW_PARTS
-                && round_trip.is_some_and(|round_trip| round_trip * 3 / 2 < of_all);
+        self.sample.turnaround += now.since(self.last_input).min(INTERVAL_MAX);
+        self.last_input = now;
+        if self.sample.parts < SAMPLE_PARTS {
+            return;
         }
+
+        let sample = std::mem::take(&mut self.sample);
+        let total_turnaround = sample.turnaround / sample.parts as u32 * active as u32;
+        // The margin pays for twice as many entries.
+        self.has_two_groups = active > FEW_PARTS
+            && sample
+                .round_trip
+                .is_some_and(|round_trip| round_trip * 3 / 2 < total_turnaround);
     }
 }
 
@@ -308,8 +291,7 @@ mod tests {
     fn writers_form_two_groups_only_while_the_cluster_is_faster_than_they_are() {
         let mut group = sent(0);
         let mut now = START;
-        // One thread serves 50 connections, and needs 15 µs for each. Returns the parts of the last
-        // request.
+        // One thread serves 50 connections at 15 µs each. Returns the size of the last request.
         let mut run = |round_trip_us: u64, reads| {
             let mut unserved = 50 - group.waiting.parts - group.in_flight.parts;
             let mut last = 0;

@@ -1,4 +1,4 @@
-//! Rewrites a server's reply to `INFO`, so that it describes the service.
+//! Rewrites one server's `INFO` reply to describe the whole service.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -6,9 +6,7 @@ use std::fmt::Write as _;
 use crate::counters::{CALLS, Counts, ERRORS, FAILED, REJECTED};
 use crate::resp::read;
 
-/// Names of the `INFO` counters that have roughly the same value on every replica's Redis server,
-/// such as `expired_keys`. Some of them are CPU times, which the replicated service stores in
-/// microseconds.
+/// Counters that are about the same on every server. CPU times are stored in microseconds.
 const READINGS: [&str; 7] = [
     "expired_keys",
     "lazyfreed_objects",
@@ -19,8 +17,7 @@ const READINGS: [&str; 7] = [
     "used_cpu_user_children",
 ];
 
-/// `INFO` counters that report the replicated service's totals instead of the values of one Redis
-/// server. `READINGS` lists further such counters.
+/// Other counters for which we report service-wide totals.
 const TOTALS: [&str; 14] = [
     "evicted_clients",
     "evicted_keys",
@@ -42,30 +39,27 @@ fn is_time(name: &str) -> bool {
     name.starts_with("used_cpu")
 }
 
-/// Extracts the `READINGS` counters from a Redis server's reply to `INFO`.
 pub(super) fn readings(info: &[u8]) -> Counts {
     let mut readings = Counts::default();
     for name in READINGS {
         let value = read::field(info, name)
             .and_then(|value| value.parse::<f64>().ok())
             .unwrap_or(0.0);
-        readings.add(name, if is_time(name) { value * 1e6 } else { value } as u64);
+        let value = if is_time(name) { value * 1e6 } else { value };
+        readings.add(name, value as u64);
     }
     readings
 }
 
-/// Number of commands that the service has executed.
 pub(super) fn commands(totals: &Counts) -> u64 {
     totals
         .with_prefix(CALLS)
         .fold(0, |sum, (_, calls)| sum.saturating_add(calls))
 }
 
-/// Rewrites one Redis server's `INFO` text so that it describes the whole replicated service. A
-/// field takes its value from `own`, which looks up this proxy's own values, or else from the
-/// service-wide `totals`. Other fields of the statistics and CPU sections are omitted, because they
-/// could decrease when a different server answers the next `INFO`. All remaining fields are
-/// unchanged.
+/// Replaces fields of `text` with the front end's `own` values or the service's `totals`.
+///
+/// Any other statistics are dropped, because they could decrease when a different server answers.
 pub(super) fn amend(text: &str, totals: &Counts, own: impl Fn(&str) -> Option<u64>) -> String {
     let mut amended = String::new();
     let mut section = "";
@@ -105,8 +99,7 @@ pub(super) fn amend(text: &str, totals: &Counts, own: impl Fn(&str) -> Option<u6
     amended
 }
 
-/// Returns the `INFO` lines of the section `Commandstats` (one per command) or `Errorstats` (one
-/// per kind of error). Empty for other sections.
+/// Formats the `Commandstats` or `Errorstats` section. Empty for any other.
 fn rows(section: &str, totals: &Counts) -> String {
     let command = |name| {
         let [calls, rejected, failed] =
@@ -116,17 +109,15 @@ fn rows(section: &str, totals: &Counts) -> String {
              failed_calls={failed}\r\n"
         )
     };
+
     match section {
         "Commandstats" => {
-            let names = totals
+            let names: BTreeSet<_> = totals
                 .with_prefix(CALLS)
                 .chain(totals.with_prefix(REJECTED))
-                .map(|(name, _)| name);
-            names
-                .collect::<BTreeSet<_>>()
-                .into_iter()
-                .map(command)
-                .collect()
+                .map(|(name, _)| name)
+                .collect();
+            names.into_iter().map(command).collect()
         }
         "Errorstats" => totals
             .with_prefix(ERRORS)
@@ -143,9 +134,8 @@ mod tests {
     #[test]
     fn no_counter_of_the_server_remains() {
         let mut totals = readings(b"used_cpu_sys:1.500000\r\n");
-        [("keyspace_hits", 7), ("calls:get", 9)]
-            .into_iter()
-            .for_each(|(name, count)| totals.add(name, count));
+        totals.add("keyspace_hits", 7);
+        totals.add("calls:get", 9);
         let text = "# Memory\r\nused_memory:5\r\nmaxmemory:0\r\n\r\n# \
                     Stats\r\nkeyspace_hits:1\r\ntotal_reads_processed:3\r\\
                     ntotal_commands_processed:2\r\n# CPU\r\nused_cpu_sys:0.1\r\n# \

@@ -1,4 +1,4 @@
-//! [`Link`]: a session with the cluster, which all connections of one user share.
+//! A session with the cluster, shared by all of one user's connections.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -25,58 +25,51 @@ use crate::request::{
 };
 use crate::resp::write;
 
-/// Time without contact after which the cluster ends the session of a front end (the proxy to which
-/// Redis clients connect). That cancels its clients' blocking commands and subscriptions.
+/// Silence after which the cluster ends our session, cancelling its waits and subscriptions.
 const SESSION_EXPIRY: Duration = Duration::from_secs(4);
-/// How long this session with the cluster waits without any reply before it gives up on its pending
-/// commands. It gives up only if it cannot reach a leader, or if the cluster rejects its key.
+/// How long commands wait while no leader is reachable or our key is rejected.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Placeholder connection id for [`Job::Collect`], which belongs to no connection.
+/// Stands in for a connection id in [`Job::Collect`].
 pub(super) const COLLECT: u64 = u64::MAX;
-/// Time after which a request without a reply has an unknown outcome. A Redis server may
-/// legitimately be silent for this long.
+/// When a request's outcome becomes unknown. A server can legitimately be silent this long.
 const CALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// Limit on the number of commands that a link has in flight. The last batch of commands may exceed
-/// it.
+/// Soft limit on the commands in flight, which the last part may exceed.
 const COMMANDS_MAX: usize = 16_384;
-/// Maximum number of bytes in flight on one session with the cluster. The last batch of commands
-/// that is sent may exceed the limit.
+/// Soft limit on the bytes in flight.
 const BYTES_MAX: usize = 1 << 20;
-/// Maximum size in bytes of a request that combines the commands of several connections.
+/// Size limit for a request shared by several connections.
 const SHARED_LEN_MAX: usize = 32 << 10;
-/// Minimum number of read-only command batches per request, when the waiting batches are split over
-/// several read requests. Splitting spreads the load, because a single node executes all batches of
-/// one read request.
+/// Reads are split into requests of at least this many parts, to spread them over the nodes.
 const READ_PARTS_MIN: usize = 16;
 
 pub(super) const UNKNOWN: &str = "ERR the outcome is unknown: a reply of the cluster is missing; \
                                   read the state before you repeat a write";
 
-/// The parts of a request, one per connection, as (connection id, number of expected replies).
-pub(super) type Parts = Vec<(u64, usize)>;
+/// What we remember about a part in order to answer it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct PartInfo {
+    pub(super) connection: u64,
+    pub(super) commands: usize,
+}
 
-/// An outcome or message that a [`Link`] has received from the cluster, and that the front end must
-/// pass to connections.
+pub(super) type Parts = Vec<PartInfo>;
+
+/// Something that a [`Link`] needs the front end to pass on to connections.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) enum News {
-    /// Encoded notices (the service's output for a front end), taken from a reply or from the
-    /// messages of one log entry.
+pub(super) enum LinkEvent {
+    /// Encoded notices, from a reply or from one log entry's messages.
     Notices(Bytes),
-    /// The cluster did not execute the commands of the client connections listed in `parts`. Each
-    /// of these commands is answered with the error `reply`.
+    /// The commands weren't executed. Answer each of them with `reply`.
     Refused { parts: Parts, reply: Vec<u8> },
-    /// Like `Refused`, because the request had a write and the user's key permits only reads.
+    /// Like `Refused`, because a read-only user tried to write.
     ReadOnly { parts: Parts, reply: Vec<u8> },
-    /// The commands of these connections were not executed, and must be sent again.
+    /// The commands weren't executed, and must be resent.
     Retry(Parts),
-    /// The service may not have learnt that the connections with these ids have ended or were
-    /// reset. The list may include [`COLLECT`], a placeholder id that belongs to no connection.
+    /// The service may have missed the leaves of these connections, which can include [`COLLECT`].
     LeavesLost(Vec<u64>),
-    /// The commands of `parts` may or may not have been executed. Their connections are closed with
-    /// `error`.
+    /// The commands may or may not have been executed. Close their connections with `error`.
     Unknown { parts: Parts, error: String },
-    /// Messages from the service were lost. Every connection that waits for a message is closed
-    /// with `error`.
+    /// Close every connection that's expecting a message with `error`.
     MessagesLost { error: String },
 }
 
@@ -85,44 +78,67 @@ pub(super) enum News {
 struct Sent {
     is_write: bool,
     parts: Parts,
-    /// Ids of the connections that this request reports to the service as closed or reset.
+    /// Connections that this request reports as closed or reset.
     leaves: Vec<u64>,
     load: Load,
-    /// Estimated total size of the replies to the commands in this request, in bytes.
+    /// Estimated size of the replies, in bytes.
     output_len: usize,
-    /// For a long write that is sent in pieces: the whole encoded request, and the offset of the
-    /// next piece.
-    upload: Option<(Bytes, usize)>,
+    upload: Option<Upload>,
+}
+
+/// A large write being sent in pieces.
+#[derive(Debug)]
+struct Upload {
+    request: Bytes,
+    /// Where the next piece starts.
+    offset: usize,
+}
+
+/// A request being assembled.
+#[derive(Default)]
+struct Draft {
+    parts: Vec<Part>,
+    sent: Sent,
+}
+
+impl Draft {
+    fn push(&mut self, part: Part, load: Load) {
+        self.sent.is_write = load.reads == 0;
+        if part.job.is_housekeeping() {
+            self.sent.leaves.push(part.connection);
+        }
+        self.sent.load += load;
+        self.sent.output_len += part.output_len;
+        self.sent.parts.push(PartInfo {
+            connection: part.connection,
+            commands: load.commands,
+        });
+        self.parts.push(part);
+    }
 }
 
 #[derive(Debug)]
 pub(super) struct Link {
-    /// Name of the user, for the log.
+    /// Only used for logging.
     user: String,
     origin: Origin,
     client: PipelinedClient,
     options: ClientOptions,
-    /// Parts (batches of commands) that have not been sent yet; at most one per connection.
+    /// Unsent parts, at most one per connection.
     waiting: VecDeque<Part>,
     in_flight: BTreeMap<Ticket, Sent>,
-    /// Since when commands have been pending without any request completing. `None` if the link is
-    /// not stalled.
+    /// Since when commands have been pending without any request completing.
     stalled_since: Option<Instant>,
     group: GroupCommit,
-    /// The decision of the last [`flush`](Self::flush) to delay the waiting Redis commands, so that
-    /// more of them share one request to the cluster (group commit). `None` if it did not delay
-    /// them.
+    /// Set if the last [`flush`](Self::flush) held parts back.
     hold: Option<Hold>,
-    /// Reassembly buffer for the service's output of one log entry, which may span several
-    /// messages. It is `None` until the first of these messages arrives. If that message is lost,
-    /// it stays `None` and the rest are discarded.
+    /// Reassembles one log entry's messages. Stays `None` if the first is lost, to discard the
+    /// rest.
     pieces: Option<Vec<u8>>,
 }
 
 impl Link {
-    /// Opens the session with the cluster that all Redis connections of `user` share. It
-    /// authenticates with the key in `key_file`, or with the key from `options` if no file is
-    /// given.
+    /// Opens a session with the key in `key_file`, falling back to the one in `options`.
     pub(super) fn open(
         user: &str,
         key_file: Option<&Path>,
@@ -134,13 +150,13 @@ impl Link {
                 .map_or_else(|| options.keys.clone(), |file| KeySource::File(file.into())),
             session_expiry: Some(SESSION_EXPIRY),
             timeout: options.timeout.max(CALL_TIMEOUT),
-            // A read without an entry has the time of the last entry, and could return an expired
-            // key.
+            // A direct read runs at the last entry's time, so it could return an expired key.
             direct_reads: false,
-            // Clients that wait or listen connect again, and all commands get the new rights.
+            // Blocked and subscribed clients reconnect, so new permissions apply to all commands.
             keeps_session: false,
             ..options.clone()
         };
+
         Ok(Self {
             user: user.to_owned(),
             origin,
@@ -156,25 +172,20 @@ impl Link {
     }
 
     pub(super) fn register(&self, registry: &Registry, token: Token) -> io::Result<()> {
-        registry.register(
-            &mut SourceFd(&self.client.socket()?.as_raw_fd()),
-            token,
-            Interest::READABLE,
-        )
+        let socket = self.client.socket()?.as_raw_fd();
+        registry.register(&mut SourceFd(&socket), token, Interest::READABLE)
     }
 
-    /// Ends the session, and waits up to a second for the cluster to confirm that.
+    /// Ends the session, waiting up to a second for confirmation.
     pub(super) fn close(&mut self) -> io::Result<()> {
         self.client.close(Duration::from_secs(1))
     }
 
-    /// The options with which a client connects to the cluster, including the cryptographic key of
-    /// the Redis user that this session serves.
+    /// Returns the client options, including this user's key.
     pub(super) fn options(&self) -> &ClientOptions {
         &self.options
     }
 
-    /// Number of nodes in the cluster.
     pub(super) fn nodes(&self) -> usize {
         self.client.nodes().len()
     }
@@ -183,24 +194,23 @@ impl Link {
         self.client.nodes().iter().map(|(_, address)| *address)
     }
 
-    /// Time after which [`receive`](Self::receive) is due even if no packet arrives.
+    /// Returns how soon [`receive`](Self::receive) must be called even if no packet arrives.
     pub(super) fn poll_after(&self) -> Duration {
         self.client.poll_after()
     }
 
-    /// When [`flush`](Self::flush) must be called again, if it is holding commands back for a group
-    /// commit.
+    /// Returns when to [`flush`](Self::flush) again, if parts are being held back.
     pub(super) fn held_until(&self) -> Option<Instant> {
         self.hold.map(|hold| hold.until)
     }
 
-    /// Sleeps for at most `timeout` if Redis commands are being held back, so that more of them
-    /// share one request to the cluster (group commit). Only a packet from the cluster ends the
-    /// sleep early. Returns whether the call has slept.
+    /// Sleeps for up to `timeout` to let a group commit fill, waking early only for a packet from
+    /// the cluster. Returns whether it slept.
     pub(super) fn pause(&self, timeout: Duration) -> bool {
         let Some(pause) = self.hold.and_then(|hold| hold.pause) else {
             return false;
         };
+
         let limit = libc::timespec {
             tv_sec: 0,
             tv_nsec: pause.min(timeout).subsec_nanos() as _,
@@ -213,50 +223,51 @@ impl Link {
             events: libc::POLLIN,
             revents: 0,
         };
-        // SAFETY: the call accesses only these two structures.
+
+        // SAFETY: the call accesses only `cluster` and `limit`.
         unsafe { libc::ppoll(&raw mut cluster, 1, &raw const limit, std::ptr::null()) };
         true
     }
 
-    /// Whether the client knows a reason why no request gets through: it reaches no leader, or its
-    /// key is refused.
+    /// Whether we know why requests aren't getting through: no leader, or a rejected key.
     pub(super) fn is_cut_off(&self) -> bool {
         self.client.last_error() != LastError::NoReply
     }
 
-    /// Gives up on the pending commands if none was answered for [`TIMEOUT`], and either no leader
-    /// is reachable or the key is refused. In that case, returns an error reply for the commands
-    /// that were not sent yet. The next [`receive`](Self::receive) reports the outcome of the
-    /// commands in flight.
+    /// Gives up on pending commands once we've been cut off for [`TIMEOUT`]. Returns the refusal
+    /// for the unsent ones; [`receive`](Self::receive) reports on those in flight.
     ///
-    /// If a leader is reachable and accepts the key, the silence only means that its Redis server
-    /// is paused. Commands then wait for up to [`CALL_TIMEOUT`].
-    pub(super) fn give_up_if_lost(&mut self, now: Instant) -> Option<News> {
+    /// If we aren't cut off, the server is merely paused, and commands wait for [`CALL_TIMEOUT`].
+    pub(super) fn give_up_if_cut_off(&mut self, now: Instant) -> Option<LinkEvent> {
         let is_needed = |part: &Part| !part.job.is_housekeeping();
         if self.in_flight.is_empty() && !self.waiting.iter().any(is_needed) {
             self.stalled_since = None;
             return None;
         }
-        if now.since(*self.stalled_since.get_or_insert(now)) < TIMEOUT || !self.is_cut_off() {
+
+        let stalled_since = *self.stalled_since.get_or_insert(now);
+        if now.since(stalled_since) < TIMEOUT || !self.is_cut_off() {
             return None;
         }
         self.stalled_since = None;
-        // The session may outlive the outage, so the service still has to learn which connections
-        // have ended.
-        for (ticket, _) in self
-            .in_flight
-            .iter()
-            .filter(|(_, sent)| sent.leaves.is_empty())
-        {
-            self.client.cancel(*ticket);
+
+        // The session may survive the outage, so leaves must still get through.
+        for (ticket, sent) in &self.in_flight {
+            if sent.leaves.is_empty() {
+                self.client.cancel(*ticket);
+            }
         }
         let mut parts = Parts::new();
         for part in self.waiting.iter().filter(|part| is_needed(part)) {
-            self.group.withdrawn(load(part));
-            parts.push((part.connection, load(part).commands));
+            let load = load(part);
+            self.group.withdrawn(load);
+            parts.push(PartInfo {
+                connection: part.connection,
+                commands: load.commands,
+            });
         }
         self.waiting.retain(|part| !is_needed(part));
-        Some(News::Refused {
+        Some(LinkEvent::Refused {
             parts,
             reply: write::error(format!("ERR not executed: {}", self.client.last_error())),
         })
@@ -267,11 +278,9 @@ impl Link {
         self.waiting.push_back(part);
     }
 
-    /// Queues a report to the replicated service that the Redis connection with this id has closed.
-    /// The report goes ahead of all waiting commands.
+    /// Queues a [`Job::Leave`] for a closed connection, ahead of all waiting parts.
     ///
-    /// With the placeholder id [`COLLECT`], it instead queues a `Job::Collect`. That job asks the
-    /// service for the elements that have become available to this process's blocked Redis clients.
+    /// For [`COLLECT`], queues a [`Job::Collect`] at the back instead.
     pub(super) fn leave(&mut self, connection: u64) {
         let job = if connection == COLLECT {
             Job::Collect
@@ -284,13 +293,13 @@ impl Link {
             job,
             output_len: 0,
         });
-        self.waiting
-            .rotate_right(usize::from(connection != COLLECT));
+        if connection != COLLECT {
+            self.waiting.rotate_right(1);
+        }
     }
 
-    /// Whether a request in flight tells the service that a Redis connection has closed or was
-    /// reset. No later request may overtake that request. Otherwise the service could hand an
-    /// element to a closed connection that was blocked, as in `BLPOP`.
+    /// Whether a leave is in flight. Nothing may overtake it, or the service could hand an element
+    /// to a closed connection's `BLPOP`.
     fn is_leaving(&self) -> bool {
         self.in_flight
             .values()
@@ -298,21 +307,21 @@ impl Link {
             .any(|connection| *connection != COLLECT)
     }
 
-    /// Drops the queued commands of a connection, if they have not been sent yet. Returns whether
-    /// it dropped any.
+    /// Drops a connection's unsent part. Returns whether there was one.
     pub(super) fn withdraw(&mut self, connection: u64) -> bool {
-        let at = self
+        let index = self
             .waiting
             .iter()
             .position(|part| part.connection == connection);
-        at.and_then(|at| self.waiting.remove(at))
-            .inspect(|part| self.group.withdrawn(load(part)))
-            .is_some()
+        let Some(part) = index.and_then(|index| self.waiting.remove(index)) else {
+            return false;
+        };
+        self.group.withdrawn(load(&part));
+        true
     }
 
-    /// Returns the ids of the connections whose pending commands are reads, or have not been sent
-    /// to the cluster yet. Such commands cannot have caused the cluster to push a message to this
-    /// Redis proxy.
+    /// Returns the connections whose pending commands are reads or unsent, and so can't have caused
+    /// a message.
     pub(super) fn without_messages(&self) -> BTreeSet<u64> {
         let reads = self
             .in_flight
@@ -320,24 +329,64 @@ impl Link {
             .filter(|sent| !sent.is_write)
             .flat_map(|sent| &sent.parts);
         reads
-            .map(|(id, _)| *id)
+            .map(|part| part.connection)
             .chain(self.waiting.iter().map(|part| part.connection))
             .collect()
     }
 
-    /// Sends the waiting parts (batches of commands), oldest first, until the cluster client
-    /// applies backpressure.
+    /// Sends waiting parts, oldest first, until the client applies backpressure.
     ///
-    /// The remaining parts wait here rather than in the client, so that they can share requests
-    /// with later parts, or be withdrawn. Their connections are not read meanwhile.
+    /// The rest wait here rather than in the client, so they can still be batched or withdrawn.
     pub(super) fn flush(&mut self, now: Instant) -> io::Result<()> {
         self.hold = self.group.hold(now);
-        let has_to_wait =
+        let must_wait =
             || self.client.is_held_back() || self.is_session_in_doubt() || self.is_leaving();
-        if self.hold.is_some() || self.waiting.is_empty() || has_to_wait() {
+        if self.hold.is_some() || self.waiting.is_empty() || must_wait() {
             return self.client.flush();
         }
-        // Every node gets an equal share of the reads.
+
+        let read_parts_max = self.read_parts_max();
+        let shared_len_max =
+            SHARED_LEN_MAX.min(self.options.request_max.saturating_sub(OVERHEAD_MAX));
+        let mut drafts: [Draft; 2] = Default::default();
+        while self.has_capacity(&drafts)
+            && let Some(part) = self.waiting.pop_front()
+        {
+            let load = load(&part);
+            let [writes, reads] = &mut drafts;
+            let (draft, parts_max) = match load.reads {
+                0 => (writes, PARTS_MAX),
+                _ => (reads, read_parts_max),
+            };
+
+            let is_full = draft.sent.load.bytes + load.bytes > shared_len_max
+                || draft.sent.output_len + part.output_len > BURST_MAX
+                || draft.parts.len() == parts_max;
+            if is_full {
+                self.submit(std::mem::take(draft))?;
+                if self.is_leaving() {
+                    self.waiting.push_front(part);
+                    break;
+                }
+            }
+
+            if draft.parts.is_empty() {
+                let count = PARTS_MAX.min(1 + self.waiting.len());
+                draft.parts.reserve_exact(count);
+                draft.sent.parts.reserve_exact(count);
+            }
+            draft.push(part, load);
+            self.group.sent(load, now);
+        }
+
+        for draft in drafts {
+            self.submit(draft)?;
+        }
+        self.client.flush()
+    }
+
+    /// Returns the parts per read request that give every node an equal share.
+    fn read_parts_max(&self) -> usize {
         let nodes = self.nodes().max(1);
         let reads = self
             .waiting
@@ -346,52 +395,22 @@ impl Link {
             .filter(|part| !part.writes())
             .count();
         let shares = (reads / READ_PARTS_MIN).clamp(1, nodes);
-        let read_parts_max = reads.div_ceil(shares).clamp(READ_PARTS_MIN, PARTS_MAX);
-        let shared_len_max =
-            SHARED_LEN_MAX.min(self.options.request_max.saturating_sub(OVERHEAD_MAX));
-        let mut open: [(Vec<Part>, Sent); 2] = Default::default();
-        while !self.client.is_held_back()
-            && self.group.in_flight().commands < COMMANDS_MAX
-            && self.group.in_flight().bytes < BYTES_MAX
-            && self.in_flight.len() + open.iter().filter(|(parts, _)| !parts.is_empty()).count()
-                < self.options.outstanding_max
-            && let Some(part) = self.waiting.pop_front()
-        {
-            let load = load(&part);
-            let is_write = load.reads == 0;
-            let (parts, sent) = &mut open[usize::from(!is_write)];
-            if sent.load.bytes + load.bytes > shared_len_max
-                || sent.output_len + part.output_len > BURST_MAX
-                || parts.len() == if is_write { PARTS_MAX } else { read_parts_max }
-            {
-                self.submit(std::mem::take(parts), std::mem::take(sent))?;
-                if self.is_leaving() {
-                    self.waiting.push_front(part);
-                    break;
-                }
-            }
-            if parts.is_empty() {
-                let count = PARTS_MAX.min(1 + self.waiting.len());
-                parts.reserve_exact(count);
-                sent.parts.reserve_exact(count);
-            }
-            sent.is_write = is_write;
-            sent.leaves
-                .extend(part.job.is_housekeeping().then_some(part.connection));
-            sent.load += load;
-            sent.output_len += part.output_len;
-            sent.parts.push((part.connection, load.commands));
-            parts.push(part);
-            self.group.sent(load, now);
-        }
-        open.into_iter()
-            .try_for_each(|(parts, sent)| self.submit(parts, sent))?;
-        self.client.flush()
+        reads.div_ceil(shares).clamp(READ_PARTS_MIN, PARTS_MAX)
     }
 
-    /// Whether the session may have expired during a pause, and no keep-alive has confirmed it yet.
-    /// A request would then make the client open a new session, which ends all blocked commands and
-    /// subscriptions.
+    fn has_capacity(&self, drafts: &[Draft; 2]) -> bool {
+        let open = drafts
+            .iter()
+            .filter(|draft| !draft.parts.is_empty())
+            .count();
+        !self.client.is_held_back()
+            && self.group.in_flight().commands < COMMANDS_MAX
+            && self.group.in_flight().bytes < BYTES_MAX
+            && self.in_flight.len() + open < self.options.outstanding_max
+    }
+
+    /// Whether the session may have expired during a pause. Until a keep-alive confirms it, a
+    /// request would open a new one and so cancel all waits and subscriptions.
     fn is_session_in_doubt(&self) -> bool {
         let soon = self.client.now() + SESSION_EXPIRY / 4;
         self.client
@@ -399,73 +418,78 @@ impl Link {
             .is_some_and(|until| (until..until + CALL_TIMEOUT).contains(&soon))
     }
 
-    fn submit(&mut self, parts: Vec<Part>, sent: Sent) -> io::Result<()> {
+    fn submit(&mut self, Draft { parts, sent }: Draft) -> io::Result<()> {
         if parts.is_empty() {
             return Ok(());
         }
+
         let buffer = Vec::with_capacity(sent.load.bytes + 16 * parts.len());
-        let origin = parts
-            .iter()
-            .any(|part| part.job.needs_origin())
-            .then_some(self.origin);
-        let request = postcard::to_extend(
-            &Request {
-                is_write: sent.is_write,
-                parts,
-                origin,
+        let needs_origin = parts.iter().any(|part| part.job.needs_origin());
+        let request = Request {
+            is_write: sent.is_write,
+            parts,
+            origin: if needs_origin {
+                Some(self.origin)
+            } else {
+                None
             },
-            buffer,
-        );
-        self.transmit(request.map_err(io::Error::other)?.into(), 0, sent)
+        };
+        let encoded = postcard::to_extend(&request, buffer).map_err(io::Error::other)?;
+        self.transmit(encoded.into(), 0, sent)
     }
 
-    /// Sends a request to the cluster. A long write is uploaded in pieces; in that case, only the
-    /// piece that starts at byte `offset` is sent.
+    /// Sends a request or, for a large write, its piece at `offset`.
     fn transmit(&mut self, mut request: Bytes, offset: usize, mut sent: Sent) -> io::Result<()> {
         if sent.is_write && request.len() > PIECE_LEN {
             let end = offset + PIECE_LEN;
             let piece = Piece {
-                connection: sent.parts[0].0,
+                connection: sent.parts[0].connection,
                 offset,
                 bytes: request[offset..end.min(request.len())].into(),
             };
-            sent.upload = (end <= request.len()).then_some((request, end));
+            if end <= request.len() {
+                sent.upload = Some(Upload {
+                    request,
+                    offset: end,
+                });
+            }
             request = encode(&(PIECE, piece));
         }
-        let ticket = self.client.submit_as(
-            if sent.is_write {
-                Class::Write
-            } else {
-                Class::Read
-            },
-            &request,
-        );
-        self.in_flight
-            .insert(ticket.map_err(io::Error::other)?, sent);
+
+        let class = if sent.is_write {
+            Class::Write
+        } else {
+            Class::Read
+        };
+        let ticket = self
+            .client
+            .submit_as(class, &request)
+            .map_err(io::Error::other)?;
+        self.in_flight.insert(ticket, sent);
         Ok(())
     }
 
-    /// Reads the socket, and returns the replies and messages that have arrived, in this order.
-    pub(super) fn receive(&mut self, now: Instant) -> io::Result<Vec<News>> {
-        let mut news = Vec::new();
+    /// Reads the socket, and returns any replies followed by any messages.
+    pub(super) fn receive(&mut self, now: Instant) -> io::Result<Vec<LinkEvent>> {
+        let mut events = Vec::new();
         for completion in self.client.poll()? {
-            if let Some(mut sent) = self.complete(completion.ticket, &completion.result, now)? {
-                if !sent.leaves.is_empty() && completion.result.as_ref().is_err_and(is_transient) {
-                    news.push(News::LeavesLost(std::mem::take(&mut sent.leaves)));
-                }
-                news.push(self.conclude(sent, completion.result));
+            let Some(mut sent) = self.complete(completion.ticket, &completion.result, now)? else {
+                continue;
+            };
+            if !sent.leaves.is_empty() && completion.result.as_ref().is_err_and(is_transient) {
+                events.push(LinkEvent::LeavesLost(std::mem::take(&mut sent.leaves)));
             }
+            events.push(self.outcome(sent, completion.result));
         }
         while let Some(event) = self.client.poll_event() {
             let error = match (event, self.client.last_error()) {
                 (Event::Message { body, .. }, _) => {
-                    news.extend(
-                        self.assemble(&body)
-                            .map(|notices| News::Notices(notices.into())),
-                    );
+                    if let Some(notices) = self.assemble(&body) {
+                        events.push(LinkEvent::Notices(notices.into()));
+                    }
                     continue;
                 }
-                // The servers pause. They publish nothing meanwhile, and the session outlives that.
+                // Paused servers publish nothing, and the session survives the pause.
                 (Event::ContactLost { silence }, LastError::NoReply) if silence < CALL_TIMEOUT => {
                     continue;
                 }
@@ -479,33 +503,30 @@ impl Link {
                 }
                 _ => UNKNOWN.to_owned(),
             };
+
             tracing::warn!(
-                "messages of the cluster are lost; closing the connections that wait for any"
+                "messages from the cluster were lost; closing the connections that expect any"
             );
             self.pieces = None;
-            news.push(News::MessagesLost { error });
+            events.push(LinkEvent::MessagesLost { error });
         }
-        Ok(news)
+        Ok(events)
     }
 
-    /// Translates the outcome of a request to the cluster into the result for the Redis connections
-    /// whose commands the request carried.
-    fn conclude(
-        &self,
-        Sent {
+    /// Maps a request's result to what its connections should see.
+    fn outcome(&self, sent: Sent, result: Result<Bytes, CallError>) -> LinkEvent {
+        let Sent {
             is_write, parts, ..
-        }: Sent,
-        result: Result<Bytes, CallError>,
-    ) -> News {
+        } = sent;
         let reply = |text: &str| write::error(format!("ERR {text}"));
         let error = match result {
             Ok(notices) if notices.starts_with(MAGIC) => {
-                return News::Notices(notices.slice(MAGIC.len()..));
+                return LinkEvent::Notices(notices.slice(MAGIC.len()..));
             }
             Ok(_) => {
                 let reply =
                     reply("the cluster runs another service; start its nodes with `--app redis`");
-                return News::Refused { parts, reply };
+                return LinkEvent::Refused { parts, reply };
             }
             Err(error) => error,
         };
@@ -521,31 +542,29 @@ impl Link {
             }
             CallErrorKind::Service | CallErrorKind::ReplyTooLarge => reply(&error.to_string()),
             CallErrorKind::PermissionDenied => {
-                return News::ReadOnly {
+                return LinkEvent::ReadOnly {
                     parts,
                     reply: not_executed(error.reason()),
                 };
             }
-            // A long partition ends the session. The next one repeats these reads.
-            CallErrorKind::SessionExpired if !is_write => return News::Retry(parts),
+            // A long partition ended the session. Reads are safe to retry in the next one.
+            CallErrorKind::SessionExpired if !is_write => return LinkEvent::Retry(parts),
             _ if is_write && error.executed() != Executed::No => {
                 let error = match self.client.last_error() {
                     LastError::NoReply => UNKNOWN.to_owned(),
                     last_error => format!("{UNKNOWN} ({last_error})"),
                 };
-                return News::Unknown { parts, error };
+                return LinkEvent::Unknown { parts, error };
             }
             CallErrorKind::Unavailable | CallErrorKind::Timeout | CallErrorKind::Cancelled => {
                 not_executed(&self.client.last_error().to_string())
             }
             _ => not_executed(error.reason()),
         };
-        News::Refused { parts, reply }
+        LinkEvent::Refused { parts, reply }
     }
 
-    /// Handles the outcome of a request to the cluster, and returns what was noted about the
-    /// request when it was sent. If a piece of a long write has succeeded and was not the last,
-    /// sends the next piece instead and returns `None`.
+    /// Retires a request and returns it, unless it's an upload with another piece to send.
     fn complete(
         &mut self,
         ticket: Ticket,
@@ -554,27 +573,30 @@ impl Link {
     ) -> io::Result<Option<Sent>> {
         let mut sent = self.in_flight.remove(&ticket).unwrap_or_default();
         self.stalled_since = None;
-        if let (Some((request, offset)), Ok(_)) = (sent.upload.take(), result) {
-            return self.transmit(request, offset, sent).map(|()| None);
+
+        if let Some(upload) = sent.upload.take()
+            && result.is_ok()
+        {
+            self.transmit(upload.request, upload.offset, sent)?;
+            return Ok(None);
         }
         self.group.answered(sent.load, now);
         Ok(Some(sent))
     }
 
-    /// Appends a message from the service to the reassembly buffer. Returns the encoded notices of
-    /// one log entry once their last piece has arrived.
+    /// Buffers a message, and returns the log entry's notices once they're complete.
     fn assemble(&mut self, message: &[u8]) -> Option<Vec<u8>> {
         let (flags, piece) = message.split_first()?;
         if flags & FIRST != 0 {
             self.pieces = Some(Vec::new());
         }
         self.pieces.as_mut()?.extend_from_slice(piece);
-        self.pieces.take_if(|_| flags & LAST != 0)
+        if flags & LAST == 0 {
+            return None;
+        }
+        self.pieces.take()
     }
 
-    /// Checks invariants, and panics if one is violated. No connection may have more than one batch
-    /// of commands waiting to be sent to the cluster. The totals that group commit keeps for
-    /// waiting and in-flight batches must match the actual batches.
     pub(super) fn check(&self) {
         let mut connections = BTreeSet::new();
         assert!(
@@ -582,11 +604,15 @@ impl Link {
                 .iter()
                 .all(|part| part.job.is_housekeeping() || connections.insert(part.connection))
         );
-        let (mut waiting, mut in_flight) = <(Load, Load)>::default();
-        self.waiting.iter().for_each(|part| waiting += load(part));
-        self.in_flight
-            .values()
-            .for_each(|sent| in_flight += sent.load);
+
+        let mut waiting = Load::default();
+        for part in &self.waiting {
+            waiting += load(part);
+        }
+        let mut in_flight = Load::default();
+        for sent in self.in_flight.values() {
+            in_flight += sent.load;
+        }
         assert_eq!(
             (waiting, in_flight),
             (self.group.waiting(), self.group.in_flight())
@@ -594,22 +620,20 @@ impl Link {
     }
 }
 
-/// Whether a request has failed for a temporary reason: the cluster was overloaded, or the client
-/// gave up before it had sent the request or received a reply.
 fn is_transient(error: &CallError) -> bool {
     use CallErrorKind as Kind;
 
-    matches!(
-        error.kind(),
-        Kind::Overloaded | Kind::Unavailable | Kind::Timeout | Kind::Cancelled
-    ) || error.kind() == Kind::Unauthenticated && error.executed() == Executed::Maybe
+    match error.kind() {
+        Kind::Overloaded | Kind::Unavailable | Kind::Timeout | Kind::Cancelled => true,
+        Kind::Unauthenticated => error.executed() == Executed::Maybe,
+        _ => false,
+    }
 }
 
 fn load(part: &Part) -> Load {
-    let commands = if let Job::Commands(commands) = &part.job {
-        commands.len()
-    } else {
-        1
+    let commands = match &part.job {
+        Job::Commands(commands) => commands.len(),
+        _ => 1,
     };
     Load {
         parts: 1,
@@ -632,11 +656,12 @@ mod tests {
 
     const START: Instant = Instant::ZERO;
 
-    /// Returns a link to a node that never answers, and the socket of that node.
+    /// Returns a link to a node that never answers, and that node's socket.
     fn link() -> (Link, std::net::UdpSocket) {
         let node = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let mut config = ClusterConfig::local(1, &LocalPorts::default());
-        (config.insecure, config.fan_out) = (true, FanOut::Unicast);
+        config.insecure = true;
+        config.fan_out = FanOut::Unicast;
         config.nodes[0].requests = node.local_addr().unwrap().into();
         let options = config.client_options();
         (
@@ -655,16 +680,24 @@ mod tests {
         }
     }
 
+    fn single(connection: u64) -> PartInfo {
+        PartInfo {
+            connection,
+            commands: 1,
+        }
+    }
+
     #[test]
     fn writes_share_a_request_apart_from_reads_and_only_unsent_parts_can_be_withdrawn() {
         let (mut link, _node) = link();
-        [(1, "incr"), (2, "get"), (3, "del"), (4, "del")]
-            .into_iter()
-            .for_each(|(id, name)| link.queue(part(id, name)));
+        for (id, name) in [(1, "incr"), (2, "get"), (3, "del"), (4, "del")] {
+            link.queue(part(id, name));
+        }
         assert!(link.withdraw(4));
         link.flush(START).unwrap();
         link.queue(part(5, "incr"));
         link.check();
+
         let requests: Vec<_> = link
             .in_flight
             .values()
@@ -672,7 +705,7 @@ mod tests {
             .collect();
         assert_eq!(
             requests,
-            [(true, &[(1, 1), (3, 1)][..]), (false, &[(2, 1)])]
+            [(true, &[single(1), single(3)][..]), (false, &[single(2)])]
         );
         assert!(!link.withdraw(1));
         assert_eq!(link.without_messages(), [2, 5].into());
@@ -704,7 +737,8 @@ mod tests {
     #[test]
     fn parts_stay_in_the_link_while_the_client_is_held_back_and_follow_when_it_has_room() {
         let mut config = ClusterConfig::local(1, &LocalPorts::free(1).unwrap());
-        (config.insecure, config.fan_out) = (true, FanOut::Unicast);
+        config.insecure = true;
+        config.fan_out = FanOut::Unicast;
         let mute = ServiceFactory::new(|| Mute);
         let _node = Supervisor::spawn(
             &config,
@@ -715,6 +749,7 @@ mod tests {
         )
         .unwrap();
         hovercraft_control::node::init(&config, Duration::from_secs(60)).unwrap();
+
         let mut link =
             Link::open("default", None, &config.client_options(), Origin::default()).unwrap();
         let finish = |link: &mut Link| {
@@ -730,16 +765,17 @@ mod tests {
         link.queue(part(0, "incr"));
         finish(&mut link);
 
-        // The link reads no reply, so its window fills. Each part needs a request of its own.
-        (1..=500).for_each(|id| {
+        // We read no replies, so the window fills up. Each part needs its own request.
+        for id in 1..=500 {
             link.queue(Part {
                 output_len: BURST_MAX,
                 ..part(id, "incr")
-            })
-        });
+            });
+        }
         link.flush(link.client.now()).unwrap();
         let sent = link.in_flight.len();
         assert!(link.client.is_held_back() && sent < 100, "{sent} requests");
+
         link.flush(link.client.now() + Duration::from_secs(1))
             .unwrap();
         assert_eq!(
@@ -756,11 +792,11 @@ mod tests {
         let (mut link, _node) = link();
         link.queue(part(1, "incr"));
         link.leave(2);
-        assert_eq!(link.give_up_if_lost(START), None);
-        let news = link.give_up_if_lost(START + TIMEOUT);
+        assert_eq!(link.give_up_if_cut_off(START), None);
+        let event = link.give_up_if_cut_off(START + TIMEOUT);
         assert!(
-            matches!(&news, Some(News::Refused { parts, .. }) if parts == &[(1, 1)]),
-            "{news:?}"
+            matches!(&event, Some(LinkEvent::Refused { parts, .. }) if parts == &[single(1)]),
+            "{event:?}"
         );
         link.check();
         assert_eq!(link.without_messages(), [2].into());
@@ -773,10 +809,13 @@ mod tests {
         link.leave(2);
         link.flush(START).unwrap();
         link.client.cancel(*link.in_flight.keys().next().unwrap());
-        let news = link.receive(START).unwrap();
+        let events = link.receive(START).unwrap();
         assert!(
-            matches!(&news[..], [News::LeavesLost(ids), News::Refused { .. }] if ids == &[2]),
-            "{news:?}"
+            matches!(
+                &events[..],
+                [LinkEvent::LeavesLost(ids), LinkEvent::Refused { .. }] if ids == &[2]
+            ),
+            "{events:?}"
         );
     }
 
@@ -800,8 +839,8 @@ mod tests {
     #[test]
     fn an_expired_session_repeats_reads_and_leaves_writes_unknown() {
         let (link, _node) = link();
-        let conclude = |is_write, result| {
-            link.conclude(
+        let outcome = |is_write, result| {
+            link.outcome(
                 Sent {
                     is_write,
                     ..Sent::default()
@@ -816,11 +855,14 @@ mod tests {
                 "expired",
             ))
         };
-        assert!(matches!(conclude(false, expired()), News::Retry(_)));
-        assert!(matches!(conclude(true, expired()), News::Unknown { .. }));
+        assert!(matches!(outcome(false, expired()), LinkEvent::Retry(_)));
         assert!(matches!(
-            conclude(true, Ok("no notices".into())),
-            News::Refused { .. }
+            outcome(true, expired()),
+            LinkEvent::Unknown { .. }
+        ));
+        assert!(matches!(
+            outcome(true, Ok("no notices".into())),
+            LinkEvent::Refused { .. }
         ));
     }
 

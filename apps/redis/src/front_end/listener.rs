@@ -1,4 +1,4 @@
-//! [`Listener`]: the TCP port of a front end.
+//! The front end's TCP port.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -18,37 +18,42 @@ const DENIED: &str = "DENIED this front end acts with the key of its user; to se
                       it with --user, --password or --any-user";
 
 #[derive(Debug)]
+pub(super) struct Identity {
+    /// Identifies this process to the service.
+    pub(super) origin: Origin,
+    /// Hash of the boot id and network namespace. Without `/proc`, unique to this process.
+    pub(super) machine: u64,
+}
+
+#[derive(Debug)]
 pub(super) struct Listener {
     socket: TcpListener,
     address: SocketAddr,
-    /// Whether only local clients are served that run as root or as the same operating system user
-    /// as the front end.
+    /// Whether to serve only local clients running as root or as our own user.
     is_private: bool,
-    /// Whether a connection may be waiting. The kernel reports that only once.
+    /// Whether a connection may be pending. Events are edge-triggered.
     is_readable: bool,
-    /// Number of refused connections.
     refused: u64,
 }
 
 impl Listener {
-    /// Listens on `address`, with room for `backlog` connections that are not yet accepted. With
-    /// `is_private`, only local clients are served that run as root or as the same user as this
-    /// process.
     pub(super) fn bind(address: SocketAddr, is_private: bool, backlog: usize) -> io::Result<Self> {
         let socket = TcpListener::bind(address).map_err(|error| {
             io::Error::other(format!(
                 "cannot listen on {address}: {error}; choose another address"
             ))
         })?;
-        // Connections inherit these. Keep-alives end the waits of clients whose machines are gone.
+
+        // Connections inherit these. Keep-alives unblock clients whose machines have gone away.
         let options = SockRef::from(&socket);
         options.set_tcp_nodelay(true)?;
         options.set_tcp_keepalive(&TcpKeepalive::new().with_time(Duration::from_secs(300)))?;
-        // Loopback has no congestion. BBR would still model and pace each reply.
+        // Loopback has no congestion, but BBR would still pace every reply.
         if address.ip().is_loopback() {
             _ = options.set_tcp_congestion(b"reno");
         }
         options.listen(backlog as i32)?;
+
         Ok(Self {
             address: socket.local_addr()?,
             socket,
@@ -66,27 +71,25 @@ impl Listener {
         self.address
     }
 
-    /// Returns two identifiers. The `Origin` identifies this process to the replicated service. The
-    /// number is a hash of this machine's current boot and the network namespace; without `/proc`,
-    /// it is unique to this process.
-    pub(super) fn origin(&self) -> (Origin, u64) {
+    pub(super) fn identity(&self) -> Identity {
         let started = r2p2_udp::wall_time();
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")
             .unwrap_or_else(|_| started.to_string());
         let machine = format!("{boot} {:?}", fs::read_link("/proc/self/ns/net").ok());
         let hash = |text: &str| digest_of(&DigestKey::default(), [0; 3], text.as_bytes()).0 as u64;
-        (
-            Origin {
-                place: hash(&format!("{machine} {}", self.address)),
-                started,
-            },
-            hash(&machine),
-        )
+
+        let origin = Origin {
+            place: hash(&format!("{machine} {}", self.address)),
+            started,
+        };
+        Identity {
+            origin,
+            machine: hash(&machine),
+        }
     }
 
-    /// Returns the address that Redis clients should connect to, and whether clients on other
-    /// machines can use it. If this listener is bound to all addresses, the result is the local
-    /// address that the machine uses to reach the `nodes`.
+    /// Returns where clients can reach us. For a wildcard address, that's our source address
+    /// towards `nodes`.
     pub(super) fn reach(&self, nodes: impl Iterator<Item = Address>) -> Reach {
         let ip = self.address.ip().to_canonical();
         let source = |node: Address| {
@@ -96,14 +99,12 @@ impl Listener {
                 Ipv6Addr::UNSPECIFIED.into()
             };
             let socket = UdpSocket::bind((any, 0)).ok()?;
-            socket
-                .connect((node.ip(), node.port()))
-                .and_then(|()| socket.local_addr())
-                .ok()
-                .map(|local| local.ip())
+            socket.connect((node.ip(), node.port())).ok()?;
+            Some(socket.local_addr().ok()?.ip())
         };
         let is_served =
             |source: &IpAddr| !source.is_loopback() && (source.is_ipv4() || ip.is_ipv6());
+
         match ip {
             _ if ip.is_unspecified() && self.is_private => {
                 Reach::Loopback(Ipv4Addr::LOCALHOST.to_string())
@@ -117,29 +118,28 @@ impl Listener {
         }
     }
 
-    pub(super) fn note_readable(&mut self) {
+    pub(super) fn set_readable(&mut self) {
         self.is_readable = true;
     }
 
-    /// Whether [`accept`](Self::accept) may return a connection.
     pub(super) fn is_readable(&self) -> bool {
         self.is_readable
     }
 
-    /// Returns the next connection that waits, with the address of its client.
     pub(super) fn accept(&mut self) -> Option<(TcpStream, SocketAddr)> {
-        let accepted = self.socket.accept().inspect_err(|error| {
-            self.is_readable = matches!(
-                error.kind(),
-                io::ErrorKind::ConnectionAborted | io::ErrorKind::Interrupted
-            );
-        });
-        accepted.ok()
+        match self.socket.accept() {
+            Ok(accepted) => Some(accepted),
+            Err(error) => {
+                self.is_readable = matches!(
+                    error.kind(),
+                    io::ErrorKind::ConnectionAborted | io::ErrorKind::Interrupted
+                );
+                None
+            }
+        }
     }
 
-    /// Returns the error reply for a new connection that must be refused, or `None` to serve it. A
-    /// private listener serves only local clients that run as root or as the same operating system
-    /// user as this process.
+    /// Returns the error reply if a private listener must turn this client away.
     pub(super) fn refusal(&mut self, socket: &TcpStream, peer: SocketAddr) -> Option<&'static str> {
         if !self.is_private
             || socket
@@ -148,15 +148,17 @@ impl Listener {
         {
             return None;
         }
+
         self.refused += 1;
-        // A client that has closed its socket never sees the error. A stranger must not fill the
-        // log.
+        // A client that has already closed never sees the error, so log it, but don't let
+        // unauthenticated peers flood the log.
         if self.refused.is_power_of_two() {
             tracing::warn!(
-                client = %peer, refused = self.refused,
-                "a connection is refused, and its commands are not executed: it is of another user \
-                 or machine, or its client has closed it before its user was known. --user, \
-                 --password and --any-user serve both"
+                client = %peer,
+                refused = self.refused,
+                "refused a connection without executing its commands: it came from another user \
+                 or machine, or closed before its user was known; use --user, --password or \
+                 --any-user to serve such clients"
             );
         }
         Some(DENIED)
@@ -167,7 +169,7 @@ impl Listener {
 pub(super) mod tests {
     use super::*;
 
-    /// Returns both ends of a connection on loopback, and the address of the client's end.
+    /// Returns both ends of a loopback connection, and the client's address.
     pub(in crate::front_end) fn socket_pair() -> (TcpStream, std::net::TcpStream, SocketAddr) {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -183,7 +185,7 @@ pub(super) mod tests {
     #[test]
     fn a_listener_is_readable_until_no_connection_waits() {
         let mut listener = bind(false);
-        listener.note_readable();
+        listener.set_readable();
         assert!(listener.is_readable());
         assert!(listener.accept().is_none());
         assert!(!listener.is_readable());

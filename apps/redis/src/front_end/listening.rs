@@ -1,14 +1,11 @@
-//! [`Listening`]: the Sentinel channels and patterns to which one connection subscribes. They are
-//! separate from the cluster's channels, so they need neither an authenticated user nor a majority
-//! of nodes.
+//! Subscriptions to Sentinel events, which are local and so need neither a user nor a quorum.
 
 use crate::resp::{Blob, Command, write};
 
-/// Maximum number of Redis Sentinel channels and patterns to which one connection may subscribe.
-/// `NAME_LEN_MAX` limits the length of each name, in bytes.
+/// Limits the subscriptions per connection.
 const NAMES_MAX: usize = 64;
 const NAME_LEN_MAX: usize = 64;
-/// Name prefixes of the channels of Redis Sentinel, without the leading `+` or `-`.
+/// Prefixes of Sentinel's channel names, without the leading `+` or `-`.
 const EVENTS: [&str; 10] = [
     "switch-master",
     "sdown",
@@ -22,45 +19,49 @@ const EVENTS: [&str; 10] = [
     "promoted",
 ];
 
-/// The Sentinel subscriptions of one connection, each as (whether it is a pattern, name).
+#[derive(PartialEq, Eq, Debug)]
+struct Subscription {
+    is_pattern: bool,
+    name: Blob,
+}
+
+/// One connection's Sentinel subscriptions.
 #[derive(Debug, Default)]
-pub(super) struct Listening(Vec<(bool, Blob)>);
+pub(super) struct Listening(Vec<Subscription>);
 
 impl Listening {
-    /// Whether `command` subscribes to or unsubscribes from Redis Sentinel events, so that
-    /// [`execute`](Self::execute) handles it. A subscription that exceeds `NAMES_MAX` or
-    /// `NAME_LEN_MAX` does not count. `has_only_sentinel` means that the connection may use only
-    /// Sentinel commands, so all its channel names count as Sentinel channels.
-    pub(super) fn takes(&self, command: &Command, has_only_sentinel: bool) -> bool {
+    /// Whether `command` is for Sentinel channels and within our limits. With `is_sentinel_only`,
+    /// every channel counts as one.
+    pub(super) fn handles(&self, command: &Command, is_sentinel_only: bool) -> bool {
         fn without_sign(name: &[u8]) -> Option<&[u8]> {
             ["+", "-", "[-+]", "[+-]"]
                 .iter()
                 .find_map(|sign| name.strip_prefix(sign.as_bytes()))
         }
-        // node-redis has one name without a sign among its others.
+
+        // node-redis includes one name without a sign.
         let is_event = |name| {
-            EVENTS.iter().any(|it| {
-                without_sign(name)
-                    .unwrap_or(name)
-                    .starts_with(it.as_bytes())
-            })
+            let name = without_sign(name).unwrap_or(name);
+            EVENTS
+                .iter()
+                .any(|event| name.starts_with(event.as_bytes()))
         };
         let names = || command.arguments().skip(1);
+
         match command.name {
             "subscribe" | "psubscribe" => {
                 let are_events =
                     || names().all(is_event) && names().any(|name| without_sign(name).is_some());
                 self.0.len() + command.len() - 1 <= NAMES_MAX
                     && names().all(|name| name.len() <= NAME_LEN_MAX)
-                    && (has_only_sentinel || are_events())
+                    && (is_sentinel_only || are_events())
             }
-            "unsubscribe" | "punsubscribe" => has_only_sentinel || !self.is_empty(),
+            "unsubscribe" | "punsubscribe" => is_sentinel_only || !self.is_empty(),
             _ => false,
         }
     }
 
-    /// Executes `SUBSCRIBE`, `UNSUBSCRIBE` or their forms for patterns, and returns the
-    /// confirmations.
+    /// Executes `(P)SUBSCRIBE` or `(P)UNSUBSCRIBE`, and returns the confirmations.
     pub(super) fn execute(&mut self, command: &Command, resp3: bool) -> Vec<u8> {
         let is_pattern = command.name.starts_with('p');
         let mut names: Vec<Blob> = command.arguments().skip(1).map(Blob::from).collect();
@@ -68,10 +69,11 @@ impl Listening {
             names.extend(
                 self.0
                     .iter()
-                    .filter(|own| own.0 == is_pattern)
-                    .map(|own| own.1.clone()),
+                    .filter(|own| own.is_pattern == is_pattern)
+                    .map(|own| own.name.clone()),
             );
         }
+
         let confirm = |name, count| {
             let kind = write::bulk(command.name.as_bytes());
             [
@@ -86,12 +88,14 @@ impl Listening {
         if names.is_empty() {
             return confirm(write::null(resp3), self.0.len());
         }
+
         let change = |name: Blob| {
             let encoded = write::bulk(&name);
-            let item = (is_pattern, name);
-            self.0.retain(|own| *own != item);
-            self.0
-                .extend((!command.name.contains("un")).then_some(item));
+            let subscription = Subscription { is_pattern, name };
+            self.0.retain(|own| *own != subscription);
+            if !command.name.contains("un") {
+                self.0.push(subscription);
+            }
             confirm(encoded, self.0.len())
         };
         names.into_iter().flat_map(change).collect()
@@ -104,28 +108,29 @@ impl Listening {
     pub(super) fn has_pattern_for(&self, channel: &str) -> bool {
         self.0
             .iter()
-            .any(|(is_pattern, name)| *is_pattern && matches(name, channel.as_bytes()))
+            .any(|own| own.is_pattern && matches(&own.name, channel.as_bytes()))
     }
 
-    /// Encodes a message on `channel` as one RESP array for each matching subscription of the
-    /// connection.
+    /// Encodes `message` once for each subscription that matches `channel`.
     pub(super) fn messages(&self, channel: &str, message: &str) -> Vec<Vec<u8>> {
         let channel = channel.as_bytes();
         let message = message.as_bytes();
-        let encode = |(is_pattern, name): &(bool, Blob)| match is_pattern {
-            true => {
-                matches(name, channel).then(|| write::array(&[b"pmessage", name, channel, message]))
+
+        let mut encoded = Vec::new();
+        for Subscription { is_pattern, name } in &self.0 {
+            if *is_pattern && matches(name, channel) {
+                encoded.push(write::array(&[b"pmessage", name, channel, message]));
+            } else if !is_pattern && **name == *channel {
+                encoded.push(write::array(&[b"message", channel, message]));
             }
-            false => (**name == *channel).then(|| write::array(&[b"message", channel, message])),
-        };
-        self.0.iter().filter_map(encode).collect()
+        }
+        encoded
     }
 }
 
-/// Whether the glob `pattern` matches `text`, which must be shorter than 64 bytes. The pattern may
-/// contain `*`, `?` and character classes such as `[-+]`.
+/// Matches a glob with `*`, `?` and classes like `[-+]`. `text` must be under 64 bytes.
 fn matches(mut pattern: &[u8], text: &[u8]) -> bool {
-    // Bit n says that the pattern so far matches the first n bytes. Backtracking could take years.
+    // Bit n is set if the pattern so far matches n bytes. Backtracking could take years.
     let mut ends = 1_u64;
     while let Some((&first, rest)) = pattern.split_first() {
         let list_len = rest.iter().position(|byte| first == b'[' && *byte == b']');
@@ -138,6 +143,7 @@ fn matches(mut pattern: &[u8], text: &[u8]) -> bool {
             .iter()
             .rev()
             .fold(0, |bits, byte| bits << 1 | u64::from(accepts(byte)));
+
         ends = if first == b'*' {
             ends | ends.wrapping_neg()
         } else {

@@ -1,22 +1,21 @@
-//! The front end: a Redis server on TCP that keeps no data.
+//! The front end: a stateless Redis server that proxies commands to the cluster.
 //!
-//! One thread serves all connections. A connection is not read while a command of it waits for the
-//! cluster, so overload becomes TCP backpressure. Its commands stay in its queue until they are
-//! answered. The front end executes those that concern only the connection, and sends all others to
-//! the cluster through the link of the connection's user.
+//! One thread serves all connections. It answers commands that only affect the connection itself,
+//! and sends the rest over the link of the connection's user. A connection isn't read while it
+//! waits for the cluster, so overload turns into TCP backpressure.
 //!
-//! [`FrontEnd`] is the event loop. It passes results between its parts, which hold all state:
+//! [`FrontEnd`] is just the event loop. The state lives in its components:
 //!
-//! | part | holds |
+//! | Component | State |
 //! |---|---|
 //! | [`Listener`] | the TCP port |
-//! | [`Connections`] | each client's connection, and the limits on their number and memory |
-//! | [`Users`] | the names and passwords for `AUTH` |
-//! | [`Link`], one for each user | a session with the cluster, and the commands on their way |
-//! | [`Exports`] | the RDB files that are on their way to clients |
-//! | [`Scripts`] | the scripts in flight |
-//! | [`Probe`] | the state of the service, which it reads through a link with the front end's own key |
-//! | [`Sentinel`] | the addresses that clients of Redis Sentinel are told, also of the other front ends |
+//! | [`Connections`] | client connections, and limits on their number and memory |
+//! | [`Users`] | names and passwords for `AUTH` |
+//! | [`Link`] | one user's session with the cluster, and its pending commands |
+//! | [`Exports`] | RDB downloads in progress |
+//! | [`Scripts`] | scripts in flight |
+//! | [`Probe`] | the service's status, polled with the front end's own key |
+//! | [`Sentinel`] | the front end addresses that Sentinel clients are given |
 
 mod connection;
 mod connections;
@@ -50,9 +49,9 @@ use crate::listing::NAME_LEN_MAX;
 use crate::notice::Notice;
 use crate::request::{OVERHEAD_MAX, OWN};
 use connection::{Connection, Context};
-use connections::{CONNECTIONS_MAX, Connections};
+use connections::{CONNECTIONS_MAX, Connections, Outgoing};
 use exports::Exports;
-use link::{COLLECT, Link, News, UNKNOWN};
+use link::{COLLECT, Link, LinkEvent, UNKNOWN};
 use listener::Listener;
 use probe::Probe;
 use scripts::Scripts;
@@ -63,63 +62,56 @@ use transfers::SOCKETS_MAX;
 use users::Users;
 pub use users::{password, read_password};
 
-/// Maximum number of connections accepted in one iteration of the event loop, so that a flood of
-/// connections starves no client.
+/// Limits accepts per loop iteration, so that a connection flood can't starve existing clients.
 const ACCEPTS_MAX: usize = 256;
 
 const LISTENER: Token = Token(usize::MAX);
 const LINKS: Token = Token(usize::MAX - 1);
 const STOP: Token = Token(usize::MAX - 2);
 
-/// Options of a [`FrontEnd`], the proxy through which Redis clients reach the cluster.
+/// Configuration for a [`FrontEnd`].
 #[derive(Debug)]
 pub struct Options {
-    /// TCP address for clients.
+    /// The TCP address to listen on.
     pub listen: SocketAddr,
-    /// How the front end reaches the cluster, and the key with which it authenticates the requests
-    /// that it sends on its own behalf.
+    /// How to reach the cluster, including the key for the front end's own requests.
     pub client: ClientOptions,
-    /// User names for the Redis command `AUTH`. Each comes with the file of the key that
-    /// authenticates this user's requests to the cluster. If the list is empty, there is only the
-    /// user `default`, whose requests are authenticated with this proxy's own key.
+    /// User names for `AUTH`, each with its cluster key file. If empty, the only user is `default`,
+    /// which uses the front end's key.
     pub users: Vec<(String, PathBuf)>,
-    /// Pairs of a user name and the file that contains this user's password. A user who is not
-    /// listed has a password derived from the user's cluster key file, or needs no password without
-    /// such a key.
+    /// User names with their password files. Any other user's password is derived from its key
+    /// file, or isn't required if it has none.
     pub passwords: Vec<(String, PathBuf)>,
-    /// A file with the password for the `SENTINEL` commands. Without one, they need no `AUTH`.
+    /// The password file for `SENTINEL` commands. Without one, they don't require `AUTH`.
     pub sentinel_password: Option<PathBuf>,
-    /// The name by which clients of Redis Sentinel ask for the master.
+    /// The master name that Sentinel clients look up.
     pub master_name: String,
-    /// The host and port that Sentinel clients are given as the master's address. By default, the
-    /// address to which they have connected.
+    /// The master's host and port for Sentinel clients. Defaults to the address they connected to.
     pub announce: Option<(String, u16)>,
-    /// The PEM files of a certificate chain and its private key. With them, clients need TLS.
+    /// PEM files with a certificate chain and its private key. If set, clients must use TLS.
     pub tls: Option<(PathBuf, PathBuf)>,
-    /// Whether users with the right of operators may use `DEBUG`.
+    /// Whether users with operator permission may run `DEBUG`.
     pub allows_debugging: bool,
-    /// Whether to serve only clients on this machine that run as root or as the same operating
-    /// system user as this process.
+    /// Whether to serve only local clients running as root or as this process's user.
     pub is_private: bool,
-    /// Bytes of a server's memory above which commands that add data are refused.
+    /// Server memory usage, in bytes, above which commands that add data are rejected.
     pub memory_max: Option<u64>,
 }
 
-/// A server for Redis clients in front of a cluster of the service [`Redis`](crate::Redis).
+/// A proxy between Redis clients and a cluster running the [`Redis`](crate::Redis) service.
 #[derive(Debug)]
 pub struct FrontEnd {
     poll: Poll,
     clock: Clock,
-    /// When the current iteration of the event loop began.
+    /// Start of the current loop iteration.
     now: Instant,
-    /// Maximum length of a command or a transaction in bytes.
+    /// Size limit for a command or transaction, in bytes.
     len_max: usize,
     listener: Listener,
     connections: Connections,
     exports: Exports,
     users: Users,
-    /// The sessions with the cluster, one per Redis user, in the same order as `users`. One extra
-    /// session at the end is used to poll the state of the service.
+    /// One per user, indexed like `users`, followed by one for the probe.
     links: Vec<Link>,
     scripts: Scripts,
     probe: Probe,
@@ -127,36 +119,40 @@ pub struct FrontEnd {
     allows_debugging: bool,
 }
 
-impl FrontEnd {
-    /// Creates the proxy for Redis clients, and opens all its sockets.
-    ///
-    /// # Errors
-    /// Fails if the listening address, a file or a name in `options` cannot be used. Also fails if
-    /// the maximum request length is too small to hold a command.
-    pub fn bind(options: Options) -> io::Result<Self> {
-        let limit = options.client.request_max;
+impl Options {
+    fn validate(&self) -> io::Result<()> {
+        let invalid = |message| Err(io::Error::new(io::ErrorKind::InvalidInput, message));
+
+        let limit = self.client.request_max;
         let least = 2 * OVERHEAD_MAX;
         if limit < least {
-            let why = format!(
+            return invalid(format!(
                 "`limits.request_max` is {limit}, which leaves no room for commands; set at least \
                  {least}"
-            );
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+            ));
         }
-        let mut names = options
-            .announce
-            .iter()
-            .map(|(host, _)| host)
-            .chain(Some(&options.master_name));
-        if let Some(name) = names
-            .find(|it| it.len() > NAME_LEN_MAX || !it.bytes().all(|byte| byte.is_ascii_graphic()))
-        {
-            let why = format!(
-                "clients of Sentinel cannot be told {name:?}; use one word of up to \
-                 {NAME_LEN_MAX} ASCII characters"
-            );
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+
+        let announced_host = self.announce.iter().map(|(host, _)| host);
+        for name in announced_host.chain([&self.master_name]) {
+            if name.len() > NAME_LEN_MAX || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
+                return invalid(format!(
+                    "cannot announce {name:?} to Sentinel clients; use one word of up to \
+                     {NAME_LEN_MAX} ASCII characters"
+                ));
+            }
         }
+        Ok(())
+    }
+}
+
+impl FrontEnd {
+    /// Opens the listening socket and the sockets to the cluster.
+    ///
+    /// # Errors
+    /// Fails if an address, file or name in `options` is unusable, or if the request size limit is
+    /// too small for a command.
+    pub fn bind(options: Options) -> io::Result<Self> {
+        options.validate()?;
         let users = Users::read(
             &options.users,
             &options.passwords,
@@ -166,28 +162,31 @@ impl FrontEnd {
             .tls
             .map(|(chain, key)| Certificate::load(&chain, &key))
             .transpose()?;
+
         let poll = Poll::new()?;
         let clock = Clock::new();
         let mut listener = Listener::bind(options.listen, options.is_private, CONNECTIONS_MAX)?;
         listener.register(poll.registry(), LISTENER)?;
-        let (origin, machine) = listener.origin();
+        let identity = listener.identity();
         let sentinel = Sentinel::new(
             options.master_name,
             options.announce,
-            machine,
+            identity.machine,
             listener.address().port(),
         );
-        let open = |(name, key_file)| Link::open(name, key_file, &options.client, origin);
+
+        let open = |(name, key_file)| Link::open(name, key_file, &options.client, identity.origin);
         let links = users
             .key_files()
             .chain([("the front end", None)])
             .map(open)
             .collect::<io::Result<Vec<_>>>()?;
-        links
-            .iter()
-            .try_for_each(|link| link.register(poll.registry(), LINKS))?;
-        let files =
-            hovercraft_platform::process::raise_open_files().saturating_sub(32 + 8 * links.len());
+        for link in &links {
+            link.register(poll.registry(), LINKS)?;
+        }
+
+        let reserved_files = 32 + 8 * links.len();
+        let files = hovercraft_platform::process::raise_open_files().saturating_sub(reserved_files);
         Ok(Self {
             poll,
             clock,
@@ -209,28 +208,29 @@ impl FrontEnd {
         })
     }
 
-    /// The TCP address on which the front end listens.
+    /// Returns the address that the front end is listening on.
     pub fn address(&self) -> SocketAddr {
         self.listener.address()
     }
 
-    /// Returns a function that ends [`run`](Self::run) from any thread. Call this only once.
+    /// Returns a function that stops [`run`](Self::run) from any thread. Call this only once.
     ///
     /// # Errors
-    /// The process has too many open files.
+    /// Fails if the process has too many open files.
     pub fn stopper(&self) -> io::Result<impl Fn() + Send + use<>> {
         let waker = Waker::new(self.poll.registry(), STOP)?;
         Ok(move || _ = waker.wake())
     }
 
-    /// Serves clients until it is stopped.
+    /// Serves clients until stopped.
     ///
     /// # Errors
-    /// A socket to the cluster has failed.
+    /// Fails if a socket to the cluster does.
     pub fn run(mut self) -> io::Result<()> {
-        // By default, Linux prolongs each pause by 50 µs.
+        // The default timer slack would add 50 µs to every pause.
         // SAFETY: the call accesses no memory.
         unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1000 as libc::c_ulong) };
+
         let mut events = Events::with_capacity(1024);
         loop {
             let links_due = self
@@ -239,18 +239,7 @@ impl FrontEnd {
                 .map(Link::poll_after)
                 .min()
                 .unwrap_or_default();
-            let due = self.probe.due().min(self.connections.due());
-            let due = self
-                .links
-                .iter()
-                .filter_map(Link::held_until)
-                .fold(due, Instant::min);
-            let has_work = self.connections.ready() > 0 || self.has_to_accept();
-            let mut timeout = if has_work {
-                Duration::ZERO
-            } else {
-                links_due.min(due.since(self.clock.now()))
-            };
+            let mut timeout = self.poll_timeout(links_due);
             if !timeout.is_zero() && self.links.iter().any(|link| link.pause(timeout)) {
                 timeout = Duration::ZERO;
             }
@@ -258,80 +247,102 @@ impl FrontEnd {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 result => result?,
             }
+
             self.now = self.clock.now();
-            let mut has_news = links_due.is_zero();
+            let mut links_ready = links_due.is_zero();
             for event in &events {
                 match event.token() {
                     // The subscriptions of an open session would last until it expires.
                     STOP => return self.links.iter_mut().try_for_each(Link::close),
-                    LISTENER => self.listener.note_readable(),
-                    LINKS => has_news = true,
-                    Token(id) => _ = self.change(id as u64, |connection| connection.note(event)),
+                    LISTENER => self.listener.set_readable(),
+                    LINKS => links_ready = true,
+                    Token(id) => {
+                        _ = self.change(id as u64, |connection| connection.on_event(event))
+                    }
                 }
             }
-            self.turn(has_news)?;
+            self.turn(links_ready)?;
             if cfg!(debug_assertions) {
                 self.check();
             }
         }
     }
 
-    /// Passes on the replies of the cluster, accepts and serves connections, and sends their
-    /// commands.
-    fn turn(&mut self, has_news: bool) -> io::Result<()> {
-        self.users.follow_files(self.now);
+    /// Returns how long the loop may block, which is at most `links_due`.
+    fn poll_timeout(&self, links_due: Duration) -> Duration {
+        if self.connections.ready() > 0 || self.should_accept() {
+            return Duration::ZERO;
+        }
+
+        let due = self.probe.due().min(self.connections.due());
+        let due = self
+            .links
+            .iter()
+            .filter_map(Link::held_until)
+            .fold(due, Instant::min);
+        links_due.min(due.since(self.clock.now()))
+    }
+
+    /// Delivers the cluster's replies, accepts and serves connections, and sends their commands.
+    fn turn(&mut self, links_ready: bool) -> io::Result<()> {
+        self.users.reload_files(self.now);
         for link in 0..self.links.len() {
-            if has_news {
+            if links_ready {
                 self.receive(link)?;
             }
-            if let Some(unsent) = self.links[link].give_up_if_lost(self.now) {
-                self.handle_news(link, unsent);
+            if let Some(unsent) = self.links[link].give_up_if_cut_off(self.now) {
+                self.on_link_event(link, unsent);
                 self.receive(link)?;
             }
         }
+
         for _ in 0..ACCEPTS_MAX {
-            if self.has_to_accept() {
+            if self.should_accept() {
                 self.accept();
             }
         }
+
         self.exports
-            .pass_on(&mut self.connections, (self.poll.registry(), LINKS));
+            .forward(&mut self.connections, self.poll.registry(), LINKS);
         self.connections.wake_stalled(self.now);
         self.release_closed();
-        for at in 0..self.connections.ready() {
-            if at % SOCKETS_MAX == 0 {
+        for served in 0..self.connections.ready() {
+            if served % SOCKETS_MAX == 0 {
                 self.connections.transfer();
             }
             self.serve_next();
         }
+
+        self.drive_probe();
+        for link in &mut self.links {
+            link.flush(self.clock.now())?;
+        }
+        Ok(())
+    }
+
+    fn drive_probe(&mut self) {
         if self.probe.may_report() {
-            let reach = self
-                .listener
-                .reach(self.links[self.links.len() - 1].node_addresses());
+            let own_link = &self.links[self.links.len() - 1];
+            let reach = self.listener.reach(own_link.node_addresses());
             self.sentinel.refresh(reach, self.connections.take_usage());
         } else if self.connections.has_unlisted() {
-            self.probe.hurry();
+            self.probe.expedite();
         }
-        if let Some(question) = self
-            .probe
-            .ask(self.now, self.connections.tally(), &self.sentinel)
-        {
-            self.own_link().queue(question);
+
+        let tally = self.connections.tally();
+        if let Some(request) = self.probe.poll_request(self.now, tally, &self.sentinel) {
+            self.own_link().queue(request);
         }
-        self.probe
-            .take_released()
-            .into_iter()
-            .for_each(|(user, part)| self.links[user].queue(part));
-        self.links
-            .iter_mut()
-            .try_for_each(|link| link.flush(self.clock.now()))
+        for Outgoing { user, part } in self.probe.take_released() {
+            self.links[user].queue(part);
+        }
     }
 
     fn own_link(&mut self) -> &mut Link {
         self.links.last_mut().expect("the probe has a link")
     }
 
-    fn has_to_accept(&self) -> bool {
+    fn should_accept(&self) -> bool {
         self.listener.is_readable() && self.probe.has_result()
     }
 
@@ -339,6 +350,7 @@ impl FrontEnd {
         let Some((socket, peer)) = self.listener.accept() else {
             return;
         };
+
         let refusal = self.listener.refusal(&socket, peer);
         let peer = (peer, self.sentinel.host(peer.ip()));
         self.connections.admit(
@@ -363,211 +375,212 @@ impl FrontEnd {
             probe: &self.probe,
             scripts: &mut self.scripts,
         };
-        match self.connections.serve_next(&mut context) {
-            Some((user, part)) if matches!(part.job.commands(), [only] if only.name == "info") => {
-                self.probe.hold(user, part)
+        if let Some(outgoing) = self.connections.serve_next(&mut context) {
+            match outgoing.part.job.commands() {
+                [only] if only.name == "info" => self.probe.hold(outgoing),
+                _ => self.links[outgoing.user].queue(outgoing.part),
             }
-            Some((user, part)) => self.links[user].queue(part),
-            None => {}
         }
-        if let Some((id, user)) = self.connections.take_export()
-            && let Err(error) = self.exports.begin(
-                (id, user),
-                self.links[user].options(),
-                (self.poll.registry(), LINKS),
-            )
-        {
-            self.abandon(id, &format!("ERR no export: {error}"));
+
+        if let Some(request) = self.connections.take_export() {
+            let options = self.links[request.user].options();
+            if let Err(error) = self
+                .exports
+                .start(request, options, self.poll.registry(), LINKS)
+            {
+                self.abandon(request.connection, &format!("ERR no export: {error}"));
+            }
         }
         self.release_closed();
     }
 
     fn receive(&mut self, link: usize) -> io::Result<()> {
-        self.links[link]
-            .receive(self.now)?
-            .into_iter()
-            .for_each(|news| self.handle_news(link, news));
+        for event in self.links[link].receive(self.now)? {
+            self.on_link_event(link, event);
+        }
         Ok(())
     }
 
-    fn handle_news(&mut self, link: usize, news: News) {
-        match news {
-            News::Notices(notices) => {
-                Notice::parse_all(&notices)
-                    .for_each(|(notice, payload)| self.handle_notice(link, notice, payload));
-            }
-            News::Refused { parts, reply } => {
-                for (id, count) in parts {
-                    self.complete(id, count, &reply.repeat(count));
+    fn on_link_event(&mut self, link: usize, event: LinkEvent) {
+        match event {
+            LinkEvent::Notices(notices) => {
+                for (notice, payload) in Notice::parse_all(&notices) {
+                    self.on_notice(link, notice, payload);
                 }
             }
-            News::ReadOnly { parts, reply } => {
-                for (id, count) in parts {
-                    let is_mixed =
-                        self.connections.change(id, |it| it.separate_writes(count)) == Some(true);
-                    let answered = if is_mixed { 0 } else { count };
-                    self.complete(id, answered, &reply.repeat(answered));
+            LinkEvent::Refused { parts, reply } => {
+                for part in parts {
+                    self.complete(part.connection, part.commands, &reply.repeat(part.commands));
                 }
             }
-            News::Retry(parts) => parts
-                .into_iter()
-                .for_each(|(id, _)| self.complete(id, 0, b"")),
-            // A connection that still exists has sent RESET, and gets an error for it.
-            News::LeavesLost(ids) => {
+            LinkEvent::ReadOnly { parts, reply } => {
+                for part in parts {
+                    let must_resend = self.connections.change(part.connection, |connection| {
+                        connection.separate_writes(part.commands)
+                    });
+                    let answered = if must_resend == Some(true) {
+                        0
+                    } else {
+                        part.commands
+                    };
+                    self.complete(part.connection, answered, &reply.repeat(answered));
+                }
+            }
+            LinkEvent::Retry(parts) => {
+                for part in parts {
+                    self.complete(part.connection, 0, b"");
+                }
+            }
+            // If the connection still exists it sent `RESET`, and gets an error for that instead.
+            LinkEvent::LeavesLost(ids) => {
                 for id in ids {
                     if !self.change(id, |_| {}) {
                         self.links[link].leave(id);
                     }
                 }
             }
-            News::Unknown { parts, error } => parts
-                .into_iter()
-                .for_each(|(id, _)| self.abandon(id, &error)),
-            // The clients of the closed connections connect and subscribe again.
-            News::MessagesLost { error } => {
-                let affected = self
-                    .connections
-                    .awaiting_messages(link, &self.links[link].without_messages());
-                affected.into_iter().for_each(|id| self.abandon(id, &error));
-                // A wake-up may be among the messages, and the service does not repeat it.
-                self.links[link].leave(COLLECT);
+            LinkEvent::Unknown { parts, error } => {
+                for part in parts {
+                    self.abandon(part.connection, &error);
+                }
             }
+            LinkEvent::MessagesLost { error } => self.on_messages_lost(link, &error),
         }
     }
 
-    fn handle_notice(&mut self, link: usize, notice: Notice, payload: &[u8]) {
-        let (id, exists) = match notice {
+    /// Closes the connections that may have missed a message, so they reconnect and resubscribe.
+    fn on_messages_lost(&mut self, link: usize, error: &str) {
+        let unaffected = self.links[link].without_messages();
+        for id in self.connections.awaiting_messages(link, &unaffected) {
+            self.abandon(id, error);
+        }
+
+        // We may have lost a wake-up, which the service won't repeat.
+        self.links[link].leave(COLLECT);
+    }
+
+    fn on_notice(&mut self, link: usize, notice: Notice, payload: &[u8]) {
+        match notice {
             Notice::Done {
                 connection,
                 answered,
-            } => return self.complete(connection, answered, payload),
-            Notice::Digest => return,
-            Notice::WakeUp => return self.links[link].leave(COLLECT),
-            Notice::Replaced => {
-                return self.handle_news(
-                    link,
-                    News::MessagesLost {
-                        error: UNKNOWN.to_owned(),
-                    },
-                );
-            }
+            } => self.complete(connection, answered, payload),
+            Notice::Digest => {}
+            Notice::WakeUp => self.links[link].leave(COLLECT),
+            Notice::Replaced => self.on_messages_lost(link, UNKNOWN),
             Notice::Status(status) => {
-                self.probe.note_status(status, link + 1 == self.links.len());
-                return self.scripts.set_threshold(self.probe.status().busy_millis);
+                let is_own = link + 1 == self.links.len();
+                self.probe.set_status(status, is_own);
+                self.scripts.set_threshold(self.probe.status().busy_millis);
             }
             Notice::Peers(peers, changed_at) => {
-                let changes = self.sentinel.adopt(peers, changed_at);
+                let changes = self.sentinel.set_peers(peers, changed_at);
                 if !changes.is_empty() {
                     self.connections
                         .change_all(|connection| connection.announce(&self.sentinel, &changes));
                 }
-                return self.release_closed();
+                self.release_closed();
             }
-            Notice::Node(node) => return self.probe.note_node(node),
-            Notice::Totals(totals) => return self.probe.note_totals(totals, self.now),
+            Notice::Node(node) => self.probe.set_node(node),
+            Notice::Totals(totals) => self.probe.set_totals(totals, self.now),
             Notice::Counted(count) => {
-                return self
-                    .connections
-                    .tally()
-                    .add(&String::from_utf8_lossy(payload), count);
+                let name = String::from_utf8_lossy(payload);
+                self.connections.tally().add(&name, count);
             }
             Notice::Published(ids) => {
-                ids.into_iter()
-                    .for_each(|id| self.connections.publish(id, payload));
-                return self.release_closed();
+                for id in ids {
+                    self.connections.publish(id, payload);
+                }
+                self.release_closed();
             }
             Notice::Missed(id) => {
                 self.connections.evict(id);
-                return self.release_closed();
+                self.release_closed();
             }
             Notice::Watching(id, index, exist) => {
                 self.change(id, |connection| connection.watch(index, exist));
-                return;
             }
-            Notice::Long(id) => (id, self.change(id, Connection::expect_long_reply)),
-            Notice::Blocked(id) => (id, self.change(id, Connection::block)),
-            Notice::Subscribed(id, counts) => (
-                id,
-                self.change(id, |connection| connection.set_subscriptions(counts)),
-            ),
-        };
-        // The end of the connection may have overtaken its last command.
-        if !exists {
+            Notice::Long(id) => self.change_or_leave(link, id, Connection::expect_long_reply),
+            Notice::Blocked(id) => self.change_or_leave(link, id, Connection::block),
+            Notice::Subscribed(id, counts) => {
+                self.change_or_leave(link, id, |connection| connection.set_subscriptions(counts));
+            }
+        }
+    }
+
+    /// Like [`change`](Self::change), but repeats the leave of a closed connection, which may have
+    /// overtaken its last command.
+    fn change_or_leave(&mut self, link: usize, id: u64, change: impl FnOnce(&mut Connection)) {
+        if !self.change(id, change) {
             self.links[link].leave(id);
         }
     }
 
-    /// Completes the batch of commands that connection `id` has in flight. `output` has the replies
-    /// to its first `answered` commands.
+    /// Completes a connection's part in flight, with replies to its first `answered` commands.
     fn complete(&mut self, id: u64, answered: usize, output: &[u8]) {
         if id == OWN {
-            return self.answer_probe(output);
+            self.on_probe_reply(output);
+            return;
         }
         self.end_script(id, output);
         let amended = self.connections.amend(id, output, &self.probe);
         let output = amended.as_deref().unwrap_or(output);
         self.change(id, |connection| {
             connection.complete(answered, output);
-            // The next connection then gets the same memory, which is still in the cache.
+            // Freeing a large buffer now lets the next connection reuse it while it's still cached.
             if output.len() > KEPT_MAX {
                 connection.flush();
             }
         });
     }
 
-    /// Handles the `reply` to the periodic status poll that this front end, a proxy for Redis
-    /// clients, sends to the cluster. If the cluster has become unreachable, closes all client
-    /// connections, so that the clients look for another front end.
-    fn answer_probe(&mut self, reply: &[u8]) {
+    /// If the cluster has just become unreachable, disconnects all clients so that they fail over.
+    fn on_probe_reply(&mut self, reply: &[u8]) {
         let is_cut_off = self.own_link().is_cut_off();
-        if self.probe.answered(reply, is_cut_off, self.now) {
-            let error = format!(
-                "{UNKNOWN} ({})",
-                self.probe
-                    .refusal()
-                    .unwrap_or_default()
-                    .trim_start_matches("LOADING ")
-            );
-            self.connections.change_all(|it| {
-                if it.is_waiting() || it.is_subscribed() {
-                    it.fail(&error)
-                } else {
-                    it.close()
-                }
-            });
-            self.release_closed();
+        if !self.probe.on_reply(reply, is_cut_off, self.now) {
+            return;
         }
+
+        let refusal = self.probe.refusal().unwrap_or_default();
+        let error = format!("{UNKNOWN} ({})", refusal.trim_start_matches("LOADING "));
+        self.connections.change_all(|connection| {
+            if connection.is_waiting() || connection.is_subscribed() {
+                connection.fail(&error);
+            } else {
+                connection.close();
+            }
+        });
+        self.release_closed();
     }
 
-    /// Closes a connection with an error, because its commands have an unknown outcome.
+    /// Fails a connection whose commands have an unknown outcome.
     fn abandon(&mut self, id: u64, error: &str) {
         if id == OWN {
-            return self.answer_probe(error.as_bytes());
+            self.on_probe_reply(error.as_bytes());
+            return;
         }
         self.end_script(id, b"");
         self.change(id, |connection| connection.fail(error));
     }
 
-    /// Answers each `SCRIPT KILL` that waits for the script of connection `id`. `output` is the
-    /// reply with which that script has ended.
+    /// Answers any `SCRIPT KILL` waiting for the script of connection `id`.
     fn end_script(&mut self, id: u64, output: &[u8]) {
-        if let Some((killers, reply)) = self.scripts.end(id, output) {
-            killers
-                .into_iter()
-                .for_each(|killer| self.complete(killer, 1, &reply));
+        let Some(killers) = self.scripts.end(id, output) else {
+            return;
+        };
+        for killer in killers.connections {
+            self.complete(killer, 1, &killers.reply);
         }
     }
 
-    /// Applies `change` to a connection, and queues it to be served in this iteration of the event
-    /// loop. Returns whether the connection exists.
+    /// Modifies a connection and schedules it to be served. Returns false if it's gone.
     fn change(&mut self, id: u64, change: impl FnOnce(&mut Connection)) -> bool {
         let exists = self.connections.change(id, change).is_some();
         self.release_closed();
         exists
     }
 
-    /// Cleans up after closed client connections: drops their commands that were not sent to the
-    /// cluster yet, and cancels their blocked commands and subscriptions.
+    /// Drops the unsent commands of closed connections, and cancels their waits and subscriptions.
     fn release_closed(&mut self) {
         while let Some(closed) = self.connections.take_closed() {
             let Some(link) = closed.user() else { continue };
@@ -580,11 +593,13 @@ impl FrontEnd {
         }
     }
 
-    /// Panics if a component of the front end violates one of its invariants.
+    /// Asserts the invariants of all components.
     fn check(&self) {
         self.connections.check();
         self.users.check();
-        self.links.iter().for_each(Link::check);
+        for link in &self.links {
+            link.check();
+        }
         self.scripts.check();
         self.probe.check();
     }

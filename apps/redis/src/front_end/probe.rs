@@ -1,18 +1,17 @@
-//! [`Probe`]: polls the state of the service for the front end, and reports the front end's
-//! statistics.
+//! Polls the service's status, and reports the front end's statistics.
 //!
-//! The probe works in rounds. A round reads `INFO` from one Redis server, which also brings the
-//! [`Status`] of the service and shows whether a majority is reachable. If anything has changed,
-//! the round ends with a [`Report`]. The reply to the report has the service's counters and the
-//! list of other front ends.
+//! Each round reads `INFO` from one server, which also returns the [`Status`] and shows that a
+//! majority is reachable. If anything changed, the round ends with a [`Report`], whose reply
+//! carries the service's counters and the other front ends.
 //!
-//! A client's `INFO` waits for a whole round. So its counters include all commands that this front
-//! end has answered before, and are never lower than the values that any front end has shown.
+//! A client's `INFO` waits for a full round, so its counters include every command that we've
+//! answered and are never lower than any front end has shown.
 
 use std::time::Duration;
 
 use hovercraft::Instant;
 
+use super::connections::Outgoing;
 use super::info;
 use super::sentinel::Sentinel;
 use super::tally::Tally;
@@ -21,54 +20,66 @@ use crate::notice::Status;
 use crate::request::{Job, Mode, OWN, Part};
 use crate::resp::{Command, Pipeline, read, write};
 
-/// Default time between two rounds of the probe. Each round reads `INFO` from one Redis server.
+/// Time between rounds.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Shorter interval at which this front end (a proxy for Redis clients) polls the state of the
-/// replicated service. It applies if a memory limit is set, or if the other proxies need an update.
+/// Time between rounds if there's a memory limit, or our listing is out of date.
 const INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// Minimum time between two reports of this Redis proxy's statistics to the replicated service. It
-/// does not apply while a client's `INFO` is waiting, or while the list of proxies is out of date.
-const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// Minimum time between reports, unless an `INFO` is waiting or the listings are out of date.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 enum Phase {
     #[default]
     Idle,
     Reading,
-    /// The Redis server's reply to `INFO` has arrived. The front end may end this polling round by
-    /// sending this statistics report to the cluster.
+    /// `INFO` has been answered, and the round may end with this report.
     Read(Box<Report>),
     Reporting,
 }
 
+/// Clients' `INFO` commands, by the round that they're waiting for.
+#[derive(Debug, Default)]
+struct Held {
+    next: Vec<Outgoing>,
+    current: Vec<Outgoing>,
+    released: Vec<Outgoing>,
+}
+
+impl Held {
+    fn is_empty(&self) -> bool {
+        self.next.is_empty() && self.current.is_empty() && self.released.is_empty()
+    }
+}
+
+/// The latest sample of the service's command rate.
+#[derive(Debug, Default)]
+struct Rate {
+    at: Instant,
+    commands: u64,
+    per_second: u64,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Probe {
-    /// The operator's limit on a Redis server's memory, in bytes. A client can only set a lower
-    /// limit.
+    /// The operator's memory limit in bytes. Clients can only lower it.
     memory_max: Option<u64>,
     phase: Phase,
     due: Instant,
-    /// Time at which the front end's last poll of the service's state has ended.
+    /// When the last round ended.
     ended: Instant,
-    /// When this front end last reported its statistics to the service; `None` before the first
-    /// report.
+    /// When we last sent a report.
     reported: Option<Instant>,
-    /// Clients' `INFO` commands, which are held until this proxy has polled the replicated
-    /// service's status. Each is paired with the index of the Redis user who sent it. List 0 waits
-    /// for the next poll, list 1 waits for the poll in progress, and list 2 is ready to proceed.
-    askers: [Vec<(usize, Part)>; 3],
+    held: Held,
     has_result: bool,
     version: Option<String>,
-    /// The error with which Redis commands are answered while the cluster is unreachable.
+    /// The error reply while the cluster is unreachable.
     refusal: Option<String>,
     used_memory: u64,
     status: Status,
-    /// Number that identifies the node whose Redis server answered the probe's current `INFO`.
+    /// The node that answered this round's `INFO`.
     node: u64,
     totals: Counts,
-    /// State for the command rate: (time of the last sample, total commands at that time, commands
-    /// per second since the sample before).
-    rate: (Instant, u64, u64),
+    rate: Rate,
 }
 
 impl Probe {
@@ -79,54 +90,45 @@ impl Probe {
         }
     }
 
-    /// Returns when the caller should next call [`ask`](Self::ask), which polls the service's
-    /// status, and [`take_released`](Self::take_released), which returns the `INFO` commands that
-    /// have waited for a poll.
+    /// Returns when to next call [`poll_request`](Self::poll_request) and
+    /// [`take_released`](Self::take_released).
     pub(super) fn due(&self) -> Instant {
         match self.phase {
             Phase::Reading | Phase::Reporting => Instant::FAR_FUTURE,
-            Phase::Idle if self.askers.iter().all(Vec::is_empty) => self.due,
+            Phase::Idle if self.held.is_empty() => self.due,
             Phase::Idle | Phase::Read(_) => Instant::ZERO,
         }
     }
 
-    /// Makes the front end's next periodic poll of the service's state begin as soon as the minimum
-    /// interval allows.
-    pub(super) fn hurry(&mut self) {
+    /// Starts the next round as soon as [`INTERVAL_MIN`] allows.
+    pub(super) fn expedite(&mut self) {
         self.due = self.due.min(self.ended + INTERVAL_MIN);
     }
 
-    /// Whether the next [`ask`](Self::ask) may report the statistics of this front end (a proxy for
-    /// Redis clients) to the service. The report also tells the other front ends how clients reach
-    /// this proxy.
+    /// Whether the next request may be a report, which includes our listing.
     pub(super) fn may_report(&self) -> bool {
         matches!(self.phase, Phase::Read(_))
     }
 
-    /// Holds back a client's `INFO` command until a whole round of status polls to the cluster has
-    /// completed, so that the reply has current counters.
-    pub(super) fn hold(&mut self, user: usize, part: Part) {
-        self.askers[0].push((user, part));
+    /// Holds a client's `INFO` until a full round has refreshed the counters.
+    pub(super) fn hold(&mut self, info: Outgoing) {
+        self.held.next.push(info);
     }
 
-    /// Takes the clients' `INFO` commands that were held back until a round of polling the cluster
-    /// had refreshed the statistics. Each comes with the index of its Redis user.
-    pub(super) fn take_released(&mut self) -> Vec<(usize, Part)> {
-        std::mem::take(&mut self.askers[2])
+    pub(super) fn take_released(&mut self) -> Vec<Outgoing> {
+        std::mem::take(&mut self.held.released)
     }
 
-    /// Returns the next request of the periodic status poll, if one is due: an `INFO` command, or a
-    /// report of this process's statistics to the service. No further request is due until this one
-    /// is answered.
-    pub(super) fn ask(
+    /// Returns the next `INFO` or report, if it's due. Only one is in flight at a time.
+    pub(super) fn poll_request(
         &mut self,
         now: Instant,
         tally: &mut Tally,
         sentinel: &Sentinel,
     ) -> Option<Part> {
         let job = match std::mem::take(&mut self.phase) {
-            Phase::Idle if now >= self.due || !self.askers[0].is_empty() => {
-                self.askers.swap(0, 1);
+            Phase::Idle if now >= self.due || !self.held.next.is_empty() => {
+                std::mem::swap(&mut self.held.next, &mut self.held.current);
                 self.phase = Phase::Reading;
                 Job::Commands(Pipeline::One(Command::of(&[
                     b"info", b"server", b"memory", b"stats", b"cpu",
@@ -134,15 +136,17 @@ impl Probe {
             }
             Phase::Read(mut report) => {
                 let is_needed = !sentinel.is_current(self.status.listings_changed_at)
-                    || !self.askers[1].is_empty();
-                if is_needed || self.reported.is_some_and(|at| now >= at + REPORT_EVERY) {
+                    || !self.held.current.is_empty();
+                if is_needed || self.reported.is_some_and(|at| now >= at + REPORT_INTERVAL) {
                     report.counts = tally.take();
                 }
                 if !is_needed && report.counts.is_empty() {
                     self.end_round(now);
                     return None;
                 }
-                (self.phase, self.reported) = (Phase::Reporting, Some(now));
+
+                self.phase = Phase::Reporting;
+                self.reported = Some(now);
                 Job::Report(report, sentinel.listing().clone().into())
             }
             phase => {
@@ -150,6 +154,7 @@ impl Probe {
                 return None;
             }
         };
+
         Some(Part {
             connection: OWN,
             mode: Mode::default(),
@@ -158,29 +163,12 @@ impl Probe {
         })
     }
 
-    /// Handles `reply`, the cluster's answer to the status poll from [`ask`](Self::ask). It may be
-    /// an error. `is_cut_off` says that this proxy reaches no leader, or that the cluster refuses
-    /// its credential. Returns whether the cluster has just become unreachable.
-    pub(super) fn answered(&mut self, reply: &[u8], is_cut_off: bool, now: Instant) -> bool {
+    /// Handles the reply or error for our last request. Returns whether the cluster has just become
+    /// unreachable.
+    pub(super) fn on_reply(&mut self, reply: &[u8], is_cut_off: bool, now: Instant) -> bool {
         let is_reading = matches!(self.phase, Phase::Reading);
-        if let Some(version) = read::field(reply, "redis_version").filter(|_| is_reading) {
-            if self.refusal.take().is_some() {
-                tracing::info!("this front end reaches its cluster");
-            }
-            let number = |name| {
-                read::field(reply, name)
-                    .and_then(|value| value.parse().ok())
-                    .unwrap_or(0)
-            };
-            (self.version, self.used_memory) = (Some(version.to_owned()), number("used_memory"));
-            let server = self.node.wrapping_add(number("process_id"));
-            let readings = info::readings(reply);
-            self.phase = Phase::Read(Box::new(Report {
-                server,
-                index: self.status.index,
-                readings,
-                counts: Counts::default(),
-            }));
+        if is_reading && let Some(version) = read::field(reply, "redis_version") {
+            self.on_info(reply, version);
             return false;
         }
         let why = String::from_utf8_lossy(reply.trim_ascii()).replace("-ERR not executed: ", "");
@@ -192,10 +180,11 @@ impl Probe {
             );
         } else if !self.has_result && !is_reading && reply != write::OK {
             tracing::warn!(
-                "the other front ends and the counters of INFO will lack this one, whose own key \
-                 should permit writes: {why}"
+                "cannot report this front end, so it will be missing from the list of sentinels \
+                 and from INFO counters; its own key should permit writes: {why}"
             );
         }
+
         if is_lost {
             self.refusal = Some(format!(
                 "LOADING this front end does not reach its cluster: {why}"
@@ -205,60 +194,83 @@ impl Probe {
         is_new
     }
 
+    fn on_info(&mut self, reply: &[u8], version: &str) {
+        if self.refusal.take().is_some() {
+            tracing::info!("this front end reaches its cluster");
+        }
+
+        let number = |name| {
+            read::field(reply, name)
+                .and_then(|value| value.parse().ok())
+                .unwrap_or(0)
+        };
+        self.version = Some(version.to_owned());
+        self.used_memory = number("used_memory");
+        self.phase = Phase::Read(Box::new(Report {
+            server: self.node.wrapping_add(number("process_id")),
+            index: self.status.index,
+            readings: info::readings(reply),
+            counts: Counts::default(),
+        }));
+    }
+
     fn end_round(&mut self, now: Instant) {
-        let [_, present, ended] = &mut self.askers;
-        ended.append(present);
-        (self.phase, self.has_result, self.ended) = (Phase::Idle, true, now);
+        self.held.released.append(&mut self.held.current);
+        self.phase = Phase::Idle;
+        self.has_result = true;
+        self.ended = now;
+
+        let watches_memory = self.memory_max().is_some() && self.refusal.is_none();
         self.due = now
-            + if self.memory_max().is_some() && self.refusal.is_none() {
+            + if watches_memory {
                 INTERVAL_MIN
             } else {
                 INTERVAL
             };
     }
 
-    /// Stores the `status` that the replicated service has reported, unless the stored status has a
-    /// higher log index. If such an older status answers this proxy's own poll (`is_own`), the next
-    /// status is stored whatever its index. A restarted cluster may have lower indices.
-    pub(super) fn note_status(&mut self, status: Status, is_own: bool) {
-        // The reply to a client's `CONFIG SET` can overtake a reading, and the reverse. A cluster
-        // that has started again has lower indices, so the second such reading counts.
-        let is_stale = status.index < self.status.index;
-        if is_stale && is_own {
-            self.status.index = 0;
-        }
-        if !is_stale {
+    /// Stores `status` unless it's stale. `is_own` means that it answers our own poll.
+    pub(super) fn set_status(&mut self, status: Status, is_own: bool) {
+        // The replies to a client's `CONFIG SET` and to our poll can overtake each other. But a
+        // restarted cluster also has lower indices, so we accept whatever follows a stale poll.
+        if status.index >= self.status.index {
             self.status = status;
+        } else if is_own {
+            self.status.index = 0;
         }
     }
 
-    pub(super) fn note_node(&mut self, node: u64) {
+    pub(super) fn set_node(&mut self, node: u64) {
         self.node = node;
     }
 
-    pub(super) fn note_totals(&mut self, totals: Counts, now: Instant) {
+    pub(super) fn set_totals(&mut self, totals: Counts, now: Instant) {
         let commands = info::commands(&totals);
-        let (then, before, _) = self.rate;
-        if now >= then + REPORT_EVERY {
-            let rate = commands.saturating_sub(before) as f64 / now.since(then).as_secs_f64();
-            self.rate = (now, commands, if before > 0 { rate as u64 } else { 0 });
+        if now >= self.rate.at + REPORT_INTERVAL {
+            let executed = commands.saturating_sub(self.rate.commands);
+            let per_second = executed as f64 / now.since(self.rate.at).as_secs_f64();
+            self.rate = Rate {
+                at: now,
+                commands,
+                per_second: if self.rate.commands > 0 {
+                    per_second as u64
+                } else {
+                    0
+                },
+            };
         }
         self.totals = totals;
     }
 
-    /// Whether the front end's first poll of the service's state has ended, so that new connections
-    /// can be served or refused.
+    /// Whether the first round has ended, so that we know whether to serve new connections.
     pub(super) fn has_result(&self) -> bool {
         self.has_result
     }
 
-    /// The version of the servers, once one has answered.
     pub(super) fn version(&self) -> Option<&str> {
         self.version.as_deref()
     }
 
-    /// The error with which the front end answers Redis commands while it cannot reach the cluster;
-    /// `None` otherwise.
     pub(super) fn refusal(&self) -> Option<&str> {
         self.refusal.as_deref()
     }
@@ -267,36 +279,30 @@ impl Probe {
         self.status
     }
 
-    /// The replicated service's `INFO` counters, as it returned them in reply to this front end's
-    /// last statistics report.
     pub(super) fn totals(&self) -> &Counts {
         &self.totals
     }
 
-    /// Commands per second of the whole service, between two recent reports.
+    /// Returns the service's recent commands per second.
     pub(super) fn rate(&self) -> u64 {
-        self.rate.2
+        self.rate.per_second
     }
 
-    /// Bytes of a server's memory above which commands that add data are refused.
+    /// Returns the effective memory limit in bytes.
     pub(super) fn memory_max(&self) -> Option<u64> {
-        self.memory_max
-            .into_iter()
-            .chain(Some(self.status.memory_max).filter(|bytes| *bytes > 0))
-            .min()
+        match self.status.memory_max {
+            0 => self.memory_max,
+            configured => Some(configured.min(self.memory_max.unwrap_or(u64::MAX))),
+        }
     }
 
-    /// Whether the Redis server that answered the latest status poll used more memory than its
-    /// limit.
     pub(super) fn is_out_of_memory(&self) -> bool {
         self.memory_max()
             .is_some_and(|limit| self.used_memory > limit)
     }
 
-    /// Checks an invariant: panics if a client's `INFO` command waits for the current poll of the
-    /// service although no poll is in progress.
     pub(super) fn check(&self) {
-        assert!(!matches!(self.phase, Phase::Idle) || self.askers[1].is_empty());
+        assert!(!matches!(self.phase, Phase::Idle) || self.held.current.is_empty());
     }
 }
 
@@ -308,33 +314,32 @@ pub(super) mod tests {
     const START: Instant = Instant::ZERO;
     const ERROR: &[u8] = b"-ERR not executed: no node answers\r\n";
 
-    /// Completes a round in which a server uses so many bytes. Returns whether it had a report.
+    /// Runs a round in which the server uses `used` bytes. Returns whether it sent a report.
     pub(in crate::front_end) fn round(probe: &mut Probe, now: Instant, used: u64) -> bool {
         let tally = &mut Tally::default();
         let mut sentinel = sentinel();
         if probe.reported.is_some() {
-            sentinel.adopt(Vec::new(), 0);
+            sentinel.set_peers(Vec::new(), 0);
         }
-        assert!(
-            probe.ask(now, tally, &sentinel).is_some()
-                && probe.ask(now, tally, &sentinel).is_none()
-        );
-        probe.answered(
-            format!("redis_version:7\r\nused_memory:{used}\r\n").as_bytes(),
-            false,
-            now,
-        );
-        let has_report = probe
-            .ask(now, tally, &sentinel)
-            .inspect(|_| _ = probe.answered(write::OK, false, now))
-            .is_some();
+
+        assert!(probe.poll_request(now, tally, &sentinel).is_some());
+        assert!(probe.poll_request(now, tally, &sentinel).is_none());
+        let info = format!("redis_version:7\r\nused_memory:{used}\r\n");
+        probe.on_reply(info.as_bytes(), false, now);
+
+        let has_report = probe.poll_request(now, tally, &sentinel).is_some();
+        if has_report {
+            probe.on_reply(write::OK, false, now);
+        }
         probe.check();
         has_report
     }
 
     fn fail(probe: &mut Probe, now: Instant, is_cut_off: bool) -> bool {
-        probe.ask(now, &mut Tally::default(), &sentinel()).unwrap();
-        probe.answered(ERROR, is_cut_off, now)
+        probe
+            .poll_request(now, &mut Tally::default(), &sentinel())
+            .unwrap();
+        probe.on_reply(ERROR, is_cut_off, now)
     }
 
     #[test]
@@ -345,6 +350,7 @@ pub(super) mod tests {
             probe.refusal(),
             Some("LOADING this front end does not reach its cluster: no node answers")
         );
+
         round(&mut probe, START + INTERVAL, 5);
         assert!(!fail(&mut probe, START + 2 * INTERVAL, false) && probe.refusal().is_none());
         assert!(
@@ -363,7 +369,7 @@ pub(super) mod tests {
             (2, 6, 7, true),
             (3, 0, 7, false),
         ] {
-            probe.note_status(
+            probe.set_status(
                 Status {
                     memory_max: set,
                     ..Status::default()
@@ -383,9 +389,10 @@ pub(super) mod tests {
     fn info_waits_for_a_round_that_begins_after_it() {
         let mut probe = Probe::new(None);
         let tally = &mut Tally::default();
-        let reading = probe.ask(START, tally, &sentinel()).unwrap();
-        probe.hold(0, reading);
-        probe.answered(ERROR, false, START);
+        let part = probe.poll_request(START, tally, &sentinel()).unwrap();
+        probe.hold(Outgoing { user: 0, part });
+        probe.on_reply(ERROR, false, START);
+
         assert!(probe.take_released().is_empty());
         assert!(round(&mut probe, START, 1));
         assert_eq!(probe.take_released().len(), 1);

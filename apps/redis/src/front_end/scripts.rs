@@ -1,8 +1,7 @@
-//! Tracks the scripts in flight, for `BUSY` and `SCRIPT KILL`.
+//! Tracks scripts in flight, for `BUSY` and `SCRIPT KILL`.
 //!
-//! No client can stop a script, because the replicas would stop at different points. Instead, the
-//! replicas kill a script after a fixed amount of work. `SCRIPT KILL` waits for the script to end,
-//! and reports whether it was killed.
+//! Clients can't stop a script, because replicas would stop at different points. Replicas kill it
+//! after a fixed amount of work instead, and `SCRIPT KILL` just waits to report the outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,65 +17,71 @@ const KILLED: &[u8] = b"Script killed by user";
 
 #[derive(Debug, Default)]
 pub(super) struct Scripts {
-    /// Running time of a script after which other commands get `BUSY`. With `None`, the default,
-    /// they wait as they do during a failover.
+    /// How long a script runs before other commands get `BUSY`. By default they just wait.
     threshold: Option<Duration>,
     by_connection: BTreeMap<u64, Script>,
 }
 
 #[derive(Debug)]
 struct Script {
-    began: Instant,
-    /// Name of the command that kills this kind of script.
+    started: Instant,
+    /// The command that kills this kind of script.
     kill: &'static str,
-    /// Connections whose `SCRIPT KILL` or `FUNCTION KILL` waits for the end of this script.
+    /// Connections waiting in that command.
     killers: Vec<u64>,
 }
 
+/// The connections that were waiting to kill a script, and their reply.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) struct Killers {
+    pub(super) connections: Vec<u64>,
+    pub(super) reply: Vec<u8>,
+}
+
 impl Scripts {
-    /// Sets the time after which a script makes other commands fail with `BUSY`. 0 turns that off.
+    /// Sets the `BUSY` threshold. 0 disables it.
     pub(super) fn set_threshold(&mut self, millis: u64) {
-        self.threshold = (millis > 0).then(|| Duration::from_millis(millis));
+        self.threshold = match millis {
+            0 => None,
+            _ => Some(Duration::from_millis(millis)),
+        };
     }
 
-    /// Starts tracking the script, if any, among the commands (`job`) that `connection` is sending
-    /// to the cluster. The tracking serves `BUSY` errors and `SCRIPT KILL`.
-    pub(super) fn begin(&mut self, connection: u64, job: &Job, began: Instant) {
+    /// Starts tracking the script in `job`, if there is one.
+    pub(super) fn begin(&mut self, connection: u64, job: &Job, started: Instant) {
         let kill = |command: &Command| match command.name {
             "eval" | "evalsha" | "eval_ro" | "evalsha_ro" => Some("script|kill"),
             "fcall" | "fcall_ro" => Some("function|kill"),
             _ => None,
         };
         if let Some(kill) = job.commands().iter().find_map(kill) {
-            self.by_connection.insert(
-                connection,
-                Script {
-                    began,
-                    kill,
-                    killers: Vec::new(),
-                },
-            );
+            let script = Script {
+                started,
+                kill,
+                killers: Vec::new(),
+            };
+            self.by_connection.insert(connection, script);
         }
     }
 
-    /// Checks whether the command `name` may proceed. Returns Redis's `BUSY` error if the command
-    /// would have to wait for a script that has already been running for too long.
+    /// Returns `BUSY` if the command would wait behind a script that's over the threshold.
     pub(super) fn permit(&self, name: &str, kind: Kind, now: Instant) -> Result<(), String> {
-        let is_local =
-            kind == Kind::Connection && !matches!(name, "exec" | "script|kill" | "function|kill");
-        let Some(threshold) = self
-            .threshold
-            .filter(|_| !is_local && name != "function|stats")
-        else {
+        let Some(threshold) = self.threshold else {
             return Ok(());
         };
+        let is_local =
+            kind == Kind::Connection && !matches!(name, "exec" | "script|kill" | "function|kill");
+        if is_local || name == "function|stats" {
+            return Ok(());
+        }
         let busy = self
             .by_connection
             .values()
-            .find(|script| now.since(script.began) >= threshold);
+            .find(|script| now.since(script.started) >= threshold);
         let Some(script) = busy.filter(|script| script.kill != name) else {
             return Ok(());
         };
+
         let kill = script.kill.replace('|', " ").to_uppercase();
         Err(format!(
             "BUSY Redis is busy running a script. You can only call {kill}."
@@ -87,39 +92,34 @@ impl Scripts {
         self.threshold.is_some() && !self.by_connection.is_empty()
     }
 
-    /// Makes the connection `killer` wait for the oldest script. Fails if no script is in flight.
+    /// Makes connection `killer` wait for the oldest script, if there is one.
     pub(super) fn await_end(&mut self, killer: u64) -> Result<(), &'static str> {
         let oldest = self
             .by_connection
             .values_mut()
-            .min_by_key(|script| script.began);
-        oldest
-            .map(|script| script.killers.push(killer))
-            .ok_or(NOT_BUSY)
+            .min_by_key(|script| script.started)
+            .ok_or(NOT_BUSY)?;
+        oldest.killers.push(killer);
+        Ok(())
     }
 
-    /// Records that the commands that `connection` had in flight have completed, with the replies
-    /// `output`. Other connections may be waiting in `SCRIPT KILL` for a script among those
-    /// commands. If so, returns their ids and the reply to send them.
-    pub(super) fn end(&mut self, connection: u64, output: &[u8]) -> Option<(Vec<u64>, Vec<u8>)> {
-        let killers = self
-            .by_connection
-            .remove(&connection)
-            .filter(|script| !script.killers.is_empty())?
-            .killers;
+    /// Stops tracking a connection's script, which ended with `output`.
+    pub(super) fn end(&mut self, connection: u64, output: &[u8]) -> Option<Killers> {
+        let connections = self.by_connection.remove(&connection)?.killers;
+        if connections.is_empty() {
+            return None;
+        }
+
         let was_killed = output.windows(KILLED.len()).any(|text| text == KILLED);
-        Some((
-            killers,
-            if was_killed {
-                write::OK.into()
-            } else {
-                write::error(NOT_BUSY)
-            },
-        ))
+        let reply = if was_killed {
+            write::OK.into()
+        } else {
+            write::error(NOT_BUSY)
+        };
+        Some(Killers { connections, reply })
     }
 
-    /// Panics if a connection waits for more than one Lua script. A connection waits for a script
-    /// if it has sent that script, or has sent `SCRIPT KILL` for it.
+    /// Asserts that no connection is waiting for more than one script.
     pub(super) fn check(&self) {
         let mut waiting: BTreeSet<_> = self.by_connection.keys().collect();
         assert!(
@@ -152,6 +152,7 @@ mod tests {
                 .permit("get", Kind::Read, START + 1000 * MILLI)
                 .is_ok()
         );
+
         scripts.set_threshold(10);
         assert!(scripts.permit("get", Kind::Read, START + 9 * MILLI).is_ok());
         let permit = |name| {
@@ -170,18 +171,26 @@ mod tests {
         let mut scripts = Scripts::default();
         scripts.begin(1, &job("set"), START);
         assert_eq!(scripts.await_end(8), Err(NOT_BUSY));
+
         scripts.begin(3, &job("eval"), START);
         scripts.begin(2, &job("fcall"), START + MILLI);
         scripts.await_end(8).unwrap();
         scripts.check();
         assert_eq!(
             scripts.end(3, b"-ERR Script killed by user\r\n"),
-            Some((vec![8], write::OK.into()))
+            Some(Killers {
+                connections: vec![8],
+                reply: write::OK.into()
+            })
         );
+
         scripts.await_end(9).unwrap();
         assert_eq!(
             scripts.end(2, b":1\r\n"),
-            Some((vec![9], write::error(NOT_BUSY)))
+            Some(Killers {
+                connections: vec![9],
+                reply: write::error(NOT_BUSY)
+            })
         );
     }
 }

@@ -1,15 +1,15 @@
-//! [`Sentinel`]: emulates Redis Sentinel, so that client libraries find a working front end.
+//! Emulates Redis Sentinel, so that client libraries can find a working front end.
 //!
-//! Every front end accepts writes. So each front end names itself as the master while it reaches
-//! the cluster, and names no master otherwise. A client then tries the next address in its list at
-//! once, without waiting for the cluster to detect a failure.
+//! Every front end accepts writes, so each reports itself as the master while it can reach the
+//! cluster, and no master otherwise. Clients then move on to their next address immediately,
+//! without waiting for failure detection.
 //!
-//! Front ends with the same key exchange their [`Listing`]s through the log, and list each other as
-//! sentinels. A listing also says which hosts use that front end, which decides two things:
+//! Front ends with the same key exchange [`Listing`]s through the log and report each other as
+//! sentinels. Listings include the client hosts, for two reasons:
 //!
-//! - A client that asks again on one connection is given the front end that its host already uses.
-//!   Redisson asks a random sentinel every second, and would otherwise move each time.
-//! - When a front end disappears, `+switch-master` goes only to the clients that may have used it.
+//! - Repeated queries on a connection return the front end that the host already uses. Redisson
+//!   asks a random sentinel every second, and would otherwise keep moving.
+//! - When a front end disappears, only its possible clients get `+switch-master`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -19,77 +19,63 @@ use r2p2::{DigestKey, digest_of};
 use crate::listing::{HOSTS_MAX, Host, Listing, Reach};
 use crate::resp::{Command, write};
 
-/// The channel on which clients learn their new master.
 pub(super) const SWITCH: &str = "+switch-master";
-/// The channel on which clients learn of a new sentinel.
 const NEW_SENTINEL: &str = "+sentinel";
 
-/// A host and a port, as clients are told them.
+/// A host and port.
 type Address = [String; 2];
 
 #[derive(Debug)]
 pub(super) struct Sentinel {
     own: Listing,
-    /// The host and port that clients are given for this front end. With `None`, they get the
-    /// address to which they have connected.
+    /// Overrides the address that clients connected to.
     announced: Option<(String, u16)>,
     peers: Vec<Listing>,
-    /// Log index of the last change to the cluster's list of Redis proxies, as of the local copy in
-    /// `peers`. `None` while this proxy's current entry (`own`) is missing from that list.
+    /// Log index of the last change reflected in `peers`, or `None` if `own` isn't listed yet.
     listed_at: Option<u64>,
 }
 
-/// The information about a client's connection that [`Sentinel`], the emulation of Redis Sentinel,
-/// needs to answer its commands.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Client {
-    /// The address to which the client has connected.
+    /// The address that the client connected to.
     pub(super) at: SocketAddr,
     pub(super) host: Host,
     pub(super) resp3: bool,
-    /// Whether the client has already asked for the master's address on this connection.
+    /// Whether this connection has already queried the master's address.
     pub(super) has_asked: bool,
 }
 
-/// The state of the cluster, as far as the replies of the [`Sentinel`] show it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cluster {
-    /// Whether the front end reaches a majority of the nodes.
     pub(super) is_serving: bool,
-    /// Number of nodes in the cluster. The quorum that is reported to clients counts nodes instead
-    /// of sentinels.
+    /// The quorum that we report counts nodes rather than sentinels.
     pub(super) nodes: usize,
 }
 
-/// Describes one Redis client connection to this proxy: the client's host, whether it sends data
-/// commands, and whether it listens for Sentinel events.
+/// What a connection contributes to our [`Listing`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Usage {
     pub(super) host: Host,
-    /// Whether the connection reads or writes Redis data, as opposed to only using Sentinel
-    /// commands. Its client's host then belongs in [`Listing::users`].
+    /// Whether it accesses data, and so belongs in [`Listing::users`].
     pub(super) is_user: bool,
-    /// Whether this connection has asked for the master's address and has subscribed to Sentinel
-    /// events. If so, the client's host is recorded in [`Listing::listeners`].
+    /// Whether it has queried the master and subscribed, and so belongs in [`Listing::listeners`].
     pub(super) is_listener: bool,
 }
 
-/// The other front ends that have appeared or disappeared.
+/// Peers that have appeared or disappeared.
 #[derive(Debug)]
 pub(super) struct Changes {
-    came: Vec<Listing>,
-    gone: Vec<Listing>,
+    added: Vec<Listing>,
+    removed: Vec<Listing>,
 }
 
 impl Changes {
     pub(super) fn is_empty(&self) -> bool {
-        self.came.is_empty() && self.gone.is_empty()
+        self.added.is_empty() && self.removed.is_empty()
     }
 }
 
 impl Sentinel {
-    /// Creates the Redis Sentinel emulation for a front end (the proxy to which Redis clients
-    /// connect) that listens on `port` of `machine`.
     pub(super) fn new(
         master: String,
         announced: Option<(String, u16)>,
@@ -111,8 +97,7 @@ impl Sentinel {
         }
     }
 
-    /// Returns a hash that identifies the host of the client at `ip`. A loopback address is the
-    /// same on every machine, so in that case this machine's identity is hashed instead.
+    /// Hashes a client's address, or our machine id for loopback, which is the same everywhere.
     pub(super) fn host(&self, ip: IpAddr) -> Host {
         let name = if ip.to_canonical().is_loopback() {
             self.own.machine.to_string()
@@ -122,9 +107,7 @@ impl Sentinel {
         digest_of(&DigestKey::default(), [0; 3], name.as_bytes()).0 as Host
     }
 
-    /// Rebuilds the description that this Redis proxy publishes to the other proxies: its own
-    /// address, and the hosts of the clients in `connections`. `reach` says where clients can reach
-    /// this proxy, and is ignored if the configuration names an address to announce.
+    /// Rebuilds our listing. An announced address overrides `reach`.
     pub(super) fn refresh(&mut self, reach: Reach, connections: impl Iterator<Item = Usage>) {
         let reach = self
             .announced
@@ -136,19 +119,19 @@ impl Sentinel {
             listeners: BTreeSet::new(),
             ..self.own.clone()
         };
-        for Usage {
-            host,
-            is_user,
-            is_listener,
-        } in connections
-        {
-            own.users
-                .extend((is_user && own.users.len() < HOSTS_MAX).then_some(host));
-            own.listeners
-                .extend((is_listener && own.listeners.len() < HOSTS_MAX).then_some(host));
+
+        for usage in connections {
+            if usage.is_user && own.users.len() < HOSTS_MAX {
+                own.users.insert(usage.host);
+            }
+            if usage.is_listener && own.listeners.len() < HOSTS_MAX {
+                own.listeners.insert(usage.host);
+            }
         }
+
         if own != self.own {
-            (self.own, self.listed_at) = (own, None);
+            self.own = own;
+            self.listed_at = None;
         }
     }
 
@@ -156,59 +139,45 @@ impl Sentinel {
         &self.own
     }
 
-    /// Whether this Redis proxy already lists a client's `host` in the lists that it shares with
-    /// the other proxies. With `is_user`, it must be among the hosts that access data, and with
-    /// `is_listener` among those that subscribe to Sentinel events. A full list counts as
-    /// containing every host.
-    pub(super) fn covers(
-        &self,
-        Usage {
-            host,
-            is_user,
-            is_listener,
-        }: Usage,
-    ) -> bool {
-        (!is_user || may_contain(&self.own.users, host))
-            && (!is_listener || may_contain(&self.own.listeners, host))
+    /// Whether our listing already accounts for `usage`.
+    pub(super) fn covers(&self, usage: Usage) -> bool {
+        (!usage.is_user || may_contain(&self.own.users, usage.host))
+            && (!usage.is_listener || may_contain(&self.own.listeners, usage.host))
     }
 
-    /// Whether this Redis proxy (front end) is in sync with the cluster's list of proxies, which is
-    /// used to answer Sentinel queries. That requires two things. The cluster's list has this
-    /// proxy's current entry, and the local copy includes the list's last change, made at log index
-    /// `changed_at`.
+    /// Whether the service has our current listing, and we've seen its change at `changed_at`.
     pub(super) fn is_current(&self, changed_at: u64) -> bool {
         self.listed_at == Some(changed_at)
     }
 
-    /// Replaces the list of the other front ends (the proxies to which Redis clients connect) with
-    /// `peers`, as received from the service. Returns which front ends have appeared or
-    /// disappeared. One that has restarted at the same address counts as neither.
-    pub(super) fn adopt(&mut self, peers: Vec<Listing>, changed_at: u64) -> Changes {
-        let lacking_in = |all: &[Listing], other: &[Listing]| {
-            let is_in_other = |one: &Listing| {
-                other
+    /// Replaces the peers. A restart at the same address doesn't count as a change.
+    pub(super) fn set_peers(&mut self, peers: Vec<Listing>, changed_at: u64) -> Changes {
+        let difference = |listings: &[Listing], others: &[Listing]| {
+            let is_in_others = |listing: &Listing| {
+                others
                     .iter()
-                    .any(|it| (&it.reach, it.port) == (&one.reach, one.port))
+                    .any(|other| other.reach == listing.reach && other.port == listing.port)
             };
-            all.iter()
-                .filter(|one| !is_in_other(one))
+            listings
+                .iter()
+                .filter(|listing| !is_in_others(listing))
                 .cloned()
                 .collect()
         };
         let changes = Changes {
-            came: lacking_in(&peers, &self.peers),
-            gone: lacking_in(&self.peers, &peers),
+            added: difference(&peers, &self.peers),
+            removed: difference(&self.peers, &peers),
         };
-        (self.peers, self.listed_at) = (peers, Some(changed_at));
+
+        self.peers = peers;
+        self.listed_at = Some(changed_at);
         changes
     }
 
-    /// Returns the Redis Sentinel events to publish to a subscribed client, as (channel, message).
-    /// `by_pattern` is whether the client subscribes to the channel [`SWITCH`] through a pattern.
+    /// Returns the (channel, message) events for a subscriber. `by_pattern` says whether it
+    /// subscribed to [`SWITCH`] with a pattern.
     ///
-    /// The events depend on which proxy (front end) the client has used for its data. Client
-    /// libraries use separate connections for events and for data, so the client is recognised by
-    /// its host.
+    /// Libraries use separate connections for events and data, so we match them up by host.
     pub(super) fn events(
         &self,
         changes: &Changes,
@@ -221,14 +190,18 @@ impl Sentinel {
             .peers
             .iter()
             .chain([&self.own])
-            .any(|it| it.users.contains(&client.host));
-        let has_lost = |gone: &&Listing| match client.has_asked {
-            // Jedis asks and listens at each sentinel. Its pool may be empty, and it never asks
-            // again.
-            true => may_contain(&gone.listeners, client.host),
-            // Lettuce has a pattern, and waits for a message. ioredis drops a healthy connection
-            // for one, and does not need it.
-            false => may_contain(&gone.users, client.host) && (by_pattern || !has_other),
+            .any(|listing| listing.users.contains(&client.host));
+
+        let has_lost = |gone: &&Listing| {
+            if client.has_asked {
+                // Jedis queries and subscribes at every sentinel. Its pool may be empty, and it
+                // never queries again.
+                may_contain(&gone.listeners, client.host)
+            } else {
+                // Lettuce uses a pattern and waits for a message. ioredis doesn't need one, and
+                // would drop a healthy connection over it.
+                may_contain(&gone.users, client.host) && (by_pattern || !has_other)
+            }
         };
         let switch = |gone| {
             let old = self
@@ -243,21 +216,16 @@ impl Sentinel {
                 format!("sentinel {} {} @ {name} {master}", id(&new), new.join(" ")),
             )
         };
-        let came = changes
-            .came
+
+        let switches = changes.removed.iter().filter(has_lost).map(switch);
+        let added = changes
+            .added
             .iter()
             .filter_map(|peer| self.address_of(peer, client));
-        changes
-            .gone
-            .iter()
-            .filter(has_lost)
-            .map(switch)
-            .chain(came.map(introduce))
-            .collect()
+        switches.chain(added.map(introduce)).collect()
     }
 
-    /// Returns the host and port that a Redis client is told to use for this proxy. That is the
-    /// configured address to announce, or else the address to which the client has connected.
+    /// Returns our address for this client.
     fn address(&self, Client { at, .. }: Client) -> Address {
         let (host, port) = self
             .announced
@@ -266,39 +234,35 @@ impl Sentinel {
         [host, port.to_string()]
     }
 
-    /// Returns the address at which `client` can reach `peer`, another process that accepts Redis
-    /// clients. `None` if `peer` listens only on loopback and `client` has not connected over
-    /// loopback.
+    /// Returns `peer`'s address for this client, if the client can reach it.
     fn address_of(&self, peer: &Listing, client: Client) -> Option<Address> {
         let at = client.at.ip().to_canonical();
         let host = match &peer.reach {
             Reach::Everywhere(host) => host.clone(),
-            Reach::Loopback(host) => at.is_loopback().then(|| host.clone())?,
+            Reach::Loopback(host) if at.is_loopback() => host.clone(),
+            Reach::Loopback(_) => return None,
             Reach::AnyAddress => at.to_string(),
         };
         Some([host, peer.port.to_string()])
     }
 
-    /// The other front ends that a client can reach. Several behind one announced address count
-    /// once.
+    /// Returns the distinct addresses of the other front ends that a client can reach.
     fn others(&self, client: Client) -> Vec<Address> {
         let mut others = vec![self.address(client)];
-        for address in self
-            .peers
-            .iter()
-            .filter_map(|peer| self.address_of(peer, client))
-        {
-            others.extend((!others.contains(&address)).then_some(address));
+        for peer in &self.peers {
+            if let Some(address) = self.address_of(peer, client)
+                && !others.contains(&address)
+            {
+                others.push(address);
+            }
         }
         others.split_off(1)
     }
 
-    /// Returns the address to report to `client` as the Redis master. Several proxies can serve the
-    /// cluster. If the client's host already uses another proxy and not this one, returns that
-    /// proxy's address, and otherwise this proxy's.
+    /// Returns the front end that the client's host already uses, preferring and defaulting to us.
     fn usual_master(&self, client: Client) -> Address {
-        let is_used = |it: &&Listing| {
-            it.users.contains(&client.host) && !self.own.users.contains(&client.host)
+        let is_used = |peer: &&Listing| {
+            peer.users.contains(&client.host) && !self.own.users.contains(&client.host)
         };
         let used = self
             .peers
@@ -308,7 +272,7 @@ impl Sentinel {
         used.unwrap_or_else(|| self.address(client))
     }
 
-    /// Executes `SENTINEL` with these arguments. Returns the reply, or the error for the client.
+    /// Executes a `SENTINEL` subcommand.
     pub(super) fn execute(
         &self,
         arguments: &[&[u8]],
@@ -317,6 +281,7 @@ impl Sentinel {
     ) -> Result<Vec<u8>, String> {
         let name = String::from_utf8_lossy(arguments[0]).to_lowercase();
         let is_known = arguments.get(1) == Some(&self.own.master.as_bytes());
+
         Ok(match (&*name, arguments.len()) {
             (_, 2) if asks_for_address(arguments[0]) && !(is_known && cluster.is_serving) => {
                 write::null_array(client.resp3)
@@ -365,8 +330,8 @@ impl Sentinel {
         })
     }
 
-    /// Number of other sentinels to report: at least the number of nodes minus one. A real sentinel
-    /// also counts dead sentinels, and clients may insist on that number.
+    /// Real sentinels also count dead peers, and clients may insist on that, so we report at least
+    /// one for every other node.
     fn other_count(&self, client: Client, cluster: Cluster) -> usize {
         self.others(client)
             .len()
@@ -398,8 +363,7 @@ impl Sentinel {
         )
     }
 
-    /// Builds the reply to the `INFO` command, as a Redis Sentinel would give it. `version` is the
-    /// Redis version to report. The master is reported as down unless `cluster` is serving.
+    /// Answers `INFO` as a sentinel.
     pub(super) fn info(
         &self,
         command: &Command,
@@ -413,6 +377,7 @@ impl Sentinel {
         let name = &self.own.master;
         let [host, port] = address;
         let status = if cluster.is_serving { "ok" } else { "odown" };
+
         let sections = [
             (
                 "Server",
@@ -429,20 +394,22 @@ impl Sentinel {
                 ),
             ),
         ];
+
         let is_wanted = |title| {
             command.len() == 1
                 || [title, "all", "default", "everything"]
                     .iter()
-                    .any(|it| command.has(1, it))
+                    .any(|section| command.has(1, section))
         };
-        let wanted = sections.iter().filter(|(title, _)| is_wanted(title));
-        let text =
-            Vec::from_iter(wanted.map(|(title, fields)| format!("# {title}\r\n{fields}\r\n")))
-                .join("\r\n");
+        let wanted: Vec<_> = sections
+            .iter()
+            .filter(|(title, _)| is_wanted(title))
+            .map(|(title, fields)| format!("# {title}\r\n{fields}\r\n"))
+            .collect();
+        let text = wanted.join("\r\n");
         write::verbatim(&text, client.resp3)
     }
 
-    /// The reply of a sentinel to `ROLE`.
     pub(super) fn role(&self) -> Vec<u8> {
         [
             b"*2\r\n$8\r\nsentinel\r\n",
@@ -452,24 +419,23 @@ impl Sentinel {
     }
 }
 
-/// Whether this subcommand of `SENTINEL` asks for the address of the master.
 pub(super) fn asks_for_address(name: &[u8]) -> bool {
     [&b"get-master-addr-by-name"[..], b"get-primary-addr-by-name"]
         .iter()
-        .any(|it| name.eq_ignore_ascii_case(it))
+        .any(|subcommand| name.eq_ignore_ascii_case(subcommand))
 }
 
+/// A full set may have been truncated, so it counts as containing every host.
 fn may_contain(hosts: &BTreeSet<Host>, host: Host) -> bool {
     hosts.len() == HOSTS_MAX || hosts.contains(&host)
 }
 
-/// Returns the run id for an address: a hash of the address as 40 hexadecimal digits.
+/// Derives a 40-digit run id from an address.
 fn id(address: &Address) -> String {
     let id = digest_of(&DigestKey::default(), [0; 3], address.join(":").as_bytes()).0;
     format!("{id:040x}")
 }
 
-/// Describes a master or a sentinel.
 fn entry(
     name: &str,
     address: &Address,
@@ -529,7 +495,7 @@ pub(super) mod tests {
             Reach::AnyAddress,
             Reach::Everywhere("host".into()),
         ];
-        sentinel.adopt(
+        sentinel.set_peers(
             reaches
                 .map(|reach| Listing {
                     reach,
@@ -548,17 +514,18 @@ pub(super) mod tests {
 
     #[test]
     fn only_a_client_that_may_have_lost_its_master_hears_of_a_switch() {
-        // The clients are like those of Jedis, Lettuce and ioredis.
+        // The three clients behave like Jedis, Lettuce and ioredis.
         let told = |gone, stays: Listing| {
             let mut sentinel = sentinel();
-            sentinel.adopt(vec![gone, stays.clone()], 1);
-            let changes = sentinel.adopt(vec![stays], 2);
+            sentinel.set_peers(vec![gone, stays.clone()], 1);
+            let changes = sentinel.set_peers(vec![stays], 2);
             [(true, false), (false, true), (false, false)].map(|(has_asked, by_pattern)| {
                 let mut events =
                     sentinel.events(&changes, client([10, 0, 0, 1], has_asked), by_pattern);
                 events.pop().map(|(_, message)| message).unwrap_or_default()
             })
         };
+
         let to_self = "main old 1 host 7";
         let to_other = "main old 1 other 1";
         assert_eq!(
@@ -576,7 +543,7 @@ pub(super) mod tests {
         assert_eq!(
             told(peer("old", &[HOST], &[HOST]), peer("old", &[], &[])),
             ["", "", ""],
-            "it has started again"
+            "the peer has restarted"
         );
         let crowd = Vec::from_iter(100..100 + HOSTS_MAX as Host);
         assert_eq!(

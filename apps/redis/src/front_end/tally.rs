@@ -1,26 +1,31 @@
-//! [`Tally`]: what the connections of a front end have done since its last report.
+//! A front end's statistics since its last report.
 
 use std::collections::BTreeMap;
 
 use crate::counters::{CALLS, Counts, ERRORS, FAILED, REJECTED};
 
-/// A command that has been answered, recorded for the statistics.
 #[derive(Debug)]
 pub(super) struct Answered {
-    /// Name of the command; empty if the command is unknown or has the wrong number of arguments.
+    /// Empty for an unknown command or a wrong argument count.
     pub(super) name: &'static str,
-    /// The first word of the reply, if that is an error.
+    /// The first word of an error reply.
     pub(super) error: Option<String>,
-    /// Whether this process rejected the command with an error instead of having it executed.
+    /// Whether the front end rejected the command without executing it.
     pub(super) is_rejected: bool,
+}
+
+/// Bytes received and sent.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Traffic {
+    pub(super) input: usize,
+    pub(super) output: usize,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Tally {
-    /// Number of calls per command name. These counts change with every command, so they use static
-    /// names to avoid allocations.
+    /// Kept apart from `others` so that counting a command doesn't allocate.
     calls: BTreeMap<&'static str, u64>,
-    traffic: [usize; 2],
+    traffic: Traffic,
     others: Counts,
 }
 
@@ -29,19 +34,17 @@ impl Tally {
         self.others.add(name, count);
     }
 
-    /// Adds bytes of input and of output.
-    pub(super) fn add_traffic(&mut self, [input, output]: [usize; 2]) {
-        self.traffic = [self.traffic[0] + input, self.traffic[1] + output];
+    pub(super) fn add_traffic(&mut self, traffic: Traffic) {
+        self.traffic.input += traffic.input;
+        self.traffic.output += traffic.output;
     }
 
-    pub(super) fn add_command(
-        &mut self,
-        Answered {
+    pub(super) fn add_command(&mut self, answered: Answered) {
+        let Answered {
             name,
             error,
             is_rejected,
-        }: Answered,
-    ) {
+        } = answered;
         match error {
             None if name == "config|resetstat" => *self = Self::default(),
             None => {}
@@ -49,34 +52,33 @@ impl Tally {
                 self.add("total_error_replies", 1);
                 self.add(&format!("{ERRORS}{kind}"), 1);
                 if !name.is_empty() {
-                    self.add(
-                        &format!("{}{name}", if is_rejected { REJECTED } else { FAILED }),
-                        1,
-                    );
+                    let prefix = if is_rejected { REJECTED } else { FAILED };
+                    self.add(&format!("{prefix}{name}"), 1);
                 }
             }
         }
+
         if !is_rejected {
             *self.calls.entry(name).or_default() += 1;
         }
     }
 
-    /// Returns all counts, and begins again at 0.
     pub(super) fn take(&mut self) -> Counts {
         let Self {
             calls,
             traffic,
             mut others,
         } = std::mem::take(self);
-        calls
-            .into_iter()
-            .for_each(|(name, count)| others.add(&format!("{CALLS}{name}"), count));
-        let traffic = ["total_net_input_bytes", "total_net_output_bytes"]
-            .into_iter()
-            .zip(traffic);
-        traffic
-            .filter(|(_, bytes)| *bytes > 0)
-            .for_each(|(name, bytes)| others.add(name, bytes as u64));
+
+        for (name, count) in calls {
+            others.add(&format!("{CALLS}{name}"), count);
+        }
+        if traffic.input > 0 {
+            others.add("total_net_input_bytes", traffic.input as u64);
+        }
+        if traffic.output > 0 {
+            others.add("total_net_output_bytes", traffic.output as u64);
+        }
         others
     }
 }

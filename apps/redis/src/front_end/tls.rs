@@ -1,7 +1,7 @@
-//! TLS between a client and the front end.
+//! TLS for client connections.
 //!
-//! A [`Session`] only converts bytes, and touches no socket. So the buffers, the limits and the
-//! batched system calls of a stream are the same with and without TLS.
+//! A [`Session`] does no I/O, so a stream's buffers, limits and batching work the same with or
+//! without it.
 
 pub(super) use implementation::{Certificate, Session};
 
@@ -13,7 +13,7 @@ mod implementation {
     use bytes::{BufMut as _, BytesMut};
     use rustls::ServerConnection;
 
-    /// The certificate of the front end. Its files are read again when they change.
+    /// A certificate that's reloaded when its files change.
     #[derive(Debug)]
     pub(in crate::front_end) struct Certificate(hovercraft_tls::Tls);
 
@@ -24,11 +24,10 @@ mod implementation {
                 .map_err(io::Error::other)
         }
 
-        /// Begins the server side of a TLS session with the current certificate.
         pub(in crate::front_end) fn accept(&mut self) -> io::Result<Session> {
             let mut connection =
                 ServerConnection::new(self.0.present().config()).map_err(io::Error::other)?;
-            // The stream limits its output, which each call takes out of the session.
+            // We drain the session after every call, and the stream enforces its own limit.
             connection.set_buffer_limit(None);
             Ok(Session(Box::new(connection)))
         }
@@ -38,9 +37,8 @@ mod implementation {
     pub(in crate::front_end) struct Session(Box<ServerConnection>);
 
     impl Session {
-        /// Decrypts `bytes` from the socket into `input`. TLS protocol messages for the client go
-        /// to `output`. Returns false if the client has ended the session or has violated the
-        /// protocol.
+        /// Decrypts `bytes` into `input`, and appends any protocol messages to `output`. Returns
+        /// false if the client closed the session or broke the protocol.
         pub(in crate::front_end) fn open(
             &mut self,
             mut bytes: &[u8],
@@ -64,14 +62,12 @@ mod implementation {
             Ok(!state.peer_has_closed())
         }
 
-        /// Encrypts bytes into `output`.
         pub(in crate::front_end) fn seal(&mut self, bytes: &[u8], output: &mut BytesMut) {
             _ = self.0.writer().write_all(bytes);
             self.drain(output);
         }
 
-        /// Appends the TLS `close_notify` alert, which tells the client that no reply was
-        /// truncated.
+        /// Appends `close_notify`, so the client knows that no reply was truncated.
         pub(in crate::front_end) fn end(&mut self, output: &mut BytesMut) {
             self.0.send_close_notify();
             self.drain(output);
@@ -83,7 +79,7 @@ mod implementation {
     }
 }
 
-/// Stubs for builds without the feature `tls`. `Certificate` and `Session` are uninhabited.
+/// Uninhabited stubs for builds without the `tls` feature.
 #[cfg(not(feature = "tls"))]
 mod implementation {
     use std::io;
@@ -97,7 +93,7 @@ mod implementation {
     impl Certificate {
         pub(in crate::front_end) fn load(_: &Path, _: &Path) -> io::Result<Self> {
             Err(io::Error::other(
-                "this program was built without TLS; build it with the feature `tls`",
+                "this binary was built without TLS; rebuild it with the `tls` feature",
             ))
         }
 

@@ -1,5 +1,4 @@
-//! [`Transaction`]: the state of `WATCH` and `MULTI`. `EXEC` sends the whole transaction to the
-//! cluster as one job.
+//! `WATCH` and `MULTI` state. `EXEC` sends the whole transaction to the cluster as one job.
 
 use crate::request::{Job, Watched};
 use crate::resp::{Blob, Command};
@@ -7,19 +6,18 @@ use crate::table::Kind;
 
 #[derive(Debug, Default)]
 pub(super) struct Transaction {
-    /// The commands since `MULTI`. `None` outside of `MULTI`.
+    /// `None` outside `MULTI`.
     commands: Option<Vec<Command>>,
-    /// Whether a command since `MULTI` was refused, so that `EXEC` has to abort.
+    /// Whether a queued command was rejected, so `EXEC` must abort.
     has_failed: bool,
     watched: Vec<Watched>,
-    /// Upper bound on the length of the request in bytes.
+    /// Upper bound on the request size in bytes.
     len: usize,
 }
 
 impl Transaction {
-    /// Executes `MULTI`, `WATCH`, `EXEC` or `DISCARD`. Returns the job to send to the cluster, or
-    /// `None` if the client can be answered with `OK` at once. `len_max` limits the size of the
-    /// whole transaction in bytes.
+    /// Executes `MULTI`, `WATCH`, `EXEC` or `DISCARD`. Returns the job to send, or `None` to reply
+    /// `OK` right away.
     pub(super) fn control(
         &mut self,
         command: &Command,
@@ -31,9 +29,8 @@ impl Transaction {
             ("multi", None) => self.commands = Some(Vec::new()),
             ("watch", None) => {
                 self.reserve(command.bytes.len() + 16 * command.len(), len_max)?;
-                return Ok(Some(Job::Watch(
-                    command.arguments().skip(1).map(Blob::from).collect(),
-                )));
+                let keys = command.arguments().skip(1).map(Blob::from).collect();
+                return Ok(Some(Job::Watch(keys)));
             }
             (name, None) => return Err(format!("ERR {} without MULTI", name.to_uppercase())),
             ("exec", _) if self.has_failed => {
@@ -51,7 +48,7 @@ impl Transaction {
         Ok(None)
     }
 
-    /// Queues a command that follows `MULTI`. An error also makes `EXEC` abort.
+    /// Queues a command. An error also aborts the transaction.
     pub(super) fn enqueue(&mut self, command: &Command, len_max: usize) -> Result<(), String> {
         let reserved = if command.is_transactional() {
             self.reserve(command.bytes.len() + 4, len_max)
@@ -66,7 +63,10 @@ impl Transaction {
                 command.name
             ))
         };
-        reserved.inspect_err(|_| self.fail())?;
+        if let Err(error) = reserved {
+            self.fail();
+            return Err(error);
+        }
         self.commands
             .get_or_insert_default()
             .push(command.detached());
@@ -83,47 +83,39 @@ impl Transaction {
         Ok(())
     }
 
-    /// Makes the next `EXEC` abort. Does nothing outside of `MULTI`.
+    /// Makes the next `EXEC` abort. A no-op outside `MULTI`.
     pub(super) fn fail(&mut self) {
         self.has_failed = self.is_open();
     }
 
-    /// Adds a watched key, with the state that the cluster reported for it in the reply to `WATCH`.
     pub(super) fn watch(&mut self, key: Watched) {
         self.watched.push(key);
     }
 
-    /// Whether the connection is between `MULTI` and `EXEC` or `DISCARD`.
     pub(super) fn is_open(&self) -> bool {
         self.commands.is_some()
     }
 
-    /// The commands since `MULTI`.
     pub(super) fn commands(&self) -> &[Command] {
         self.commands.as_deref().unwrap_or_default()
     }
 
-    /// Number of commands and watched keys.
     pub(super) fn items(&self) -> usize {
         self.commands().len() + self.watched.len()
     }
 
-    /// Upper bound on the length of the request for `EXEC` in bytes.
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    /// Checks the invariants. Panics if the transaction is marked as failed outside `MULTI`, or if
-    /// its queued commands exceed its recorded length in bytes.
     pub(super) fn check(&self) {
         assert!(self.is_open() || !self.has_failed);
-        assert!(
-            self.commands()
-                .iter()
-                .map(|command| command.bytes.len())
-                .sum::<usize>()
-                <= self.len
-        );
+        let queued: usize = self
+            .commands()
+            .iter()
+            .map(|command| command.bytes.len())
+            .sum();
+        assert!(queued <= self.len);
     }
 }
 
@@ -138,11 +130,14 @@ mod tests {
         let len_max = 2 * (ping.bytes.len() + 4);
         let mut transaction = Transaction::default();
         assert!(transaction.control(&multi, len_max).unwrap().is_none());
-        (0..2).for_each(|_| transaction.enqueue(&ping, len_max).unwrap());
+        for _ in 0..2 {
+            transaction.enqueue(&ping, len_max).unwrap();
+        }
         assert_eq!(
             transaction.control(&exec, len_max).unwrap().unwrap().len(),
             len_max
         );
+
         assert!(
             transaction
                 .enqueue(&ping, len_max)

@@ -1,20 +1,16 @@
-//! Reads and writes many sockets with one system call. Entering the kernel accounts for a third of
-//! the cost of a short read.
+//! Batches socket I/O, because entering the kernel is a third of the cost of a small read.
 //!
-//! On a non-blocking socket, `io_submit` completes at once. Unlike `io_uring`, it is permitted in
-//! containers. This is only an optimization: when a connection is served later, it retries any read
-//! or write that failed or was skipped.
+//! `io_submit` completes immediately on non-blocking sockets and, unlike `io_uring`, is allowed in
+//! containers. It's only an optimization: connections retry any I/O that failed or was skipped.
 
 use std::io::{Error, ErrorKind};
 
 use super::stream::{KEPT_MAX, Stream, Transferred};
 
-/// Minimum number of sockets in one `io_submit`; `SOCKETS_MAX` is the maximum. Fewer sockets do not
-/// justify the second system call, which fetches the results.
+/// Smaller batches aren't worth the second system call that fetches the results.
 const SOCKETS_MIN: usize = 6;
 pub(super) const SOCKETS_MAX: usize = 64;
-/// Size in bytes of the read buffer for one socket. It is not a power of two, so that the buffers
-/// do not compete for the same cache lines.
+/// Read buffer size per socket. Not a power of two, to avoid cache line conflicts.
 const SLOT_LEN: usize = (16 << 10) + 64;
 
 const READ: u16 = 0;
@@ -44,47 +40,68 @@ struct Completion {
     unused: i64,
 }
 
+/// A connection that may have I/O to do.
+pub(super) struct Candidate<'a> {
+    pub(super) id: u64,
+    pub(super) stream: &'a Stream,
+    /// Whether its command queue is empty.
+    pub(super) needs_commands: bool,
+}
+
 #[derive(Debug)]
 pub(super) struct Transfers {
     context: libc::c_ulong,
     slots: Vec<u8>,
-    /// The connection id and the read or write operation for each slot in use.
+    /// Indexed by slot, each with its connection id.
     operations: Vec<(u64, Operation)>,
     completions: Vec<Completion>,
 }
 
 impl Transfers {
-    /// Sets up a Linux AIO context. Returns `None` if the system does not offer the AIO system
-    /// calls.
+    /// Returns `None` if Linux AIO is unavailable.
     pub(super) fn new() -> Option<Self> {
         let mut context: libc::c_ulong = 0;
-        // SAFETY: the call writes only this number.
-        let is_offered =
-            unsafe { libc::syscall(libc::SYS_io_setup, SOCKETS_MAX, &raw mut context) } == 0;
-        let transfers = is_offered.then(|| Self {
+        // SAFETY: the call writes only `context`.
+        if unsafe { libc::syscall(libc::SYS_io_setup, SOCKETS_MAX, &raw mut context) } != 0 {
+            return None;
+        }
+        let transfers = Self {
             context,
             slots: vec![0; SOCKETS_MAX * SLOT_LEN],
             operations: Vec::new(),
             completions: Vec::new(),
-        });
-        // A sandbox may refuse this call alone.
-        // SAFETY: without room for completions, the call accesses no memory.
-        transfers.filter(
-            |_| unsafe { libc::syscall(libc::SYS_io_getevents, context, 0_usize, 0_usize, 0_usize, 0_usize) } == 0,
-        )
+        };
+
+        // A sandbox may block just this call.
+        // SAFETY: asking for no completions accesses no memory.
+        let result = unsafe {
+            libc::syscall(
+                libc::SYS_io_getevents,
+                context,
+                0_usize,
+                0_usize,
+                0_usize,
+                0_usize,
+            )
+        };
+        if result != 0 {
+            return None;
+        }
+        Some(transfers)
     }
 
-    /// Performs one batch of socket I/O on the first [`SOCKETS_MAX`] streams, which must be
-    /// distinct. It writes a stream's output of up to `KEPT_MAX` bytes, or reads its next commands
-    /// if the stream is otherwise idle. With fewer than `SOCKETS_MIN` such operations, it does
-    /// nothing.
-    ///
-    /// Each item is a connection id, its stream, and whether the connection has executed all its
-    /// commands. The caller must then pass the [`results`](Self::results) to the streams.
-    pub(super) fn run<'a>(&mut self, streams: impl Iterator<Item = (u64, &'a Stream, bool)>) {
+    /// Writes small outputs and reads idle sockets, for up to [`SOCKETS_MAX`] distinct streams. The
+    /// caller must pass the [`results`](Self::results) on to the streams.
+    pub(super) fn run<'a>(&mut self, candidates: impl Iterator<Item = Candidate<'a>>) {
         self.operations.clear();
         self.completions.clear();
-        for (id, stream, needs_commands) in streams.take(SOCKETS_MAX) {
+
+        for Candidate {
+            id,
+            stream,
+            needs_commands,
+        } in candidates.take(SOCKETS_MAX)
+        {
             let slot = self.operations.len();
             let (code, len) = match stream.output().len() {
                 0 if stream.is_readable() && needs_commands && stream.input().is_empty() => {
@@ -97,28 +114,24 @@ impl Transfers {
                 READ => self.slots.as_mut_ptr().wrapping_add(slot * SLOT_LEN) as u64,
                 _ => stream.output().as_ptr() as u64,
             };
-            let slot = slot as u64;
-            let socket = stream.descriptor();
-            let len = len as u64;
-            self.operations.push((
-                id,
-                Operation {
-                    slot,
-                    code,
-                    socket,
-                    buffer,
-                    len,
-                    ..Operation::default()
-                },
-            ));
+            let operation = Operation {
+                slot: slot as u64,
+                code,
+                socket: stream.descriptor(),
+                buffer,
+                len: len as u64,
+                ..Operation::default()
+            };
+            self.operations.push((id, operation));
         }
+
         if self.operations.len() >= SOCKETS_MIN {
-            // SAFETY: each buffer is a slot of its own, or the output of a stream that is borrowed.
+            // SAFETY: each buffer is either its own slot or the output of a borrowed stream.
             self.completions = unsafe { self.submit() };
         }
     }
 
-    /// The reads and writes of the last [`run`](Self::run) that have succeeded, by connection.
+    /// Returns the successful transfers of the last [`run`](Self::run), by connection id.
     pub(super) fn results(&self) -> impl Iterator<Item = (u64, Transferred<'_>)> {
         self.completions
             .iter()
@@ -136,18 +149,17 @@ impl Transfers {
             })
     }
 
-    /// Submits the queued socket reads and writes to the kernel with one system call. Waits for
-    /// those that the kernel has accepted, and returns their completions.
+    /// Submits the operations, and waits for those that the kernel accepts.
     ///
     /// # Safety
-    /// The buffers of the queued operations must stay valid until this call returns.
+    /// Their buffers must stay valid until this returns.
     unsafe fn submit(&mut self) -> Vec<Completion> {
         let pointers: Vec<_> = self
             .operations
             .iter_mut()
             .map(|(_, operation)| &raw mut *operation)
             .collect();
-        // SAFETY: the loop below waits until the kernel has finished with the operations.
+        // SAFETY: the loop below waits until the kernel is done with the operations.
         let accepted = unsafe {
             libc::syscall(
                 libc::SYS_io_submit,
@@ -156,6 +168,7 @@ impl Transfers {
                 pointers.as_ptr(),
             )
         };
+
         let mut completions = vec![Completion::default(); accepted.max(0) as usize];
         let mut done = 0;
         while let rest @ [_, ..] = &mut completions[done..] {
@@ -184,7 +197,7 @@ impl Transfers {
 
 impl Drop for Transfers {
     fn drop(&mut self) {
-        // SAFETY: the context has no operations, and is not used again.
+        // SAFETY: no operations are pending, and the context isn't used again.
         unsafe { libc::syscall(libc::SYS_io_destroy, self.context) };
     }
 }

@@ -1,4 +1,4 @@
-//! [`Users`]: the names and passwords for `AUTH`.
+//! Names and passwords for `AUTH`.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,13 +10,13 @@ use hovercraft_config::keys::{KeySource, KeyWatch};
 use hovercraft_config::trusted;
 use r2p2_seal::{Secret, is_equal};
 
-/// Minimum time between two checks for changes in the file that a password comes from.
-const KEY_LOOK_EVERY: Duration = Duration::from_millis(100);
+/// How often to check password and key files for changes.
+const RELOAD_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns the password for `AUTH` that belongs to a key file. It reveals nothing about the key.
+/// Derives the `AUTH` password for a key file. The password reveals nothing about the key.
 ///
 /// # Errors
-/// The file cannot be read.
+/// Fails if the file can't be read.
 pub fn password(key_file: &Path) -> io::Result<String> {
     let explain = |error| {
         io::Error::other(format!(
@@ -25,23 +25,24 @@ pub fn password(key_file: &Path) -> io::Result<String> {
         ))
     };
     let text = trusted::read_to_string(key_file).map_err(explain)?;
+
     let tag = Secret::new([0; Secret::LEN]).tag(&[b"redis password", text.as_bytes()]);
     Ok(tag[..16].iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// A password that is reloaded when its source file changes.
+/// A password that's reloaded when its file changes.
 #[derive(Debug)]
 struct Password {
     text: String,
     source: Source,
-    next_look: Instant,
+    next_check: Instant,
 }
 
 #[derive(Debug)]
 enum Source {
-    /// The password is derived from this key file.
+    /// Derived from a key file.
     Key(PathBuf, Option<KeyWatch>),
-    /// The operator has chosen the password, which is the first line of a file.
+    /// The first line of a password file.
     Chosen(FileWatch),
 }
 
@@ -53,7 +54,7 @@ impl Password {
         Ok(Self {
             text: password(file)?,
             source: Source::Key(file.into(), watch),
-            next_look: Instant::ZERO,
+            next_check: Instant::ZERO,
         })
     }
 
@@ -62,31 +63,39 @@ impl Password {
         Ok(Self {
             text: read_password(file)?,
             source,
-            next_look: Instant::ZERO,
+            next_check: Instant::ZERO,
         })
     }
 
-    fn follow(&mut self, now: Instant) {
-        if now < self.next_look {
+    fn reload(&mut self, now: Instant) {
+        if now < self.next_check {
             return;
         }
-        self.next_look = now + KEY_LOOK_EVERY;
-        let read = match &mut self.source {
-            Source::Key(file, watch) => watch
-                .as_mut()
-                .and_then(|watch| watch.replaced(|keys| keys.client(None)))
-                .map(|_| password(file)),
-            Source::Chosen(watch) => watch.has_changed().then(|| read_password(watch.path())),
+        self.next_check = now + RELOAD_INTERVAL;
+
+        let reloaded = match &mut self.source {
+            Source::Key(file, Some(watch)) => {
+                if watch.replaced(|keys| keys.client(None)).is_none() {
+                    return;
+                }
+                password(file)
+            }
+            Source::Key(_, None) => return,
+            Source::Chosen(watch) => {
+                if !watch.has_changed() {
+                    return;
+                }
+                read_password(watch.path())
+            }
         };
-        match read {
-            Some(Ok(text)) => self.text = text,
-            Some(Err(error)) => tracing::warn!("the old password stays in force: {error}"),
-            None => {}
+        match reloaded {
+            Ok(text) => self.text = text,
+            Err(error) => tracing::warn!("keeping the old password: {error}"),
         }
     }
 
     fn matches(&self, text: &[u8]) -> bool {
-        // The tags have one length, so the time does not reveal that of the password.
+        // Comparing fixed-size tags keeps the timing from leaking the password's length.
         let tag = |text| Secret::new([0; Secret::LEN]).tag(&[text]);
         is_equal(&tag(self.text.as_bytes()), &tag(text))
     }
@@ -95,45 +104,37 @@ impl Password {
 /// Reads a password from the first line of a file.
 ///
 /// # Errors
-/// If the file cannot be read, other users can access it, or its first line is empty.
+/// Fails if the file is unreadable or accessible to other users, or its first line is empty.
 pub fn read_password(file: &Path) -> io::Result<String> {
     let text = trusted::read_credentials(file, true).map_err(io::Error::other)?;
-    let line = text
-        .lines()
-        .next()
-        .filter(|line| !line.is_empty())
-        .map(str::to_owned);
-    line.ok_or_else(|| {
-        io::Error::other(format!(
+    match text.lines().next() {
+        Some(line) if !line.is_empty() => Ok(line.to_owned()),
+        _ => Err(io::Error::other(format!(
             "{} is empty; write the password into its first line",
             file.display()
-        ))
-    })
+        ))),
+    }
 }
 
 #[derive(Debug)]
 struct User {
     name: String,
-    /// File with the key that authenticates this user's commands to the cluster. `None` if the user
-    /// acts with the front end's own key.
+    /// `None` if the user shares the front end's key.
     key_file: Option<PathBuf>,
     password: Option<Password>,
 }
 
-/// The users of a front end. Other components refer to a user by its index.
-///
-/// Either each user has a password, or the only user is `default` and needs none.
+/// A front end's users, referred to by index. All have passwords, unless `default` is the only one.
 #[derive(Debug)]
 pub(super) struct Users {
     users: Vec<User>,
-    /// The password that permits only Sentinel queries. With `None`, anyone may send these queries.
+    /// The password for Sentinel queries, which are open to anyone without one.
     sentinel: Option<Password>,
 }
 
 impl Users {
-    /// Creates a user for each name that has a key file. Without a password file, the password is
-    /// derived from the key. If `keys` is empty, the only user is `default`, whose password is
-    /// optional. A password for any other name without a key is an error.
+    /// Loads a user for each key file, or just `default` if there are none. Passwords not in
+    /// `passwords` are derived from the key.
     pub(super) fn read(
         keys: &[(String, PathBuf)],
         passwords: &[(String, PathBuf)],
@@ -141,14 +142,17 @@ impl Users {
     ) -> io::Result<Self> {
         let mut users: Vec<User> = Vec::new();
         for (name, _) in keys.iter().chain(passwords) {
-            let [key_file, chosen] = [keys, passwords]
-                .map(|files| files.iter().find(|it| it.0 == *name).map(|it| &*it.1));
-            // A mistyped name must not give a password the rights of the front end.
+            let [key_file, chosen] = [keys, passwords].map(|files| {
+                let (_, file) = files.iter().find(|(other, _)| other == name)?;
+                Some(file.as_path())
+            });
+            // A mistyped name mustn't give a password the front end's own permissions.
             if key_file.is_none() && (name != "default" || !keys.is_empty()) {
                 return Err(io::Error::other(format!(
                     "`{name}` has a password, but no key; add --user {name}=FILE"
                 )));
             }
+
             let password = chosen
                 .map(Password::chosen)
                 .or_else(|| key_file.map(Password::of_key))
@@ -161,6 +165,7 @@ impl Users {
                 });
             }
         }
+
         if users.is_empty() {
             users.push(User {
                 name: "default".to_owned(),
@@ -174,25 +179,24 @@ impl Users {
         })
     }
 
-    /// The name of each user, and its key file if it has one.
     pub(super) fn key_files(&self) -> impl Iterator<Item = (&str, Option<&Path>)> {
         self.users
             .iter()
             .map(|user| (user.name.as_str(), user.key_file.as_deref()))
     }
 
-    /// Returns the index of the user as whom a new connection is logged in automatically. `None` if
-    /// clients must first send `AUTH`.
+    /// Returns the user that new connections start as, or `None` if they need `AUTH`.
     pub(super) fn initial(&self) -> Option<usize> {
-        self.users[0].password.is_none().then_some(0)
+        match self.users[0].password {
+            Some(_) => None,
+            None => Some(0),
+        }
     }
 
-    /// The name of a user; empty for a connection that has not authenticated.
     pub(super) fn name(&self, user: Option<usize>) -> &str {
         user.map_or("", |user| &self.users[user].name)
     }
 
-    /// Returns the user that has this name and password.
     pub(super) fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<usize> {
         let admits = |user: &User| {
             user.password
@@ -204,7 +208,6 @@ impl Users {
             .position(|user| user.name.as_bytes() == name && admits(user))
     }
 
-    /// Whether clients may use the emulated Redis Sentinel without a password.
     pub(super) fn is_sentinel_open(&self) -> bool {
         self.sentinel.is_none()
     }
@@ -215,19 +218,17 @@ impl Users {
             .is_some_and(|own| own.matches(password))
     }
 
-    /// Adopts the passwords of files that were replaced.
-    pub(super) fn follow_files(&mut self, now: Instant) {
+    pub(super) fn reload_files(&mut self, now: Instant) {
         let passwords = self
             .users
             .iter_mut()
             .map(|user| &mut user.password)
             .chain([&mut self.sentinel]);
-        passwords
-            .flatten()
-            .for_each(|password| password.follow(now));
+        for password in passwords.flatten() {
+            password.reload(now);
+        }
     }
 
-    /// Panics if there are several users and any of them has no password.
     pub(super) fn check(&self) {
         assert!(self.users.len() == 1 || self.users.iter().all(|user| user.password.is_some()));
     }
@@ -243,7 +244,7 @@ pub(super) mod tests {
             let password = Password {
                 text: name.to_uppercase(),
                 source: Source::Key(name.into(), None),
-                next_look: Instant::ZERO,
+                next_check: Instant::ZERO,
             };
             User {
                 name: name.to_owned(),

@@ -1,4 +1,4 @@
-//! The writes of front ends and importers, and their replies, as `cluster log` shows them.
+//! Formats writes and their replies for `cluster log`.
 
 use bytes::Bytes;
 use hovercraft::service::decode;
@@ -11,11 +11,9 @@ use crate::notice::{MAGIC, Notice};
 use crate::request::{Job, PIECE, Part, Piece, Request};
 use crate::resp::Command;
 
-/// Shown in place of a password.
 const REDACTED: &str = "(redacted)";
 
-/// Converts a write to an array with one object for each connection, or to an object if it is a
-/// piece of a long write or a step of an import.
+/// Returns an array with an object per connection, or one object for a piece or an import step.
 pub(super) fn request(request: &Bytes) -> Option<Value> {
     match &request[..] {
         [PIECE, piece @ ..] => {
@@ -30,20 +28,17 @@ pub(super) fn request(request: &Bytes) -> Option<Value> {
             let (_, _token, step) = decode::<(u8, u64, Step)>(request).ok()?;
             Some(import_step(&step))
         }
-        // An operator's view has the commands as they were sent. The reply shows which were denied.
-        _ => Some(
-            Request::parse(request, true)?
-                .parts
-                .iter()
-                .map(part)
-                .collect(),
-        ),
+        _ => {
+            // Parse as an operator to show the commands as sent. The reply shows any denials.
+            let request = Request::parse(request, true)?;
+            Some(request.parts.iter().map(part).collect())
+        }
     }
 }
 
-/// Converts the reply to a write to an array with one object for each connection that it answers.
+/// Returns an array with an object per answered connection.
 pub(super) fn reply(reply: &[u8]) -> Option<Value> {
-    // Only the last piece of a long write has a reply.
+    // Only the last piece of a large write has a reply.
     if reply.is_empty() {
         return Some(Value::Null);
     }
@@ -67,7 +62,12 @@ fn part(part: &Part) -> Value {
                 .iter()
                 .map(|watched| value::string(&watched.key))
                 .collect();
-            json!({ "db": part.mode.db, "commands": commands, "transaction": true, "watched": watched })
+            json!({
+                "db": part.mode.db,
+                "commands": commands,
+                "transaction": true,
+                "watched": watched,
+            })
         }
         Job::Unblock { connection, .. } => {
             json!({ "commands": [["CLIENT", "UNBLOCK", connection.to_string()]] })
@@ -83,8 +83,8 @@ fn part(part: &Part) -> Value {
 
 fn command(command: &Command) -> Value {
     let mut words: Vec<Value> = command.arguments().map(value::string).collect();
-    // Front ends answer `AUTH`, `HELLO`, `ACL` and `MIGRATE` themselves, but it is the service that
-    // refuses `CONFIG SET requirepass`. So that is the only command with a password in the log.
+    // `AUTH`, `HELLO`, `ACL` and `MIGRATE` never leave the front end, so `CONFIG SET` is the only
+    // way for a password to reach the log.
     if command.name == "config|set" {
         for pair in words[2..].chunks_exact_mut(2) {
             let name = pair[0].as_str().unwrap_or_default().to_ascii_lowercase();
@@ -110,8 +110,7 @@ fn import_step(step: &Step) -> Value {
     }
 }
 
-/// Shows bytes that start or end inside a command. Unlike hex digits, escapes such as `\xff` leave
-/// the names of commands and keys searchable.
+/// Formats a partial command. Unlike hex, escapes keep command and key names searchable.
 fn fragment(bytes: &[u8]) -> String {
     bytes.escape_ascii().to_string()
 }
@@ -163,7 +162,13 @@ mod tests {
         };
         assert_eq!(
             shown(Job::Transaction(commands, vec![watched])),
-            json!([{ "connection": 5, "db": 2, "commands": words, "transaction": true, "watched": ["k"] }])
+            json!([{
+                "connection": 5,
+                "db": 2,
+                "commands": words,
+                "transaction": true,
+                "watched": ["k"],
+            }])
         );
     }
 

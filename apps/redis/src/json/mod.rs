@@ -1,5 +1,4 @@
-//! Redis commands and replies as JSON, for `call`, `http` and `cluster log`. Nodes never see this
-//! form.
+//! Redis commands and replies as JSON, for `call`, `http` and `cluster log`. Nodes never see it.
 
 mod audit;
 mod value;
@@ -16,14 +15,14 @@ use crate::request::{DATABASES, Job, Mode, OWN, Part, Request, Route};
 use crate::resp::{Command, Pipeline, inline, write};
 use crate::table::Kind;
 
-/// The connection id of a command that comes without a front end. Each session has its own ids.
+/// The connection id for commands sent without a front end. Ids are scoped to a session.
 const CONNECTION: u64 = OWN + 1;
 
 /// The JSON form of the Redis service.
 ///
-/// A request is one command: a line such as `GET k`, an array such as `["GET", "k"]`, or either of
-/// them in `{"db": 3, "command": …}`. A string that is not UTF-8 is `{"hex": …}`, and an error
-/// reply is `{"error": …}`.
+/// A request is a single command: a line like `GET k`, an array like `["GET", "k"]`, or either
+/// wrapped in `{"db": 3, "command": …}`. Non-UTF-8 strings are written as `{"hex": …}`, and error
+/// replies as `{"error": …}`.
 #[derive(Debug)]
 pub struct Json;
 
@@ -54,7 +53,7 @@ impl JsonForm for Json {
             ));
         }
 
-        // No front end collects the messages in which a long reply would otherwise arrive.
+        // There's no front end to reassemble a large reply from messages.
         let mode = Mode {
             db,
             route: Route::Reply,

@@ -6,15 +6,15 @@ use serde_json::{Value, json};
 
 use crate::resp::read;
 
-/// Maximum nesting of a reply. A script can nest its reply deeply enough to overflow a stack.
+/// Scripts can nest a reply deeply enough to overflow the stack.
 const DEPTH_MAX: usize = 100;
 
-/// Converts a Redis string to a JSON string, or to `{"hex": …}` if it is not UTF-8.
+/// Converts to a JSON string, or to `{"hex": …}` if not UTF-8.
 pub(super) fn string(bytes: &[u8]) -> Value {
     str::from_utf8(bytes).map_or_else(|_| hex(bytes), Value::from)
 }
 
-/// The inverse of [`string`], which also accepts a number.
+/// The inverse of [`string`]. Also accepts numbers.
 pub(super) fn argument(value: &Value) -> Result<Vec<u8>, String> {
     let bytes = match value {
         Value::String(text) => Some(text.clone().into_bytes()),
@@ -29,16 +29,16 @@ pub(super) fn argument(value: &Value) -> Result<Vec<u8>, String> {
     })
 }
 
-/// Converts consecutive replies in RESP2 or RESP3. Returns `None` if one is malformed or too deep.
+/// Converts consecutive RESP2 or RESP3 replies. Returns `None` if one is malformed or too deep.
 pub(super) fn replies(mut output: &[u8]) -> Option<Vec<Value>> {
     let mut replies = Vec::new();
     while !output.is_empty() {
-        replies.push(take_reply(&mut output, 0)?);
+        replies.push(parse_reply(&mut output, 0)?);
     }
     Some(replies)
 }
 
-fn take_reply(rest: &mut &[u8], depth: usize) -> Option<Value> {
+fn parse_reply(rest: &mut &[u8], depth: usize) -> Option<Value> {
     if depth > DEPTH_MAX {
         return None;
     }
@@ -52,18 +52,18 @@ fn take_reply(rest: &mut &[u8], depth: usize) -> Option<Value> {
     };
     let count = || usize::try_from(read::number(text)?).ok();
     Some(match tag {
-        // Floats and big numbers stay strings, as in RESP2, so that no digit is lost.
+        // As in RESP2, floats and big numbers stay strings so that no digits are lost.
         b'+' | b',' | b'(' => string(text),
         b'-' => json!({ "error": string(text) }),
         b':' => read::number(text)?.into(),
         b'#' => (text == b"t").into(),
         b'$' | b'=' => string(rest.split_off(..count()? + 2)?.strip_suffix(b"\r\n")?),
         b'*' | b'~' | b'>' => (0..count()?)
-            .map(|_| take_reply(rest, depth + 1))
+            .map(|_| parse_reply(rest, depth + 1))
             .collect::<Option<_>>()?,
-        // The keys of a map need not be strings, so it becomes the flat array of RESP2.
+        // Map keys needn't be strings, so use RESP2's flat array.
         b'%' => (0..count()?.checked_mul(2)?)
-            .map(|_| take_reply(rest, depth + 1))
+            .map(|_| parse_reply(rest, depth + 1))
             .collect::<Option<_>>()?,
         _ => return None,
     })
@@ -78,7 +78,16 @@ mod tests {
         let output =
             b"+OK\r\n-ERR no\r\n:9223372036854775807\r\n$-1\r\n*2\r\n$3\r\na\r\n\r\n$1\r\n\xff\r\n\
                        %1\r\n+k\r\n,1.5\r\n#t\r\n_\r\n";
-        let expected = json!(["OK", { "error": "ERR no" }, i64::MAX, null, ["a\r\n", { "hex": "ff" }], ["k", "1.5"], true, null]);
+        let expected = json!([
+            "OK",
+            { "error": "ERR no" },
+            i64::MAX,
+            null,
+            ["a\r\n", { "hex": "ff" }],
+            ["k", "1.5"],
+            true,
+            null,
+        ]);
         assert_eq!(Value::from(replies(output).unwrap()), expected);
     }
 

@@ -1,8 +1,7 @@
-//! [`Export`]: the data of a cluster as an RDB file.
+//! Exports a cluster's data as an RDB file.
 //!
-//! The RDB files of replicas differ, so all bytes must come from one node. An export therefore
-//! takes a backup, and extracts the RDB file from it. The nodes require the operator's right for a
-//! backup.
+//! RDB files differ between replicas, so we extract one from a single node's backup. That requires
+//! operator permission.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -16,12 +15,12 @@ use hovercraft_runtime::storage::{Safety, files};
 
 use crate::service::skip_to_rdb;
 
-/// Time limit for copying the cluster's data for an export. It can be this long because the admin
-/// client detects an unresponsive node within seconds anyway.
+/// Can be generous, because the admin client detects an unresponsive node within seconds.
 const TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
-/// An RDB file with all databases and functions at one index of the log. It has every write that
-/// was acknowledged before [`take`](Self::take).
+/// An RDB file with all databases and functions as of one log index.
+///
+/// It includes every write that was acknowledged before [`take`](Self::take).
 pub struct Export {
     index: u64,
     size: u64,
@@ -29,31 +28,32 @@ pub struct Export {
 }
 
 impl Export {
-    /// Downloads a snapshot from the leader into the empty `directory`, which the caller may remove
-    /// afterwards. Calls `progress` with the number of bytes copied so far and the total number.
+    /// Downloads the leader's snapshot into `directory`, which must be empty and can be removed
+    /// afterwards. Calls `progress` with the bytes copied so far and the total.
     ///
     /// # Errors
-    /// Fails if the snapshot cannot be obtained or stored. The error message says what happened and
-    /// what to do.
+    /// Fails if the snapshot can't be fetched or stored.
     pub fn take(
         options: &ClientOptions,
         directory: &Path,
         progress: &mut dyn FnMut(u64, u64),
     ) -> io::Result<Self> {
-        let no_room = |error| {
+        let storage_error = |error| {
             io::Error::other(format!(
                 "cannot use {}: {error}; free disk space, or set TMPDIR",
                 directory.display()
             ))
         };
         let mut snapshot_store =
-            FileSnapshotStore::open(&files(), directory, Safety::Written).map_err(no_room)?;
-        let in_bytes = |there, all| progress(there * CHUNK_LEN as u64, all * CHUNK_LEN as u64);
+            FileSnapshotStore::open(&files(), directory, Safety::Written).map_err(storage_error)?;
+
+        let in_bytes =
+            |copied, total| progress(copied * CHUNK_LEN as u64, total * CHUNK_LEN as u64);
         let mut operator = Operator::connect(options).map_err(io::Error::other)?;
         let copied = operator
             .backup(None, &mut snapshot_store, TIMEOUT, in_bytes)
             .map_err(|error| match error {
-                BackupError::Storage(error) => no_room(error),
+                BackupError::Storage(error) => storage_error(error),
                 BackupError::NoLeader(why) => {
                     io::Error::other(format!("{why}; start the missing nodes"))
                 }
@@ -62,25 +62,24 @@ impl Export {
                 )),
                 error => io::Error::other(error),
             })?;
-        if let Some(reason) = copied
-            .status
-            .unready()
-            .filter(|_| copied.status.halted.is_some())
+        if copied.status.halted.is_some()
+            && let Some(reason) = copied.status.unready()
         {
             return Err(io::Error::other(format!(
-                "{} may lack acknowledged writes: {reason}",
+                "{} may be missing acknowledged writes: {reason}",
                 copied.from
             )));
         }
+
         let mut open = || {
             let opened = snapshot_store
                 .open(copied.info.id)
-                .map_err(no_room)?
+                .map_err(storage_error)?
                 .ok_or(io::ErrorKind::NotFound)?;
             let mut file = ServicePart::new(opened.state)?;
             skip_to_rdb(&mut file).map(|()| file)
         };
-        // A snapshot does not state the length of the file, and `SYNC` has to announce it.
+        // `SYNC` has to announce the file's length, which the snapshot doesn't record.
         let size = io::copy(&mut open()?, &mut io::sink())?;
         Ok(Self {
             index: copied.info.index,
@@ -89,48 +88,49 @@ impl Export {
         })
     }
 
-    /// Index of the last log entry in the file.
+    /// Returns the index of the last log entry in the file.
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// Length of the file in bytes.
+    /// Returns the size of the file in bytes.
     pub fn size(&self) -> u64 {
         self.size
     }
 }
 
 impl Read for Export {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        self.file.read(to)
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.file.read(buffer)
     }
 }
 
-/// A reader that extracts the Redis service's own bytes from a node's snapshot. It skips the
-/// surrounding format (header, sections and block framing), which
-/// `hovercraft_core::applier::Frozen` defines.
+/// Reads the service's bytes out of a snapshot, skipping the framing that
+/// `hovercraft_core::applier::Frozen` adds.
 struct ServicePart<R> {
-    /// Reader of the snapshot, limited to the rest of the current block.
+    /// Limited to the rest of the current block.
     block: io::Take<R>,
     has_ended: bool,
 }
 
 impl<R: Read> ServicePart<R> {
-    /// The version of the snapshot format that this type reads.
+    /// The supported snapshot format.
     const VERSION: u16 = 7;
 
     fn new(mut snapshot: R) -> io::Result<Self> {
         if u16::from_be_bytes(array(&mut snapshot)?) != Self::VERSION {
             return Err(io::Error::other(
-                "the snapshot is of another service, or of another program",
+                "the snapshot was written by another service or build",
             ));
         }
-        // The applied index, and the state hash with its flag.
+
+        // Skip the applied index, the state hash and its flag, and then the sections.
         array::<17>(&mut snapshot)?;
         while u16::from_be_bytes(array(&mut snapshot)?) != 0 {
             let len = u64::from_be_bytes(array(&mut snapshot)?);
             io::copy(&mut snapshot.by_ref().take(len), &mut io::sink())?;
         }
+
         Ok(Self {
             block: snapshot.take(0),
             has_ended: false,
@@ -139,20 +139,21 @@ impl<R: Read> ServicePart<R> {
 }
 
 impl<R: Read> Read for ServicePart<R> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.block.limit() == 0 && !self.has_ended {
             let len = u32::from_be_bytes(array(self.block.get_mut())?);
             self.block.set_limit(len.into());
             self.has_ended = len == 0;
         }
-        match self.block.read(to)? {
-            0 if !self.has_ended && !to.is_empty() => Err(io::ErrorKind::UnexpectedEof.into()),
+        match self.block.read(buffer)? {
+            0 if !self.has_ended && !buffer.is_empty() => Err(io::ErrorKind::UnexpectedEof.into()),
             len => Ok(len),
         }
     }
 }
 
-fn array<const LEN: usize>(from: &mut impl Read) -> io::Result<[u8; LEN]> {
+fn array<const LEN: usize>(reader: &mut impl Read) -> io::Result<[u8; LEN]> {
     let mut bytes = [0; LEN];
-    from.read_exact(&mut bytes).map(|()| bytes)
+    reader.read_exact(&mut bytes)?;
+    Ok(bytes)
 }

@@ -1,16 +1,12 @@
-//! [`Follower`]: acts as a replica of a running Redis (the source), and stores the data in the
-//! cluster.
+//! Replicates a running Redis, the *source*, into the cluster.
 //!
-//! The follower forwards the replication stream without parsing it. It acknowledges bytes to the
-//! source only when the cluster has executed them. The cluster stores the stream position, so any
-//! later importer can continue from there.
+//! We forward the replication stream unparsed, and only acknowledge what the cluster has executed.
+//! The cluster stores the position, so any importer can resume. A second connection samples the
+//! source's time and offset, to measure lag and advance the copy's clock.
 //!
-//! A second connection samples the time and the offset of the source. The samples give the lag, and
-//! they advance the clock of the cluster's copy.
-//!
-//! After a failover, the old master does not know that it lacks writes. So an importer finishes
-//! only if none of the source's replicas has become a master. It also never replaces its copy with
-//! data of another replication id, such as that of a master that has restarted empty.
+//! After a failover the old master doesn't know that it's missing writes, so we only finish if none
+//! of its replicas has been promoted. We also never replace the copy with data from another
+//! replication id, such as a master that restarted empty.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -23,26 +19,26 @@ use super::source::{Connection, Source, TICK};
 use super::step::{Position, Step};
 use crate::resp::{Blob, write};
 
-/// Time between two attempts to resume after the source or the cluster became unavailable.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Maximum number of sampled replication offsets of the source Redis that the cluster's copy has
-/// not reached yet. At the limit, a new sample replaces the newest sample.
+/// Limits the samples that the copy hasn't reached. Beyond it, we overwrite the newest.
 const SAMPLES_MAX: usize = 4096;
-/// Maximum number of the source's replicas that are remembered.
 const REPLICAS_MAX: usize = 64;
-/// Length of the mark that ends an RDB file of unknown length, in bytes.
+/// Size of the delimiter after an RDB file of unknown length.
 const MARK_LEN: usize = 40;
+
+struct Sample {
+    taken_at: Instant,
+    position: Position,
+}
 
 pub(super) struct Follower<'a> {
     session: &'a mut Session,
     source: &'a Source,
     observer: &'a mut dyn Observer,
-    /// Whether source and cluster have both answered. Before that, a failure is not retried,
-    /// because an address may be wrong.
+    /// Whether both sides have answered. Until then we don't retry, as an address may be wrong.
     has_begun: bool,
-    /// Whether the user has asked to finish the import.
     is_finishing: bool,
-    /// Addresses of the replicas that the source has had, up to `REPLICAS_MAX`.
+    /// Addresses of every replica that the source has had.
     replicas: BTreeSet<String>,
 }
 
@@ -62,8 +58,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Follows the source until the user interrupts. Returns once the cluster has all writes that
-    /// the source had at the interrupt.
+    /// Follows the source until interrupted, and then catches up with it.
     pub(super) fn run(mut self) -> Result<(), Error> {
         loop {
             match self
@@ -75,33 +70,34 @@ impl<'a> Follower<'a> {
                 }
                 result => return result,
             }
+
             let until = self.session.now() + RETRY_AFTER;
             while self.session.now() < until {
                 self.session.pause(TICK)?;
-                self.note_interrupt()?;
+                self.check_interrupt()?;
             }
         }
     }
 
-    /// Checks whether the user has interrupted the import. If the cluster already has a copy of the
-    /// source Redis, the first interrupt only tells the import to finish. An interrupt before that
-    /// point, or a second interrupt, fails with `Error::Interrupted`.
-    fn note_interrupt(&mut self) -> Result<(), Error> {
-        if self.observer.take_interrupt()
-            && (!self.session.has_copy() || std::mem::replace(&mut self.is_finishing, true))
-        {
+    /// Once there's a copy, the first interrupt finishes the import. Any other one aborts it.
+    fn check_interrupt(&mut self) -> Result<(), Error> {
+        if !self.observer.take_interrupt() {
+            return Ok(());
+        }
+        if !self.session.has_copy() || self.is_finishing {
             return Err(Error::Interrupted);
         }
+
+        self.is_finishing = true;
         Ok(())
     }
 
     fn idle(&mut self) -> Result<(), Error> {
         self.session.pause(Duration::ZERO)?;
-        self.note_interrupt()
+        self.check_interrupt()
     }
 
-    /// Returns the current end position of the source's replication stream, and records the
-    /// addresses of the source's replicas.
+    /// Returns the source's current position, and records its replicas.
     fn sample(&mut self, connection: &mut Connection) -> Result<Position, Error> {
         let sample = connection.sample(&mut || self.idle())?;
         let new: Vec<_> = connection
@@ -114,8 +110,7 @@ impl<'a> Follower<'a> {
         Ok(sample)
     }
 
-    /// Fails if a former replica of the source has become a master. An unreachable replica counts
-    /// as dead.
+    /// Fails if a former replica has been promoted. Unreachable ones count as dead.
     fn expect_no_failover(&mut self, present: &BTreeSet<String>) -> Result<(), Error> {
         for address in &self.replicas - present {
             let former = Source {
@@ -123,14 +118,14 @@ impl<'a> Follower<'a> {
                 ..self.source.clone()
             };
             let connection = Connection::open(&former, &mut || self.idle());
-            match connection.and_then(|mut it| it.is_master(&mut || self.idle())) {
+            match connection.and_then(|mut connection| connection.is_master(&mut || self.idle())) {
                 Ok(false) | Err(Error::Unavailable(_)) => {}
                 Ok(true) => {
                     let old = &self.source.address;
                     let new = &former.address;
                     return Err(Error::Failed(format!(
                         "{new} was a replica of {old}, and is a master now. It may have writes \
-                         that {old} lacks"
+                         that {old} is missing"
                     )));
                 }
                 Err(error) => return Err(error),
@@ -139,9 +134,8 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    /// Performs the `PSYNC` handshake with the source, and imports its RDB file if necessary.
-    /// Returns the connection that carries the replication stream, and the cluster's position in
-    /// that stream.
+    /// Performs the `PSYNC` handshake, importing an RDB file if needed. Returns the replication
+    /// connection and the cluster's position in its stream.
     fn synchronize(&mut self) -> Result<(Connection, Position), Error> {
         let mut link = Connection::open(self.source, &mut || self.idle())?;
         let before = self.sample(&mut link)?;
@@ -149,23 +143,33 @@ impl<'a> Follower<'a> {
             &[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"],
             &mut || self.idle(),
         )?;
-        let copy = self.session.step(if self.has_begun {
+
+        let is_retry = self.has_begun;
+        let step = if is_retry {
             Step::Resume
         } else {
             Step::Begin { follows: true }
-        })?;
-        let is_retry = std::mem::replace(&mut self.has_begun, true);
+        };
+        let copy = self.session.step(step)?;
+        self.has_begun = true;
         self.observer.report(Progress::Waiting);
-        let (history, next) = copy.as_ref().map_or(("?", "-1".to_owned()), |at| {
-            (at.history.as_str(), at.offset.saturating_add(1).to_string())
-        });
+
+        let (history, next) = match &copy {
+            Some(copy) => (
+                copy.history.as_str(),
+                copy.offset.saturating_add(1).to_string(),
+            ),
+            None => ("?", "-1".to_owned()),
+        };
         let reply = link.ask(
             &[b"PSYNC", history.as_bytes(), next.as_bytes()],
             &mut || self.idle(),
         )?;
-        let position = match (&reply.split(' ').collect::<Vec<_>>()[..], copy) {
+
+        let words: Vec<_> = reply.split(' ').collect();
+        let position = match (&words[..], copy) {
             (["+CONTINUE"], Some(copy)) => copy,
-            // After a failover, the new master continues the stream under another id.
+            // After a failover, the new master continues the stream under a new id.
             (&["+CONTINUE", history], Some(copy)) => Position {
                 history: history.to_owned(),
                 ..copy
@@ -179,7 +183,7 @@ impl<'a> Follower<'a> {
             }
             (&["+FULLRESYNC", history, offset], _) => {
                 let offset = offset.parse().map_err(|_| link.unexpected(&reply))?;
-                // The source may share a file that it has begun earlier for another replica.
+                // The source may reuse a file that it started earlier for another replica.
                 let micros = if before.offset <= offset {
                     before.micros
                 } else {
@@ -190,12 +194,12 @@ impl<'a> Follower<'a> {
                     offset,
                     micros,
                 };
+
                 self.upload(&mut link)?;
-                // An empty line keeps the source from dropping a replica that loads.
+                // Empty lines keep the source from dropping us while the cluster loads.
+                let mut keep_alive = || _ = link.send(b"\n");
                 self.session
-                    .load(Some(position.clone()), self.observer, &mut || {
-                        _ = link.send(b"\n")
-                    })?;
+                    .load(Some(position.clone()), self.observer, &mut keep_alive)?;
                 position
             }
             _ => return Err(link.unexpected(&reply)),
@@ -203,31 +207,27 @@ impl<'a> Follower<'a> {
         Ok((link, position))
     }
 
-    /// Passes the source's RDB file to the cluster.
+    /// Uploads the source's RDB file to the cluster.
     fn upload(&mut self, link: &mut Connection) -> Result<(), Error> {
         let header = link.line(&mut || self.idle())?;
         let piece_len = self.session.piece_len();
         let mut sent = 0;
-        if let Some(mark) = header
-            .strip_prefix("$EOF:")
-            .map(str::as_bytes)
-            .filter(|mark| mark.len() == MARK_LEN)
+
+        if let Some(mark) = header.strip_prefix("$EOF:").map(str::as_bytes)
+            && mark.len() == MARK_LEN
         {
-            // The source sends nothing behind the mark until the first acknowledgement.
+            // The source sends nothing after the mark until our first acknowledgement.
             let is_enough =
                 |input: &[u8]| input.len() >= piece_len + MARK_LEN || input.ends_with(mark);
             while let len @ 1.. = link.await_input(is_enough, &mut || self.idle())?.len() - MARK_LEN
             {
-                self.session.upload(
-                    &mut sent,
-                    None,
-                    link.take(len.min(piece_len)),
-                    self.observer,
-                )?;
+                let piece = link.take(len.min(piece_len));
+                self.session.upload(&mut sent, None, piece, self.observer)?;
             }
             link.take(MARK_LEN);
             return Ok(());
         }
+
         let len: u64 = header
             .strip_prefix('$')
             .and_then(|len| len.parse().ok())
@@ -241,16 +241,16 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    /// Forwards the source's replication stream to the cluster. After an interrupt from the user,
-    /// samples the source's offset and returns once the cluster has reached it.
+    /// Forwards the replication stream. After an interrupt, returns once the cluster has caught up.
     fn stream(&mut self, mut link: Connection, mut position: Position) -> Result<(), Error> {
         let mut probe = Connection::open(self.source, &mut || self.idle())?;
-        // The samples that the cluster has not reached, each with the time at which it was taken.
-        let mut ahead = VecDeque::<(Instant, Position)>::new();
+        // Samples that the cluster hasn't reached yet.
+        let mut ahead = VecDeque::<Sample>::new();
         let mut next_sample = Instant::ZERO;
         let mut goal = None;
+
         loop {
-            // This also answers `REPLCONF GETACK`, with which the source serves `WAIT`.
+            // This also answers the `REPLCONF GETACK` that the source sends for `WAIT`.
             link.send(&write::array(&[
                 b"REPLCONF",
                 b"ACK",
@@ -259,45 +259,51 @@ impl<'a> Follower<'a> {
             if goal.is_some_and(|goal| position.offset >= goal) {
                 return self.expect_no_failover(probe.replicas());
             }
-            self.note_interrupt()?;
+
+            self.check_interrupt()?;
             let sets_goal = self.is_finishing && goal.is_none();
             if sets_goal || self.session.now() >= next_sample {
                 let sample = self.sample(&mut probe)?;
                 if sample.history != position.history {
                     return Err(link.lost("its replication id has changed"));
                 }
-                goal = goal.or(sets_goal.then_some(sample.offset));
+                if sets_goal {
+                    goal = Some(sample.offset);
+                }
                 next_sample = self.session.now() + TICK;
                 ahead.truncate(SAMPLES_MAX - 1);
-                ahead.push_back((self.session.now(), sample));
+                ahead.push_back(Sample {
+                    taken_at: self.session.now(),
+                    position: sample,
+                });
             }
             if ahead
                 .back()
-                .is_none_or(|(_, newest)| newest.offset <= position.offset)
+                .is_none_or(|newest| newest.position.offset <= position.offset)
             {
-                link.exempt_silence();
+                link.reset_silence();
             }
 
             let bytes = link.next_bytes(self.session.piece_len())?;
             position.offset = position.offset.saturating_add(bytes.len() as u64);
-            while ahead
-                .front()
-                .is_some_and(|(_, oldest)| oldest.offset <= position.offset)
+            while let Some(oldest) = ahead.front()
+                && oldest.position.offset <= position.offset
             {
-                position.micros = ahead.pop_front().map_or(0, |(_, reached)| reached.micros);
+                position.micros = oldest.position.micros;
+                ahead.pop_front();
             }
+
             self.session.step(Step::Stream {
                 bytes: Blob(bytes),
                 end: position.clone(),
             })?;
-            self.observer.report(Progress::Following {
-                bytes: ahead.back().map_or(0, |(_, newest)| {
-                    newest.offset.saturating_sub(position.offset)
-                }),
-                delay: ahead.front().map_or(Duration::ZERO, |(taken, _)| {
-                    self.session.now().since(*taken)
-                }),
+            let bytes = ahead.back().map_or(0, |newest| {
+                newest.position.offset.saturating_sub(position.offset)
             });
+            let delay = ahead.front().map_or(Duration::ZERO, |oldest| {
+                self.session.now().since(oldest.taken_at)
+            });
+            self.observer.report(Progress::Following { bytes, delay });
         }
     }
 }

@@ -1,4 +1,4 @@
-//! [`Importer`]: imports an RDB file, or the data of a running Redis.
+//! Imports an RDB file, or the data of a running Redis.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -13,44 +13,42 @@ use super::session::{Session, TICK};
 use super::source::Source;
 use super::step::Step;
 
-/// Imports Redis data into a cluster. The importer's key must permit operator commands.
+/// Imports Redis data into a cluster. Requires a key with operator permission.
 ///
-/// Dropping the importer discards an unfinished upload, and clients may write again. Data
-/// replicated from a running Redis stays in the cluster, read-only, until [`finish`](Self::finish)
-/// or [`abort`](Self::abort).
+/// Dropping the importer discards an unfinished upload and allows writes again. Data replicated
+/// from a running Redis stays, read-only, until [`finish`](Self::finish) or [`abort`](Self::abort).
 #[derive(Debug)]
 pub struct Importer {
     session: Session,
 }
 
 impl Importer {
-    /// Opens a socket and sends nothing yet.
+    /// Opens a socket, without sending anything yet.
     ///
     /// # Errors
-    /// Why no socket can be opened, and what to do about it.
+    /// Fails if the socket can't be opened.
     pub fn connect(options: &ClientOptions) -> Result<Self, Error> {
         Session::connect(options).map(|session| Self { session })
     }
 
-    /// Imports an RDB file, which may be a pipe, into an empty cluster. Returns the number of keys
-    /// in the file.
+    /// Imports an RDB file or pipe into an empty cluster, and returns the number of keys in it.
     ///
     /// # Errors
-    /// After an error, the cluster has none of the data, unless only a reply was lost; in that case
-    /// it has all of the data.
+    /// On error the cluster has none of the data, or all of it if only the reply was lost.
     pub fn file(&mut self, file: &File, observer: &mut dyn Observer) -> Result<u64, Error> {
         let len = file
             .metadata()
             .ok()
             .filter(|metadata| metadata.is_file())
             .map(|metadata| metadata.len());
+
         let mut sent = 0;
         loop {
             let piece = self.read_piece(file, observer)?;
             if sent == 0 {
                 if !piece.starts_with(b"REDIS") && !piece.starts_with(b"VALKEY") {
                     return Err(Error::Failed(
-                        "the file is no RDB file: it does not begin with `REDIS`".to_owned(),
+                        "the file is not an RDB file: it does not begin with `REDIS`".to_owned(),
                     ));
                 }
                 self.session.step(Step::Begin { follows: false })?;
@@ -61,8 +59,7 @@ impl Importer {
         }
     }
 
-    /// Reads the next piece of the file to import. Keeps the session with the cluster alive while
-    /// it waits for input, as it may if the file is a pipe.
+    /// Reads the next piece, keeping the session alive in case `file` is a slow pipe.
     fn read_piece(
         &mut self,
         mut file: &File,
@@ -76,59 +73,57 @@ impl Importer {
                 events: libc::POLLIN,
                 revents: 0,
             };
-            // SAFETY: the call accesses only this structure.
+            // SAFETY: the call accesses only `input`.
             if unsafe { libc::poll(&raw mut input, 1, TICK.as_millis() as libc::c_int) } > 0 {
                 match file.read(&mut piece[len..]) {
                     Ok(0) => break,
-                    read => {
-                        len += read.map_err(|error| {
-                            Error::Failed(format!("cannot read the file: {error}"))
-                        })?
+                    Ok(read) => len += read,
+                    Err(error) => {
+                        return Err(Error::Failed(format!("cannot read the file: {error}")));
                     }
                 }
             }
+
             self.session.pause(Duration::ZERO)?;
             if observer.take_interrupt() {
                 return Err(Error::Interrupted);
             }
         }
+
         piece.truncate(len);
         Ok(piece)
     }
 
-    /// Copies the data of a running Redis server into an empty cluster, and then follows that
-    /// server as its replica. It reconnects after a failure, and resumes any copy that an earlier
-    /// importer has left.
+    /// Copies a running Redis into an empty cluster, and follows it as a replica.
     ///
-    /// When the user interrupts it, it catches up with the source, allows clients to write to the
-    /// cluster, and returns.
+    /// Reconnects after failures, and resumes a copy left by an earlier importer. When interrupted,
+    /// it catches up with the source, opens the cluster for writes and returns.
     ///
     /// # Errors
-    /// The reason why the import cannot continue. [`has_copy`](Self::has_copy) then says whether
-    /// the cluster holds a copy of the source.
+    /// Fails if the import can't continue. Use [`has_copy`](Self::has_copy) to see if a copy
+    /// remains.
     pub fn follow(&mut self, source: &Source, observer: &mut dyn Observer) -> Result<(), Error> {
         Follower::new(&mut self.session, source, observer).run()?;
         self.finish()
     }
 
-    /// Ends the import from a running Redis: keeps the copied data as it is, and lets clients
-    /// write.
+    /// Ends an import from a running Redis, keeping the data and allowing writes.
     ///
     /// # Errors
-    /// The cluster has no copy of a running Redis, or does not reply.
+    /// Fails if the cluster has no such copy, or doesn't reply.
     pub fn finish(&mut self) -> Result<(), Error> {
         self.session.step(Step::Finish).map(drop)
     }
 
-    /// Discards the data of an unfinished import, and lets clients write.
+    /// Discards an unfinished import, and allows writes again.
     ///
     /// # Errors
-    /// There is no such import, or the cluster does not answer.
+    /// Fails if there is no such import, or the cluster doesn't reply.
     pub fn abort(&mut self) -> Result<(), Error> {
         self.session.step(Step::Abort).map(drop)
     }
 
-    /// Whether the cluster held a read-only copy of a running Redis, according to its last reply.
+    /// Whether the cluster held a read-only copy of a running Redis as of its last reply.
     pub fn has_copy(&self) -> bool {
         self.session.has_copy()
     }

@@ -1,8 +1,8 @@
-//! Moves data into a cluster and out of it (docs/guide/redis/moving.md).
+//! Imports data into a cluster, and exports it.
 //!
-//! An [`Importer`] sends an RDB file, and perhaps the replication stream of a running Redis,
-//! through the log in steps. An [`Export`] is the RDB file in a snapshot of one node. This program
-//! parses no RDB file: only Redis reads and writes them, so they may have any type of value.
+//! An [`Importer`] sends an RDB file through the log, optionally followed by the replication stream
+//! of a running Redis. An [`Export`] is the RDB file from one node's snapshot. Only Redis itself
+//! parses these files, so they can contain any type of value. See docs/guide/redis/moving.md.
 
 mod export;
 mod follow;

@@ -1,4 +1,4 @@
-//! [`Session`]: the session with the cluster that sends the steps of an import.
+//! An importer's session with the cluster.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
@@ -16,19 +16,16 @@ use crate::notice::{MAGIC, Notice};
 use crate::request::{OVERHEAD_MAX, PIECE_LEN};
 use crate::resp::Blob;
 
-/// Time after which the nodes discard the upload of a silent importer.
+/// Silence after which the nodes discard an upload.
 const SESSION_EXPIRY: Duration = Duration::from_secs(10);
-/// Maximum time for which a step of the import waits for its reply while the cluster has no
-/// reachable leader.
+/// How long a step waits while no leader is reachable.
 const LOST_MAX: Duration = Duration::from_secs(30);
-/// Time limit for a step of the import while a leader is reachable. Redis needs minutes to load a
-/// large file.
+/// How long it waits otherwise. Redis needs minutes to load a large file.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Maximum time between two calls of the `waiting` callback while a step waits for its reply.
+/// Longest gap between calls to a `waiting` callback.
 pub(super) const TICK: Duration = Duration::from_secs(1);
 
-/// An importer's session with the cluster. Dropping it closes the session, which discards an
-/// unfinished upload.
+/// Closed on drop, which discards an unfinished upload.
 #[derive(Debug)]
 pub(super) struct Session {
     client: PipelinedClient,
@@ -38,7 +35,6 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Opens a socket and sends nothing yet.
     pub(super) fn connect(options: &ClientOptions) -> Result<Self, Error> {
         let options = ClientOptions {
             session_expiry: Some(SESSION_EXPIRY),
@@ -58,12 +54,11 @@ impl Session {
         })
     }
 
-    /// Whether the cluster held a read-only copy of a running Redis, according to its last reply.
     pub(super) fn has_copy(&self) -> bool {
         self.has_copy
     }
 
-    /// Maximum number of bytes of imported data in one request to the cluster.
+    /// Returns the bytes of imported data that fit in a request.
     pub(super) fn piece_len(&self) -> usize {
         self.piece_len
     }
@@ -72,15 +67,14 @@ impl Session {
         self.client.now()
     }
 
-    /// Keeps the session alive, and waits for at most `timeout`.
+    /// Waits for up to `timeout` while keeping the session alive.
     pub(super) fn pause(&mut self, timeout: Duration) -> Result<(), Error> {
         self.client.wait(timeout).map_err(socket_failed)?;
         while self.client.poll_event().is_some() {}
         Ok(())
     }
 
-    /// Uploads `piece`, the part of an RDB file at the offset `sent`, and advances `sent` past it.
-    /// Reports the progress to `observer`, with `len` as the length of the whole file.
+    /// Uploads `piece` at offset `sent`, and advances `sent`. `len` is the size of the whole file.
     pub(super) fn upload(
         &mut self,
         sent: &mut u64,
@@ -88,21 +82,21 @@ impl Session {
         piece: Vec<u8>,
         observer: &mut dyn Observer,
     ) -> Result<(), Error> {
-        let offset = std::mem::replace(sent, *sent + piece.len() as u64);
+        let offset = *sent;
+        *sent += piece.len() as u64;
         self.step(Step::Upload {
             offset,
             bytes: Blob(piece),
         })?;
+
         observer.report(Progress::Uploading { sent: *sent, len });
         if observer.take_interrupt() {
-            Err(Error::Interrupted)
-        } else {
-            Ok(())
+            return Err(Error::Interrupted);
         }
+        Ok(())
     }
 
-    /// Has the cluster validate and load the uploaded RDB file, and returns the number of keys in
-    /// it. Calls `waiting` at least once a second until the cluster is done.
+    /// Validates and loads the uploaded file, and returns its number of keys.
     pub(super) fn load(
         &mut self,
         position: Option<Position>,
@@ -110,17 +104,18 @@ impl Session {
         waiting: &mut dyn FnMut(),
     ) -> Result<u64, Error> {
         observer.report(Progress::Checking);
-        let keys = decode(&self.call(Class::Read, &encode(&(CHECK, self.token)), waiting)?)
-            .map_err(|_| unreadable())?;
+        let reply = self.call(Class::Read, &encode(&(CHECK, self.token)), waiting)?;
+        let keys = decode(&reply).map_err(|_| unreadable())?;
         if observer.take_interrupt() {
             return Err(Error::Interrupted);
         }
+
         observer.report(Progress::Loading { keys });
-        self.step_while(Step::Load(position), waiting).map(|_| keys)
+        self.step_while(Step::Load(position), waiting)?;
+        Ok(keys)
     }
 
-    /// Executes one step of the import. Returns the position in the source's replication stream
-    /// that the cluster has reached, or `None` if it has no copy of a source.
+    /// Executes a step, and returns the position of the cluster's copy if it has one.
     pub(super) fn step(&mut self, step: Step) -> Result<Option<Position>, Error> {
         self.step_while(step, &mut || {})
     }
@@ -135,6 +130,7 @@ impl Session {
         let (_, payload) = notices
             .find(|(notice, _)| matches!(notice, Notice::Done { .. }))
             .ok_or_else(unreadable)?;
+
         let position: Option<Position> = decode(payload).map_err(|_| unreadable())?;
         self.has_copy = position.is_some();
         Ok(position)
@@ -150,6 +146,7 @@ impl Session {
             .client
             .submit_as(class, request)
             .map_err(|error| Error::Failed(error.to_string()))?;
+
         let mut reached_at = self.now();
         let result = loop {
             let completed = self.client.wait(TICK).map_err(socket_failed)?;
@@ -159,6 +156,7 @@ impl Session {
             {
                 break completion.result;
             }
+
             waiting();
             if self.client.last_error() == LastError::NoReply {
                 reached_at = self.now();
@@ -169,8 +167,10 @@ impl Session {
 
         result.map_err(|error| match error.kind() {
             CallErrorKind::Service => {
-                // A step that fails has discarded the import.
-                self.has_copy &= class == Class::Read;
+                // A failed step discards the import.
+                if class != Class::Read {
+                    self.has_copy = false;
+                }
                 Error::Failed(error.reason().to_owned())
             }
             CallErrorKind::RequestTooLarge => Error::Failed(format!(
@@ -195,7 +195,7 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // If the cluster does not confirm this, the session expires.
+        // Without a confirmation, the session just expires.
         _ = self.client.close(SESSION_EXPIRY / 2);
     }
 }
@@ -205,7 +205,5 @@ fn socket_failed(error: io::Error) -> Error {
 }
 
 fn unreadable() -> Error {
-    Error::Failed(
-        "the reply of the cluster cannot be read; use the same program as the nodes".to_owned(),
-    )
+    Error::Failed("cannot decode the cluster's reply; use the same build as the nodes".to_owned())
 }

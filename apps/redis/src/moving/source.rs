@@ -13,46 +13,41 @@ use super::step::Position;
 use crate::request::PIECE_LEN;
 use crate::resp::{read, write};
 
-/// Longest wait in one read.
+/// Read timeout.
 pub(super) const TICK: Duration = Duration::from_millis(100);
-/// Time without input after which the source Redis counts as lost, if data is expected from it.
-/// This corresponds to `repl-timeout`.
+/// How long the source may be silent while we expect data, like `repl-timeout`.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// Time limit for a connection to be accepted, and for a write.
+/// Connect and write timeout.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum length of a line or a string in a reply, in bytes.
+/// Size limit for a line or string in a reply.
 const REPLY_MAX: usize = 1 << 20;
 
 /// A running Redis or Valkey.
 #[derive(Clone)]
 pub struct Source {
-    /// `HOST:PORT` of the master.
+    /// The master's `HOST:PORT`.
     pub address: String,
-    /// The user for `AUTH`; `None` for the default user.
+    /// The user for `AUTH`, or `None` for the default user.
     pub user: Option<String>,
     /// The password for `AUTH`.
     pub password: Option<Vec<u8>>,
 }
 
-/// Callback that runs after each socket read that has returned no data. An error from it aborts the
-/// wait.
+/// Called after every empty read. An error aborts the wait.
 pub(super) type Idle<'a> = &'a mut dyn FnMut() -> Result<(), Error>;
 
 pub(super) struct Connection {
     address: String,
     socket: TcpStream,
-    /// Bytes that were read and not yet taken.
     input: Vec<u8>,
     clock: Clock,
-    /// Start of the current silence of the Redis server that is being imported. It is reset when
-    /// data arrives, and while no data is expected.
+    /// When data last arrived, or was last not expected.
     heard_at: Instant,
-    /// Addresses of the source's replicas at the last sample.
+    /// The source's replicas as of the last sample.
     replicas: BTreeSet<String>,
 }
 
 impl Connection {
-    /// Connects and authenticates.
     pub(super) fn open(source: &Source, idle: Idle<'_>) -> Result<Self, Error> {
         let address = source.address.clone();
         let clock = Clock::new();
@@ -67,6 +62,7 @@ impl Connection {
             heard_at: clock.now(),
             replicas: BTreeSet::new(),
         };
+
         if let Some(password) = &source.password {
             match &source.user {
                 Some(user) => connection.ask(&[b"AUTH", user.as_bytes(), password], idle)?,
@@ -82,14 +78,15 @@ impl Connection {
             .map_err(|error| self.lost(error))
     }
 
-    /// Sends a command, and returns the first line of its reply.
+    /// Sends a command and returns the first line of its reply.
     pub(super) fn ask(&mut self, command: &[&[u8]], idle: Idle<'_>) -> Result<String, Error> {
         self.send(&write::array(command))?;
-        self.exempt_silence();
+        self.reset_silence();
         let line = self.line(idle)?;
         let Some(error) = line.strip_prefix('-') else {
             return Ok(line);
         };
+
         let text = format!(
             "the source {} has refused {}: {error:.200}",
             self.address,
@@ -107,10 +104,9 @@ impl Connection {
         })
     }
 
-    /// Asks the Redis server that is being imported for its time and the current end offset of its
-    /// replication stream.
+    /// Queries the source's time and replication offset.
     pub(super) fn sample(&mut self, idle: Idle<'_>) -> Result<Position, Error> {
-        // The time comes first, so every command behind the offset is later.
+        // Read the time first, so that every command after the offset is later.
         self.ask(&[b"TIME"], idle)?;
         let mut number = || {
             self.line(idle)?;
@@ -126,18 +122,18 @@ impl Connection {
             .lines()
             .filter_map(replica)
             .collect();
+
         let field = |name| read::field(&info, name);
-        // A replica's clock says nothing about the commands that its master has yet to send.
+        // A replica's clock says nothing about commands that its master hasn't sent yet.
         if let (Some(host), Some(port)) = (field("master_host"), field("master_port")) {
             let address = &self.address;
             return Err(Error::Failed(format!(
                 "the source {address} is a replica; follow its master {host}:{port}"
             )));
         }
-        match (
-            field("master_replid"),
-            field("master_repl_offset").and_then(|offset| offset.parse().ok()),
-        ) {
+
+        let offset = field("master_repl_offset").and_then(|offset| offset.parse().ok());
+        match (field("master_replid"), offset) {
             (Some(history), Some(offset)) => Ok(Position {
                 history: history.to_owned(),
                 offset,
@@ -147,7 +143,6 @@ impl Connection {
         }
     }
 
-    /// Addresses of the source's replicas at the last [`sample`](Self::sample).
     pub(super) fn replicas(&self) -> &BTreeSet<String> {
         &self.replicas
     }
@@ -167,7 +162,7 @@ impl Connection {
         Ok(self.take(len))
     }
 
-    /// Returns the next line. Skips the empty lines that a busy master sends as keep-alives.
+    /// Returns the next line, skipping the empty ones that a busy master sends as keep-alives.
     pub(super) fn line(&mut self, idle: Idle<'_>) -> Result<String, Error> {
         loop {
             self.await_input(
@@ -182,7 +177,7 @@ impl Connection {
         }
     }
 
-    /// Reads until the input satisfies `is_enough`, and returns the input.
+    /// Reads until the buffered input satisfies `is_enough`.
     pub(super) fn await_input(
         &mut self,
         is_enough: impl Fn(&[u8]) -> bool,
@@ -196,7 +191,7 @@ impl Connection {
         Ok(&self.input)
     }
 
-    /// Returns at most `len` bytes. Without any input it waits for at most [`TICK`].
+    /// Returns up to `len` bytes, waiting at most [`TICK`] if none are buffered.
     pub(super) fn next_bytes(&mut self, len: usize) -> Result<Vec<u8>, Error> {
         if self.input.is_empty() {
             self.fill()?;
@@ -204,24 +199,25 @@ impl Connection {
         Ok(self.take(len))
     }
 
-    /// Removes at most `len` bytes from the input.
+    /// Removes up to `len` buffered bytes.
     pub(super) fn take(&mut self, len: usize) -> Vec<u8> {
         let rest = self.input.split_off(len.min(self.input.len()));
         std::mem::replace(&mut self.input, rest)
     }
 
-    /// Restarts the silence timeout, because no data was expected from the source until now.
-    pub(super) fn exempt_silence(&mut self) {
+    /// Restarts the silence timeout, for when no data was expected.
+    pub(super) fn reset_silence(&mut self) {
         self.heard_at = self.clock.now();
     }
 
-    /// Reads once from the socket into the input buffer. Returns whether any bytes have arrived.
+    /// Reads once, and returns whether any data arrived.
     fn fill(&mut self) -> Result<bool, Error> {
         let before = self.input.len();
         self.input.resize(before + PIECE_LEN, 0);
         let read = self.socket.read(&mut self.input[before..]);
         self.input
             .truncate(before + read.as_ref().map_or(0, |len| *len));
+
         match read {
             Ok(0) => Err(self.lost("it has closed the connection")),
             Ok(_) => {
@@ -253,21 +249,15 @@ impl Connection {
     }
 }
 
-/// Parses a replica's address from an `INFO` line such as `slave0:ip=10.0.0.6,port=6379,…`. Returns
-/// `None` for other lines, and for port 0, which an import process reports because it is no real
-/// replica.
+/// Parses an `INFO` line like `slave0:ip=10.0.0.6,port=6379,…`. Skips importers, which report
+/// port 0.
 fn replica(line: &str) -> Option<String> {
-    let (host, rest) = line
-        .strip_prefix("slave")?
-        .split_once(":ip=")?
-        .1
-        .split_once(",port=")?;
-    let port = rest
-        .split(',')
-        .next()?
-        .parse::<u16>()
-        .ok()
-        .filter(|port| *port > 0)?;
+    let (_, rest) = line.strip_prefix("slave")?.split_once(":ip=")?;
+    let (host, rest) = rest.split_once(",port=")?;
+    let port: u16 = rest.split(',').next()?.parse().ok()?;
+    if port == 0 {
+        return None;
+    }
     Some(if host.contains(':') {
         format!("[{host}]:{port}")
     } else {
@@ -280,6 +270,7 @@ fn connect(address: &str) -> io::Result<TcpStream> {
     for address in address.to_socket_addrs()? {
         socket = socket.or_else(|_| TcpStream::connect_timeout(&address, TIMEOUT));
     }
+
     let socket = socket?;
     socket.set_read_timeout(Some(TICK))?;
     socket.set_write_timeout(Some(TIMEOUT))?;

@@ -1,4 +1,4 @@
-//! [`Command`]: a well-formed command.
+//! Validated commands.
 
 use std::borrow::Borrow;
 use std::ops::Deref;
@@ -11,7 +11,7 @@ use super::parser::Parser;
 use super::{read, write};
 use crate::table::{DRAWS_MAX, Kind, Spec, TOO_MANY_DRAWS, is_keyword};
 
-/// A RESP-encoded command whose name and number of arguments match the table of commands.
+/// A RESP-encoded command whose name and arity match the command table.
 #[derive(Clone, Debug)]
 pub(crate) struct Command {
     pub(crate) bytes: Bytes,
@@ -20,8 +20,7 @@ pub(crate) struct Command {
 }
 
 impl Command {
-    /// Creates a command from a RESP array of strings, by looking it up in the table of commands.
-    /// The error is the message for the client.
+    /// Looks up a RESP array of strings in the command table. The error is a reply for the client.
     pub(crate) fn new(bytes: Bytes) -> Result<Self, String> {
         let mut command = Self {
             bytes,
@@ -33,6 +32,7 @@ impl Command {
             let mut arguments = command.arguments();
             (arguments.next().unwrap_or_default(), arguments.next())
         };
+
         let Some(spec @ &Spec { name, kind, .. }) = Spec::find(first, second) else {
             let rest: String = command
                 .arguments()
@@ -50,6 +50,7 @@ impl Command {
                 "ERR wrong number of arguments for '{name}' command"
             ));
         }
+
         let kind = match (kind, name) {
             (Kind::Container, _) => {
                 let second = show(second.unwrap_or_default());
@@ -72,18 +73,21 @@ impl Command {
             }
             _ => kind,
         };
-        (command.name, command.kind) = (name, kind);
+
+        command.name = name;
+        command.kind = kind;
         Ok(command)
     }
 
-    /// Creates a command from bytes that no [`Parser`] has validated yet. Returns `None` unless
-    /// they are exactly one valid command.
+    /// Like [`new`](Self::new), for bytes that no [`Parser`] has validated.
     pub(crate) fn parse(bytes: Bytes) -> Option<Self> {
-        let is_whole = Parser::default().array(&bytes, usize::MAX) == Ok(Some(bytes.len()));
-        is_whole.then(|| Self::new(bytes).ok()).flatten()
+        if Parser::default().array(&bytes, usize::MAX) != Ok(Some(bytes.len())) {
+            return None;
+        }
+        Self::new(bytes).ok()
     }
 
-    /// Returns a copy with its own memory, which does not keep the receive buffer alive.
+    /// Returns a copy that doesn't keep the receive buffer alive.
     pub(crate) fn detached(&self) -> Self {
         Self {
             bytes: Bytes::copy_from_slice(&self.bytes),
@@ -91,43 +95,39 @@ impl Command {
         }
     }
 
-    /// Creates a command that this program itself issues. Panics if the table of commands does not
-    /// accept it.
+    /// Builds one of our own commands. Panics if the table rejects it.
     pub(crate) fn of(arguments: &[&[u8]]) -> Self {
         Self::new(write::array(arguments).into()).expect("the command is in the table")
     }
 
-    /// Number of arguments, including the name.
+    /// Counts the arguments, including the name.
     pub(crate) fn len(&self) -> usize {
         read::header(&self.bytes).map_or(0, |(count, _)| count as usize)
     }
 
-    /// All arguments, beginning with the name.
     pub(crate) fn arguments(&self) -> impl Iterator<Item = &[u8]> {
         read::strings(&self.bytes)
     }
 
-    /// The argument at this position; empty if there is none.
-    pub(crate) fn argument(&self, at: usize) -> &[u8] {
-        self.arguments().nth(at).unwrap_or_default()
+    /// Returns an empty slice if there's no such argument.
+    pub(crate) fn argument(&self, index: usize) -> &[u8] {
+        self.arguments().nth(index).unwrap_or_default()
     }
 
-    /// Whether an argument from position `from` on is this keyword.
+    /// Whether `keyword` appears at or after position `from`.
     pub(crate) fn has(&self, from: usize, keyword: &str) -> bool {
         self.arguments()
             .skip(from)
             .any(|argument| is_keyword(argument, keyword))
     }
 
-    /// Whether the proxy in front of the Redis server rewrites this command's reply, to add values
-    /// that the server does not know. True for `INFO` and `CONFIG GET`.
+    /// Whether the front end patches its own values into the reply.
     pub(crate) fn is_amended(&self) -> bool {
         matches!(self.name, "info" | "config|get")
     }
 
-    /// Whether the server's error for this command may echo a line break from the client's
-    /// arguments. Data commands never do that, but commands with Lua code do. Commands about the
-    /// server are included as a precaution.
+    /// Whether an error reply may echo a line break from the arguments. Lua commands can do that
+    /// and data commands can't. Server commands are included as a precaution.
     pub(crate) fn may_split_error(&self) -> bool {
         match self.kind {
             Kind::Script | Kind::Process => true,
@@ -138,13 +138,11 @@ impl Command {
         }
     }
 
-    /// Whether only operators may use the command, because it can stall a server or expose its
-    /// memory.
+    /// Whether the command is operator-only, because it can stall a server or expose its memory.
     pub(crate) fn is_for_debugging(&self) -> bool {
         self.name.starts_with("debug") || matches!(self.name, "pfdebug" | "pfselftest")
     }
 
-    /// Whether the command can be a part of a transaction.
     pub(crate) fn is_transactional(&self) -> bool {
         matches!(
             self.kind,
@@ -152,21 +150,19 @@ impl Command {
         ) || !self.writes()
     }
 
-    /// Whether a request that contains this command must be classified as a write.
     pub(crate) fn writes(&self) -> bool {
         !self.kind.is_read() && !matches!(self.name, "select" | "unwatch")
     }
 }
 
 fn is_fraction(number: &[u8]) -> bool {
-    str::from_utf8(number).is_ok_and(|number| {
-        number
-            .parse()
-            .is_ok_and(|number: f64| (0.0..1.0).contains(&number))
-    })
+    let number = str::from_utf8(number)
+        .ok()
+        .and_then(|number| number.parse::<f64>().ok());
+    number.is_some_and(|number| (0.0..1.0).contains(&number))
 }
 
-/// A byte string that serde copies in one piece, rather than byte by byte.
+/// A byte string that Serde copies in bulk rather than byte by byte.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub(crate) struct Blob(pub(crate) Vec<u8>);
 
@@ -191,26 +187,26 @@ impl Borrow<[u8]> for Blob {
 }
 
 impl Serialize for Blob {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_bytes(self)
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(self)
     }
 }
 
 impl<'de> Deserialize<'de> for Blob {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        <&[u8]>::deserialize(from).map(Self::from)
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        <&[u8]>::deserialize(deserializer).map(Self::from)
     }
 }
 
 impl Serialize for Command {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_bytes(&self.bytes)
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&self.bytes)
     }
 }
 
 impl<'de> Deserialize<'de> for Command {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let Blob(bytes) = Blob::deserialize(from)?;
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let Blob(bytes) = Blob::deserialize(deserializer)?;
         Self::parse(bytes.into()).ok_or_else(|| D::Error::custom("malformed command"))
     }
 }

@@ -1,22 +1,21 @@
-//! Inline commands: words in one line, as a person types them.
+//! Inline commands, as typed into a terminal.
 
-/// Whether `line` starts a protocol that a web page can make a browser send: HTTP, TLS or TURN.
+/// Whether `line` starts a protocol that a web page can make a browser speak: HTTP, TLS or TURN.
 ///
-/// The page controls the later bytes, which could be Redis commands. It also chooses the HTTP
-/// method, so even the first line can be a command: `SET /key HTTP/1.1`.
-pub(super) fn is_of_browser(line: &[u8]) -> bool {
+/// The page could put Redis commands in later bytes, or even in the method: `SET /key HTTP/1.1`.
+pub(super) fn is_from_browser(line: &[u8]) -> bool {
     let mut words = line.trim_ascii().splitn(3, |byte| *byte == b' ').skip(1);
     let is_http = words.next().is_some_and(|path| path.starts_with(b"/"))
         && words
             .next()
             .is_some_and(|rest| rest.starts_with(b"HTTP/1."));
-    is_http
-        || line
-            .first()
-            .is_some_and(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace())
+    let is_binary = line
+        .first()
+        .is_some_and(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace());
+    is_http || is_binary
 }
 
-/// Splits a line into words. Returns `None` if its quotes are unbalanced.
+/// Splits a line into words, or returns `None` if its quotes are unbalanced.
 pub(crate) fn split(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut words = Vec::new();
     let mut rest = line.trim_ascii();
@@ -35,7 +34,7 @@ pub(crate) fn split(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     Some(words)
 }
 
-/// Appends the text up to the closing quote to `word`, and returns the bytes after that quote.
+/// Unescapes up to the closing quote into `word`, and returns what follows it.
 fn quoted<'a>(quote: u8, mut text: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
     let digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
     loop {
@@ -45,13 +44,12 @@ fn quoted<'a>(quote: u8, mut text: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [
             (b'"', &[b'\\', b'x', high, low, ..]) if digit(high).and(digit(low)).is_some() => {
                 (digit(high)? << 4 | digit(low)?, 4)
             }
-            (b'"', &[b'\\', letter, ..]) => (
-                b"nrtba"
-                    .iter()
-                    .position(|known| *known == letter)
-                    .map_or(letter, |at| b"\n\r\t\x08\x07"[at]),
-                2,
-            ),
+            (b'"', [b'\\', b'n', ..]) => (b'\n', 2),
+            (b'"', [b'\\', b'r', ..]) => (b'\r', 2),
+            (b'"', [b'\\', b't', ..]) => (b'\t', 2),
+            (b'"', [b'\\', b'b', ..]) => (0x08, 2),
+            (b'"', [b'\\', b'a', ..]) => (0x07, 2),
+            (b'"', &[b'\\', byte, ..]) => (byte, 2),
             (_, [b'\\', b'\'', ..]) => (b'\'', 2),
             (_, &[byte, ..]) => (byte, 1),
         };

@@ -1,5 +1,4 @@
-//! RESP, the protocol of Redis. Commands and replies stay encoded all the way between client and
-//! server.
+//! The Redis wire protocol. Commands and replies stay encoded from client to server and back.
 
 mod command;
 pub(crate) mod inline;

@@ -1,19 +1,17 @@
-//! Splits the input of a connection into commands. The errors are those of Redis.
+//! Splits a connection's input into commands. The errors match those of Redis.
 
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use super::{inline, read, write};
 
-/// Maximum length of a line in bytes.
 const LINE_MAX: usize = 64 << 10;
 
-/// Error for a line that does not end in CRLF. Redis skips these two bytes unchecked. Valkey checks
-/// them, and would close the connection that all clients of a node share.
+/// Redis doesn't check line endings, but Valkey does, and would close the connection that all of a
+/// node's clients share.
 const BAD_LINE_END: &str = "invalid CRLF in request";
 
-/// Incremental parser of commands. It remembers its progress in an incomplete command, so input
-/// that arrives in pieces is examined only once.
+/// Remembers its progress through an incomplete command, so that input is only examined once.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub(crate) struct Parser {
     examined: usize,
@@ -21,8 +19,7 @@ pub(crate) struct Parser {
 }
 
 impl Parser {
-    /// Takes the next complete command of at most `len_max` bytes, as an array of at least one
-    /// string.
+    /// Removes the next complete command from `input`, as a non-empty array of strings.
     pub(crate) fn next(
         &mut self,
         input: &mut BytesMut,
@@ -39,12 +36,13 @@ impl Parser {
                     break;
                 };
                 let line = input.split_to(end + 1);
-                if inline::is_of_browser(&line) {
+                if inline::is_from_browser(&line) {
                     return Err("this port does not speak HTTP or TLS".to_owned());
                 }
                 let words = inline::split(&line).ok_or("unbalanced quotes in request")?;
                 write::array(&words.iter().map(Vec::as_slice).collect::<Vec<_>>()).into()
             };
+            // Skip empty and null arrays.
             if !matches!(command[1], b'0' | b'-') {
                 return Ok(Some(command));
             }
@@ -52,19 +50,19 @@ impl Parser {
         Ok(None)
     }
 
-    /// Returns the length of the array at the start of `input`, once it is complete.
+    /// Returns the length of the array at the start of `input`, if it's complete.
     pub(super) fn array(&mut self, input: &[u8], len_max: usize) -> Result<Option<usize>, String> {
         if self.examined == 0 {
             let Some(end) = line(input, "mbulk count string")? else {
                 return Ok(None);
             };
-            let count = read::header(input)
-                .filter(|(count, _)| input[0] == b'*' && *count <= i32::MAX.into());
-            *self = Self {
-                examined: end,
-                arguments_missing: count.ok_or("invalid multibulk length")?.0,
-            };
+            let (count, _) = read::header(input)
+                .filter(|(count, _)| input[0] == b'*' && *count <= i32::MAX.into())
+                .ok_or("invalid multibulk length")?;
+            self.examined = end;
+            self.arguments_missing = count;
         }
+
         while self.arguments_missing > 0 {
             let rest = &input[self.examined..];
             let Some(start) = line(rest, "bulk count string")? else {
@@ -73,27 +71,27 @@ impl Parser {
             if rest[0] != b'$' {
                 return Err(format!("expected '$', got '{}'", char::from(rest[0])));
             }
+
             let len = read::header(rest).and_then(|(len, _)| usize::try_from(len).ok());
             let end = len
                 .map(|len| len.saturating_add(self.examined + start + 2))
-                .filter(|end| *end <= len_max);
-            let end = end.ok_or("invalid bulk length")?;
+                .filter(|end| *end <= len_max)
+                .ok_or("invalid bulk length")?;
             if end > input.len() {
                 return Ok(None);
             }
             if input[end - 2..end] != *b"\r\n" {
                 return Err(BAD_LINE_END.to_owned());
             }
-            *self = Self {
-                examined: end,
-                arguments_missing: self.arguments_missing - 1,
-            };
+
+            self.examined = end;
+            self.arguments_missing -= 1;
         }
         Ok(Some(std::mem::take(self).examined))
     }
 }
 
-/// Returns the length of the first line, once it is complete.
+/// Returns the length of the first line, if it's complete.
 #[inline]
 fn line(input: &[u8], name: &str) -> Result<Option<usize>, String> {
     match input {
@@ -104,12 +102,13 @@ fn line(input: &[u8], name: &str) -> Result<Option<usize>, String> {
 }
 
 fn any_line(input: &[u8], name: &str) -> Result<Option<usize>, String> {
-    match find(input, b'\r', name, LINE_MAX)?
-        .map(|end| end + 2)
-        .filter(|len| *len <= input.len())
-    {
-        Some(len) if input[len - 1] != b'\n' => Err(BAD_LINE_END.to_owned()),
-        len => Ok(len),
+    let Some(end) = find(input, b'\r', name, LINE_MAX)? else {
+        return Ok(None);
+    };
+    match input.get(end + 1) {
+        Some(b'\n') => Ok(Some(end + 2)),
+        Some(_) => Err(BAD_LINE_END.to_owned()),
+        None => Ok(None),
     }
 }
 
@@ -129,11 +128,10 @@ mod tests {
     use super::*;
     use crate::resp::Command;
 
-    /// The commands of a stream, and the error that ends it.
+    /// A stream's commands, and the error that ended it.
     type Parsed = (Vec<Bytes>, Option<String>);
 
-    /// Feeds a parser with pieces of these lengths, repeated until the stream or the parser ends.
-    /// Asserts that the input left over after each piece is bounded.
+    /// Parses `stream` in pieces of these lengths, asserting that the leftover input stays bounded.
     fn parse(mut stream: &[u8], piece_lens: &[usize], len_max: usize) -> Parsed {
         let mut parser = Parser::default();
         let mut input = BytesMut::new();
@@ -168,7 +166,7 @@ mod tests {
         write::array(&words.iter().map(Vec::as_slice).collect::<Vec<_>>())
     }
 
-    /// The arguments of a command. Their lengths have one to three digits.
+    /// Arguments whose lengths have one to three digits.
     fn words() -> impl Strategy<Value = Vec<Vec<u8>>> {
         vec(
             prop_oneof![vec(any::<u8>(), 0..12), vec(any::<u8>(), 90..110)],
@@ -176,7 +174,7 @@ mod tests {
         )
     }
 
-    /// Bytes that get far into the parser: commands, fragments of the syntax, and noise.
+    /// Input that gets deep into the parser: commands, syntax fragments and noise.
     fn hostile() -> impl Strategy<Value = Vec<u8>> {
         let fragments = [
             "*",
@@ -219,9 +217,11 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(2000, 100)))]
 
         #[test]
-        fn any_bytes_give_only_well_formed_commands(stream in prop_oneof![hostile(), vec(any::<u8>(), 0..200)]) {
+        fn any_bytes_give_only_well_formed_commands(
+            stream in prop_oneof![hostile(), vec(any::<u8>(), 0..200)],
+        ) {
             for bytes in parse(&stream, &[usize::MAX], 1 << 20).0 {
-                // The nodes check each command in this way, and would refuse the whole request.
+                // Nodes run this check on every command, and would reject the whole request.
                 prop_assert_eq!(Parser::default().array(&bytes, usize::MAX), Ok(Some(bytes.len())));
                 prop_assert_eq!(&write::array(&Vec::from_iter(read::strings(&bytes))), &bytes);
                 if let Ok(command) = Command::new(bytes) {
@@ -231,7 +231,11 @@ mod tests {
         }
 
         #[test]
-        fn a_damaged_command_passes_only_in_its_canonical_form(words in words(), at: prop::sample::Index, byte: u8) {
+        fn a_damaged_command_passes_only_in_its_canonical_form(
+            words in words(),
+            at: prop::sample::Index,
+            byte: u8,
+        ) {
             let mut stream = encode(&words);
             *at.get_mut(&mut stream) = byte;
             for bytes in parse(&stream, &[usize::MAX], 1 << 20).0 {
@@ -240,15 +244,29 @@ mod tests {
         }
 
         #[test]
-        fn any_split_of_a_stream_gives_the_same_result(stream in hostile(), lens in piece_lens(), len_max in 1..2000_usize) {
+        fn any_split_of_a_stream_gives_the_same_result(
+            stream in hostile(),
+            lens in piece_lens(),
+            len_max in 1..2000_usize,
+        ) {
             prop_assert_eq!(parse(&stream, &lens, len_max), parse(&stream, &[usize::MAX], len_max));
         }
 
         #[test]
-        fn encoded_and_inline_commands_come_back_unchanged(commands in vec((words(), any::<bool>()), 0..5), lens in piece_lens()) {
-            let quote = |word: &Vec<u8>| format!("\"{}\" ", word.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>());
-            let inline = |words: &[Vec<u8>]| (words.iter().map(quote).collect::<String>() + "\r\n").into_bytes();
-            let stream = commands.iter().flat_map(|(words, is_inline)| if *is_inline { inline(words) } else { encode(words) });
+        fn encoded_and_inline_commands_come_back_unchanged(
+            commands in vec((words(), any::<bool>()), 0..5),
+            lens in piece_lens(),
+        ) {
+            let quote = |word: &Vec<u8>| {
+                let escaped: String = word.iter().map(|byte| format!("\\x{byte:02x}")).collect();
+                format!("\"{escaped}\" ")
+            };
+            let inline = |words: &[Vec<u8>]| {
+                (words.iter().map(quote).collect::<String>() + "\r\n").into_bytes()
+            };
+            let stream = commands.iter().flat_map(|(words, is_inline)| {
+                if *is_inline { inline(words) } else { encode(words) }
+            });
             let expected = commands.iter().map(|(words, _)| encode(words).into()).collect();
             prop_assert_eq!(parse(&stream.collect::<Vec<_>>(), &lens, 1 << 20), (expected, None));
         }
@@ -256,8 +274,11 @@ mod tests {
         #[test]
         fn a_command_may_fill_the_limit_but_not_exceed_it(words in words(), lens in piece_lens()) {
             let command = encode(&words);
-            prop_assert_eq!(parse(&command, &lens, command.len()), (vec![command.clone().into()], None));
-            prop_assert_eq!(parse(&command, &lens, command.len() - 1), (vec![], Some("invalid bulk length".into())));
+            let fits = parse(&command, &lens, command.len());
+            prop_assert_eq!(fits, (vec![command.clone().into()], None));
+
+            let exceeds = parse(&command, &lens, command.len() - 1);
+            prop_assert_eq!(exceeds, (vec![], Some("invalid bulk length".into())));
         }
     }
 
@@ -265,11 +286,18 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(8, 1)))]
 
         #[test]
-        fn an_endless_stream_does_not_pile_up(start in hostile(), again in hostile(), filler: u8, len_max in 1..2000_usize) {
-            // `parse` asserts the bound. The short starts end inside each kind of line.
+        fn an_endless_stream_does_not_pile_up(
+            start in hostile(),
+            again in hostile(),
+            filler: u8,
+            len_max in 1..2000_usize,
+        ) {
+            // `parse` asserts the bound. The short starts stop inside each kind of line.
             for start in [&start[..], b"", b"*", b"*1\r\n$", b"*2147483647\r\n"] {
-                for again in [&again[..], &[filler], b"$0\r\n\r\n"].into_iter().filter(|again| !again.is_empty()) {
-                    parse(&[start, &again.repeat(2 * LINE_MAX / again.len())].concat(), &[8000], len_max);
+                let repeated = [&again[..], &[filler], b"$0\r\n\r\n"];
+                for again in repeated.into_iter().filter(|again| !again.is_empty()) {
+                    let stream = [start, &again.repeat(2 * LINE_MAX / again.len())].concat();
+                    parse(&stream, &[8000], len_max);
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! [`Pipeline`]: successive commands of a connection.
+//! A connection's consecutive commands.
 
 use std::ops::{Deref, DerefMut};
 
@@ -6,8 +6,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::command::Command;
 
-/// A sequence of commands. Most clients send one command at a time, and that case needs no
-/// allocation.
+/// A list of commands that doesn't allocate in the common case of just one.
 #[derive(Debug)]
 pub(crate) enum Pipeline {
     One(Command),
@@ -35,13 +34,13 @@ impl DerefMut for Pipeline {
 }
 
 impl Serialize for Pipeline {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        self[..].serialize(to)
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self[..].serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Pipeline {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        Vec::deserialize(from).map(Self::Many)
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Vec::deserialize(deserializer).map(Self::Many)
     }
 }

@@ -2,22 +2,19 @@
 
 use std::io::{self, BufRead};
 
-/// Parses an integer as strictly as Redis does. A more lenient parser would let malformed commands
-/// through to the Redis server, which would then close the connection.
+/// Parses an integer as strictly as Redis, which would close the connection over a malformed one.
 pub(crate) fn number(text: &[u8]) -> Option<i64> {
     let is_canonical = matches!(text, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
-    str::from_utf8(text)
-        .ok()
-        .filter(|_| is_canonical)?
-        .parse()
-        .ok()
+    if !is_canonical {
+        return None;
+    }
+    str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Splits off the first line of a RESP value. Returns the count or length in that line, and the
-/// bytes after the line.
+/// Returns the count or length in a value's first line, and the bytes after that line.
 #[inline]
 pub(crate) fn header(value: &[u8]) -> Option<(i64, &[u8])> {
-    // Nearly all counts and lengths have one or two digits.
+    // Fast path for one or two digits.
     match *value {
         [b'$' | b'*', ones @ b'0'..=b'9', b'\r', _, ref rest @ ..] => {
             Some(((ones - b'0').into(), rest))
@@ -39,7 +36,7 @@ fn any_header(value: &[u8]) -> Option<(i64, &[u8])> {
     Some((number(value.get(1..end)?)?, value.get(end + 2..)?))
 }
 
-/// Splits off a RESP bulk string. Returns its contents, and the bytes after it.
+/// Returns the contents of a bulk string, and the bytes after it.
 #[inline]
 pub(crate) fn string(value: &[u8]) -> Option<(&[u8], &[u8])> {
     let (len, rest) = header(value)?;
@@ -47,13 +44,13 @@ pub(crate) fn string(value: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((string, rest.get(2..)?))
 }
 
-/// Iterates over the strings of the RESP array in `value`. Nothing may follow the array.
+/// Iterates over an array of strings. Nothing may follow the array.
 #[inline]
 pub(crate) fn strings(value: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let mut rest = header(value).unwrap_or_default().1;
+    let (_, mut rest) = header(value).unwrap_or_default();
     std::iter::from_fn(move || {
-        let next;
-        (next, rest) = string(rest)?;
+        let (next, after) = string(rest)?;
+        rest = after;
         Some(next)
     })
 }
@@ -62,7 +59,7 @@ pub(crate) fn is_null(value: &[u8]) -> bool {
     matches!(value, b"_\r\n" | b"*-1\r\n" | b"$-1\r\n")
 }
 
-/// Returns a field of a reply to `INFO`.
+/// Looks up a field in an `INFO` reply.
 pub(crate) fn field<'a>(info: &'a [u8], name: &str) -> Option<&'a str> {
     str::from_utf8(info)
         .ok()?
@@ -70,13 +67,12 @@ pub(crate) fn field<'a>(info: &'a [u8], name: &str) -> Option<&'a str> {
         .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
-/// Reads one RESP reply from `from`, and appends it to `reply`. Discards the reply and returns
-/// false if it is longer than `len_max` bytes.
+/// Appends one reply to `reply`, or skips it and returns false if it exceeds `len_max` bytes.
 ///
 /// # Errors
-/// Any error of `from`, and `InvalidData` if the reply is malformed or incomplete.
+/// Returns `InvalidData` if the reply is malformed or incomplete.
 pub(crate) fn reply(
-    from: &mut impl BufRead,
+    reader: &mut impl BufRead,
     reply: &mut Vec<u8>,
     len_max: usize,
 ) -> io::Result<bool> {
@@ -85,26 +81,24 @@ pub(crate) fn reply(
     let mut fits = true;
     let mut missing = 1_usize;
     let len_max = len_max.saturating_add(before);
+
     while missing > 0 {
         let start = reply.len();
-        from.read_until(b'\n', reply)?;
+        reader.read_until(b'\n', reply)?;
         let line @ [tag, text @ .., b'\r', b'\n'] = &reply[start..] else {
             return malformed();
         };
         missing -= 1;
-        let count = || {
+
+        let count = if b"+-:_#,(".contains(tag) {
+            None
+        } else {
             header(line)
                 .filter(|(_, rest)| rest.is_empty())
-                .and_then(|(it, _)| u32::try_from(it).ok())
+                .and_then(|(count, _)| u32::try_from(count).ok())
+                .map(|count| count as usize)
         };
-        match (
-            tag,
-            if b"+-:_#,(".contains(tag) {
-                None
-            } else {
-                count().map(|count| count as usize)
-            },
-        ) {
+        match (tag, count) {
             (b'+' | b'-' | b':' | b'_' | b'#' | b',' | b'(', _) if !text.contains(&b'\r') => {}
             (b'*' | b'$', None) if text == b"-1" => {}
             (b'*' | b'~' | b'>', Some(count)) => missing += count,
@@ -115,13 +109,15 @@ pub(crate) fn reply(
                 fits &= reply.len() + len <= len_max;
                 let mut left = len + 2;
                 while left > 0 {
-                    let buffered @ [_, ..] = from.fill_buf()? else {
+                    let buffered @ [_, ..] = reader.fill_buf()? else {
                         return malformed();
                     };
-                    let taken = buffered.len().min(left);
-                    reply.extend_from_slice(if fits { &buffered[..taken] } else { &[] });
-                    from.consume(taken);
-                    left -= taken;
+                    let consumed = buffered.len().min(left);
+                    if fits {
+                        reply.extend_from_slice(&buffered[..consumed]);
+                    }
+                    reader.consume(consumed);
+                    left -= consumed;
                 }
                 if fits && !reply.ends_with(b"\r\n") {
                     return malformed();
@@ -129,6 +125,7 @@ pub(crate) fn reply(
             }
             _ => return malformed(),
         }
+
         fits &= reply.len() <= len_max;
         if !fits {
             reply.truncate(before);

@@ -20,7 +20,7 @@ pub(crate) fn bulk(string: &[u8]) -> Vec<u8> {
     [format!("${}\r\n", string.len()).as_bytes(), string, b"\r\n"].concat()
 }
 
-/// Encodes human-readable text: as a verbatim string in RESP3, and as a bulk string in RESP2.
+/// Encodes text as a verbatim string, or as a bulk string in RESP2.
 pub(crate) fn verbatim(text: &str, resp3: bool) -> Vec<u8> {
     if resp3 {
         format!("={}\r\ntxt:{text}\r\n", text.len() + 4).into_bytes()
@@ -37,12 +37,12 @@ pub(crate) fn null_array(resp3: bool) -> Vec<u8> {
     if resp3 { "_\r\n" } else { "*-1\r\n" }.into()
 }
 
-/// First byte of a message to a subscriber.
+/// Returns the first byte of a pushed message.
 pub(crate) fn push_tag(resp3: bool) -> u8 {
     if resp3 { b'>' } else { b'*' }
 }
 
-/// Encodes a map with encoded values. RESP2 has an array of names and values instead.
+/// Encodes a map of already encoded values. RESP2 uses a flat array.
 pub(crate) fn map(fields: &[(&str, Vec<u8>)], resp3: bool) -> Vec<u8> {
     let head = if resp3 {
         format!("%{}\r\n", fields.len())
@@ -58,12 +58,13 @@ pub(crate) fn map(fields: &[(&str, Vec<u8>)], resp3: bool) -> Vec<u8> {
 /// Encodes an array of strings, such as a command.
 pub(crate) fn array(strings: &[&[u8]]) -> Vec<u8> {
     use std::io::Write as _;
-    let mut to = Vec::with_capacity(strings.iter().map(|string| string.len() + 16).sum());
-    _ = write!(to, "*{}\r\n", strings.len());
+
+    let mut out = Vec::with_capacity(strings.iter().map(|string| string.len() + 16).sum());
+    _ = write!(out, "*{}\r\n", strings.len());
     for string in strings {
-        _ = write!(to, "${}\r\n", string.len());
-        to.extend_from_slice(string);
-        to.extend_from_slice(b"\r\n");
+        _ = write!(out, "${}\r\n", string.len());
+        out.extend_from_slice(string);
+        out.extend_from_slice(b"\r\n");
     }
-    to
+    out
 }

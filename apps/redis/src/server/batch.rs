@@ -1,4 +1,4 @@
-//! Batches of commands that the Redis server executes with one fixed clock time, and their replies.
+//! Batches of commands that run at one fixed time, and their replies.
 
 use std::io::{self, BufRead as _, Read, Write as _};
 use std::ops::Range;
@@ -11,56 +11,43 @@ use crate::request::Mode;
 use crate::resp::{Command, Parser, read, write};
 use crate::table::Kind;
 
-/// Threshold in bytes that decides what happens to a write if its batch has no room left for its
-/// reply. If the batch's earlier replies take more bytes than this, the write is retried in a later
-/// log entry. Otherwise the write is refused.
+/// A write whose reply doesn't fit is deferred to a later entry if earlier replies took more than
+/// this many bytes, and rejected otherwise.
 const CROWDED: usize = 1 << 20;
 
-/// Replies of at most this many bytes are always kept, even if the batch has used up its space for
-/// replies.
+/// Replies up to this size are kept even when the budget is spent.
 const SHORT: usize = 1024;
 
-/// A sequence of commands in a batch, followed by a [mark](super::marks): an `ECHO` command whose
-/// reply shows where their replies end. The `ECHO` is not counted when the batch's commands are
-/// numbered.
+/// A run of commands followed by a [mark](super::marks), which doesn't count as a position.
 #[derive(Clone, Copy, Debug)]
 struct Segment {
-    /// Position in the batch of this segment's first client command, as opposed to the service's
-    /// own commands. It equals `end` if there is none.
+    /// Position of the first client command, or `end` if all are the service's own.
     client_start: usize,
-    /// Position in the batch of the first Redis command after this run of commands, and after the
-    /// `ECHO` that delimits their replies.
     end: usize,
-    /// Whether this run of Redis commands ends with `EXEC`, and each command in that transaction is
-    /// followed by an `ECHO` that delimits its reply.
+    /// Whether the segment ends in a transaction with a mark after every command.
     has_inner_marks: bool,
 }
 
-/// Commands for the Redis server, with everything that their execution depends on. A batch begins
-/// and ends in database 0 and RESP2, so a server can replay the write batches without the read
-/// batches.
+/// Commands, along with everything their execution depends on. Every batch starts and ends in
+/// database 0 and RESP2, so writes can be replayed without the reads between them.
 #[derive(Debug)]
 pub(crate) struct Batch {
     pub(super) bytes: Vec<u8>,
     pub(super) is_write: bool,
     pub(super) micros: u64,
-    /// Number of commands, which is also the position of the next reply.
+    /// Number of commands, and so the position of the next one.
     pub(crate) len: usize,
-    /// Position of the first command that is deferred to a later log entry; `usize::MAX` if none is
-    /// deferred.
+    /// Position of the first command deferred to a later log entry, or `usize::MAX`.
     cut: usize,
     segments: Vec<Segment>,
-    /// The database that is selected after the commands so far. `None` if a transaction may have
-    /// selected another database.
+    /// The selected database, or `None` if a transaction may have changed it.
     db: Option<u8>,
     resp3: bool,
     is_out_of_memory: bool,
 }
 
 impl Batch {
-    /// Creates an empty batch of Redis commands. The server executes it with its clock fixed at
-    /// `micros` (microseconds since 1970), and with `seed` for its random numbers. `is_write` says
-    /// whether the batch belongs to a write request.
+    /// Creates a batch that runs at `micros` since 1970, with `seed` for its random numbers.
     pub(crate) fn new(micros: u64, seed: u64, is_write: bool) -> Self {
         let mut bytes = Vec::with_capacity(4096);
         _ = write!(
@@ -68,21 +55,20 @@ impl Batch {
             "*4\r\n$8\r\nhc.enter\r\n$20\r\n{micros:020}\r\n$20\r\n{seed:020}\r\n$1\r\n{}\r\n",
             u8::from(is_write)
         );
-        let (segments, resp3, is_out_of_memory) = Default::default();
         Self {
             bytes,
             is_write,
             micros,
             len: 1,
             cut: usize::MAX,
-            segments,
+            segments: Vec::new(),
             db: Some(0),
-            resp3,
-            is_out_of_memory,
+            resp3: false,
+            is_out_of_memory: false,
         }
     }
 
-    /// Adds a command, and returns the position of its reply.
+    /// Adds a command and returns its position.
     pub(crate) fn push(&mut self, arguments: &[&[u8]]) -> usize {
         self.push_encoded(&write::array(arguments))
     }
@@ -93,8 +79,7 @@ impl Batch {
         self.len - 1
     }
 
-    /// Appends a delimiter (an `ECHO` of a secret) after the commands of one client connection. It
-    /// keeps their replies from being mistaken for replies to later commands in the batch.
+    /// Ends one connection's commands, so their replies can't be mistaken for later ones.
     pub(crate) fn mark(&mut self) {
         self.end_segment(self.len, false);
     }
@@ -116,55 +101,54 @@ impl Batch {
         }
     }
 
-    fn speak(&mut self, resp3: bool) {
+    fn set_protocol(&mut self, resp3: bool) {
         if std::mem::replace(&mut self.resp3, resp3) != resp3 {
             self.push(&[b"hello", if resp3 { b"3" } else { b"2" }]);
         }
     }
 
-    /// Sets whether the server treats scripts as if its memory limit were reached. Real memory use
-    /// differs between replicas, so `maxmemory` is set to either one byte or unlimited.
+    /// Makes scripts see the memory limit as reached, or not. Real usage differs between replicas,
+    /// so `maxmemory` is either one byte or unlimited.
     fn limit_memory(&mut self, is_reached: bool) {
-        if std::mem::replace(&mut self.is_out_of_memory, is_reached) != is_reached {
-            self.push(&[
-                b"config",
-                b"set",
-                b"maxmemory",
-                if is_reached { b"1" } else { b"0" },
-            ]);
-            // The first command ever beyond the limit reads the clock, which would count as work of
-            // a script on only some replicas.
-            self.push(&[b"ping"]);
+        if self.is_out_of_memory == is_reached {
+            return;
         }
+        self.is_out_of_memory = is_reached;
+
+        let limit = if is_reached { b"1" } else { b"0" };
+        self.push(&[b"config", b"set", b"maxmemory", limit]);
+        // The first command ever over the limit reads the clock, which would count as script work
+        // on only some replicas.
+        self.push(&[b"ping"]);
     }
 
     fn enter(&mut self, mode: Mode) {
         self.select(mode.db);
-        self.speak(mode.resp3);
+        self.set_protocol(mode.resp3);
         self.limit_memory(mode.is_out_of_memory);
     }
 
-    /// Adds one client's commands to the batch, and returns the positions of their replies. They
-    /// run with the connection state in `mode`, such as the selected database and protocol version.
+    /// Adds one client's commands, and returns their positions.
     pub(crate) fn commands(&mut self, mode: Mode, commands: &[Command]) -> Range<usize> {
         self.enter(mode);
-        // A script also begins its segment, so one that crashes the server takes no other command
-        // with it.
-        for segment in
-            commands.chunk_by(|one, next| !one.may_split_error() && !next.may_split_error())
-        {
-            segment
-                .iter()
-                .for_each(|command| _ = self.push_encoded(&command.bytes));
+
+        // A script gets its own segment, so that a crash doesn't take other commands with it.
+        let segments =
+            commands.chunk_by(|one, next| !one.may_split_error() && !next.may_split_error());
+        for segment in segments {
+            for command in segment {
+                self.push_encoded(&command.bytes);
+            }
             self.end_segment(self.len - segment.len(), false);
         }
         self.len - commands.len()..self.len
     }
 
-    /// Adds a transaction, and returns the position of its reply. No command blocks in it.
+    /// Adds a transaction, in which no command blocks, and returns the position of `EXEC`.
     pub(crate) fn transaction(&mut self, mode: Mode, commands: &[Command]) -> usize {
         let has_inner_marks = commands.iter().any(Command::may_split_error);
         self.enter(mode);
+
         let start = self.push(&[b"multi"]);
         for command in commands {
             self.push_encoded(&command.bytes);
@@ -172,24 +156,23 @@ impl Batch {
                 self.push_encoded(INNER.command());
             }
         }
+
         self.db = None;
-        let at = self.push(&[b"exec"]);
+        let exec = self.push(&[b"exec"]);
         self.end_segment(start, has_inner_marks);
-        at
+        exec
     }
 
-    /// Appends the control commands that end the batch. They follow the delimiter of the last
-    /// reply, and contain no bytes from a client.
+    /// Appends the closing commands. They follow the last mark, and contain no client data.
     pub(super) fn finish(mut self) -> Self {
         self.mark();
-        self.speak(false);
+        self.set_protocol(false);
         self.limit_memory(false);
         self.push_encoded(b"*1\r\n$8\r\nhc.leave\r\n");
         self
     }
 
-    /// Splits the batch into its RESP-encoded commands, in order. Leaves out the `OUTER` marker
-    /// commands, which only delimit replies.
+    /// Returns the encoded commands by position, without the outer marks.
     fn split(&self) -> Vec<Bytes> {
         let mut input = BytesMut::from(&self.bytes[..]);
         let mut parser = Parser::default();
@@ -197,9 +180,8 @@ impl Batch {
         all.filter(|command| command != OUTER.command()).collect()
     }
 
-    /// Replaces the commands from position `from` on with the command `refusal`, except those that
-    /// reset the connection and end the batch. `all` has the batch's current commands, as `split`
-    /// returns them.
+    /// Rebuilds the batch from its [`split`](Self::split) commands, replacing those from `from` on
+    /// with `refusal`.
     fn refuse_from(&mut self, from: usize, mut all: Vec<Bytes>, refusal: &[u8]) {
         // The batch still has to end in RESP2, without a memory limit, and with `hc.leave`.
         let resets = [
@@ -207,44 +189,42 @@ impl Batch {
             write::array(&[b"config", b"set", b"maxmemory", b"0"]),
         ];
         let refusal = Bytes::from(write::array(&[refusal]));
-        all[from..self.len - 1]
-            .iter_mut()
-            .filter(|it| resets.iter().all(|reset| **it != *reset))
-            .for_each(|it| *it = refusal.clone());
+        for command in &mut all[from..self.len - 1] {
+            if resets.iter().all(|reset| *command != *reset) {
+                *command = refusal.clone();
+            }
+        }
         for segment in self.segments.iter().rev() {
             all.insert(segment.end, OUTER.command().into());
         }
         self.bytes = all.concat();
     }
 
-    /// Handles a segment (a run of commands in this batch) that crashes the Redis server. Replaces
-    /// the client's commands in it with errors, and defers all later commands to another log entry.
-    /// Returns false if there is no such segment, if it has only the service's own commands, or if
-    /// it was already refused or deferred.
+    /// Replaces a crashing segment's client commands with errors, and defers everything after it.
+    /// Returns false if it has no client commands left to replace.
     pub(super) fn refuse_crashing(&mut self, segment: usize) -> bool {
-        let crashing = self
-            .segments
-            .get(segment)
-            .filter(|it| it.client_start < it.end && it.end < self.cut);
         let Some(&Segment {
             client_start, end, ..
-        }) = crashing
+        }) = self.segments.get(segment)
         else {
             return false;
         };
+        if client_start >= end || end >= self.cut {
+            return false;
+        }
         self.refuse_from(client_start, self.split(), b"hc.crashed");
         self.cut = end;
         true
     }
 
-    /// Finds the first write or transaction whose reply did not fit into `replies`, and replaces it
-    /// and all later commands with errors. Returns whether there was such a write. The caller then
-    /// undoes the batch's effects and executes the changed batch. Replacing the later commands too
-    /// avoids a second undo.
+    /// Replaces the first write or transaction whose reply was dropped with an error, along with
+    /// everything after it to avoid a second undo. Returns true if so, in which case the caller
+    /// must undo the batch and run it again.
     pub(super) fn refuse_unanswered(&mut self, replies: &Replies) -> bool {
         if !self.is_write || replies.dropped.is_empty() {
             return false;
         }
+
         let all = self.split();
         let has_script_written = replies
             .events()
@@ -261,20 +241,22 @@ impl Batch {
         let [multi, exec] = ["multi", "exec"].map(|name| write::array(&[name.as_bytes()]));
         let with_transaction = |&last: &usize| {
             let first = if all[last] == exec {
-                all[..last].iter().rposition(|it| *it == multi)
+                all[..last].iter().rposition(|command| *command == multi)
             } else {
                 None
             };
             first.unwrap_or(last)..last + 1
         };
+
         let Some(unanswered) = replies
             .dropped
             .iter()
             .map(with_transaction)
-            .find(|it| all[it.clone()].iter().any(has_effect))
+            .find(|positions| all[positions.clone()].iter().any(has_effect))
         else {
             return false;
         };
+
         self.cut = if replies.join(0..unanswered.start).len() > CROWDED {
             unanswered.start
         } else {
@@ -284,31 +266,29 @@ impl Batch {
         true
     }
 
-    /// Reads the replies to a finished batch, as far as they fit into `room` bytes. `capacity` is
-    /// an estimate of their length.
+    /// Reads the replies to a finished batch that fit in `budget` bytes. `capacity` is a size hint.
     pub(super) fn receive(
         &self,
-        from: &mut Reader<impl Read>,
-        room: usize,
+        reader: &mut Reader<impl Read>,
+        budget: usize,
         capacity: usize,
     ) -> io::Result<Replies> {
-        let bytes = Vec::with_capacity(capacity);
-        let starts = Vec::with_capacity(self.len);
         let mut replies = Replies {
-            bytes,
-            starts,
+            bytes: Vec::with_capacity(capacity),
+            starts: Vec::with_capacity(self.len),
             dropped: Vec::new(),
             cut: self.cut,
-            room,
+            budget,
         };
         for segment in &self.segments {
-            replies.read_segment(from, *segment)?;
+            replies.read_segment(reader, *segment)?;
         }
         while replies.starts.len() < self.len - 1 {
-            replies.add(|to, len_max| read::reply(from, to, len_max))?;
+            replies.add(|out, len_max| read::reply(reader, out, len_max))?;
         }
+
         replies.starts.push(replies.bytes.len());
-        read::reply(from, &mut replies.bytes, usize::MAX)?;
+        read::reply(reader, &mut replies.bytes, usize::MAX)?;
         replies
             .encoded_events()
             .ok_or_else(|| io::Error::other("the server has reported no events"))?;
@@ -316,45 +296,45 @@ impl Batch {
     }
 }
 
-/// The replies to a batch. A reply that did not fit into the size limit is replaced by an error.
+/// The replies to a batch, with errors in place of those that didn't fit.
 #[derive(Debug)]
 pub(crate) struct Replies {
-    /// All RESP replies to the batch, followed by one string that encodes the events that the Redis
-    /// server has reported, such as a script's write.
+    /// The encoded replies, followed by a string with the batch's events.
     pub(super) bytes: Vec<u8>,
-    /// Start offset in `bytes` of each reply. The last element is the offset of the string that
-    /// encodes the Redis server's events, such as a script's write.
+    /// The offset of each reply in `bytes`, and then that of the events.
     starts: Vec<usize>,
-    /// Positions within the batch of the replies that were dropped because they exceeded the size
-    /// limit, in ascending order.
+    /// Positions of the replies that didn't fit, in ascending order.
     dropped: Vec<usize>,
     cut: usize,
-    /// Number of bytes that are left for further replies before this batch of Redis commands
-    /// reaches its limit on reply size.
-    room: usize,
+    /// Bytes left for further replies.
+    budget: usize,
 }
 
 impl Replies {
-    fn read_segment(&mut self, from: &mut Reader<impl Read>, segment: Segment) -> io::Result<()> {
+    fn read_segment(&mut self, reader: &mut Reader<impl Read>, segment: Segment) -> io::Result<()> {
         let first = self.starts.len();
         let len = self.bytes.len();
-        from.begin_segment();
-        let result = (first..segment.end).try_for_each(|at| {
-            self.add(|to, len_max| match from.fill_buf()? {
-                buffered if buffered.starts_with(write::OK) => {
-                    from.consume(write::OK.len());
-                    to.extend_from_slice(write::OK);
+
+        reader.begin_segment();
+        let result = (first..segment.end).try_for_each(|position| {
+            self.add(|out, len_max| {
+                if reader.fill_buf()?.starts_with(write::OK) {
+                    reader.consume(write::OK.len());
+                    out.extend_from_slice(write::OK);
                     Ok(true)
+                } else if position + 1 == segment.end {
+                    reader.read_last(out, len_max, segment.has_inner_marks)
+                } else {
+                    read::reply(reader, out, len_max)
                 }
-                _ if at + 1 == segment.end => from.read_last(to, len_max, segment.has_inner_marks),
-                _ => read::reply(from, to, len_max),
             })
         });
         let is_well_formed = match result {
+            Ok(()) => true,
             Err(error) if error.kind() == io::ErrorKind::InvalidData => false,
-            result => result.map(|()| true)?,
+            Err(error) => return Err(error),
         };
-        if from.end_segment()? && is_well_formed {
+        if reader.end_segment()? && is_well_formed {
             return Ok(());
         }
         tracing::warn!(
@@ -363,7 +343,7 @@ impl Replies {
         );
         self.bytes.truncate(len);
         self.starts.truncate(first);
-        self.dropped.retain(|at| *at < first);
+        self.dropped.retain(|position| *position < first);
         for _ in first..segment.end {
             self.starts.push(self.bytes.len());
             self.bytes.extend(write::error(OUT_OF_STEP));
@@ -371,55 +351,50 @@ impl Replies {
         Ok(())
     }
 
-    /// Adds a reply. `read` gets the buffer and the limit in bytes, and returns whether the reply
-    /// fits.
+    /// Adds a reply. `read` gets the buffer and a size limit, and returns whether the reply fit.
     fn add(
         &mut self,
         read: impl FnOnce(&mut Vec<u8>, usize) -> io::Result<bool>,
     ) -> io::Result<()> {
         let start = self.bytes.len();
         self.starts.push(start);
-        if !read(&mut self.bytes, self.room.max(SHORT))? {
+        if !read(&mut self.bytes, self.budget.max(SHORT))? {
             self.bytes.extend(write::error(write::TOO_LONG));
             self.dropped.push(self.starts.len() - 1);
         }
-        // Short replies are free. That of `HELLO` differs between replicas, and must decide
-        // nothing.
-        self.room = self.room.saturating_sub(
-            Some(self.bytes.len() - start)
-                .filter(|len| *len > SHORT)
-                .unwrap_or(0),
-        );
+
+        // Short replies are free, because `HELLO`'s differs between replicas and mustn't matter.
+        let len = self.bytes.len() - start;
+        if len > SHORT {
+            self.budget = self.budget.saturating_sub(len);
+        }
         Ok(())
     }
 
-    /// Whether the batch was cut short, because a write's reply did not fit or a command crashed
-    /// the server. The remaining commands are deferred to a later log entry.
+    /// Whether an oversized reply or a crash deferred the remaining commands to a later entry.
     pub(crate) fn is_cut(&self) -> bool {
         self.cut != usize::MAX
     }
 
-    /// Shortens `positions`, a range of commands in the batch, to those that have a reply. The
-    /// commands that are cut off are deferred to a later log entry.
+    /// Trims the deferred commands from `positions`.
     pub(crate) fn answered(&self, positions: Range<usize>) -> Range<usize> {
         positions.start..self.cut.clamp(positions.start, positions.end)
     }
 
-    pub(crate) fn get(&self, at: usize) -> &[u8] {
-        self.join(at..at + 1)
+    pub(crate) fn get(&self, position: usize) -> &[u8] {
+        self.join(position..position + 1)
     }
 
     pub(crate) fn join(&self, positions: Range<usize>) -> &[u8] {
         &self.bytes[self.starts[positions.start]..self.starts[positions.end]]
     }
 
-    /// Length in bytes of the reply at position `at`. `None` if the reply was dropped because it
-    /// did not fit.
-    pub(crate) fn len_of(&self, at: usize) -> Option<usize> {
-        self.dropped
-            .binary_search(&at)
-            .is_err()
-            .then(|| self.get(at).len())
+    /// Returns the size of a reply, or `None` if it was dropped.
+    pub(crate) fn len_of(&self, position: usize) -> Option<usize> {
+        if self.dropped.binary_search(&position).is_ok() {
+            return None;
+        }
+        Some(self.get(position).len())
     }
 
     pub(crate) fn events(&self) -> impl Iterator<Item = Event<'_>> {
@@ -438,7 +413,7 @@ mod tests {
     use super::*;
     use crate::server::marks::tests::marked;
 
-    /// A source that returns at most so many bytes at a time.
+    /// A reader that returns a limited number of bytes at a time.
     struct Pieces<'a>(&'a [u8], usize);
 
     impl Read for Pieces<'_> {
@@ -447,8 +422,8 @@ mod tests {
         }
     }
 
-    /// Returns the replies at the positions that `fill` returns, if the server answers its commands
-    /// with `output`. Asserts that the next connection gets its own reply.
+    /// Returns the replies to `fill`'s commands if the server answers with `output`. Asserts that
+    /// the next connection still gets its own reply.
     fn replies(
         fill: impl Fn(&mut Batch) -> Range<usize>,
         output: &[u8],
@@ -459,12 +434,14 @@ mod tests {
         let victim = batch
             .commands(Mode::default(), &[Command::of(&[b"get", b"a"])])
             .start;
+
         let selected = write::OK.repeat(victim - positions.end);
         let output = marked(&[b"$-1\r\n", output, b"|", &selected, b":7\r\n|$0\r\n\r\n"].concat());
         let replies = batch
             .finish()
             .receive(&mut Reader::new(Pieces(&output, piece_len)), 0, 0)
             .unwrap();
+
         assert_eq!(replies.get(victim), b":7\r\n");
         for mut reply in positions.clone().map(|at| replies.get(at)) {
             assert!(
@@ -508,6 +485,7 @@ mod tests {
             );
             assert_eq!(replies(pipeline("get"), b"$99\r\nshort\r\n", len), "-STEP;");
             assert_eq!(replies(pipeline("get"), b"", len), "-STEP;");
+
             let exec = |output: &str| {
                 replies(
                     transaction("eval get"),
@@ -524,10 +502,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_output_for_one_connection_reaches_the_next(output in "([-+:$*%_]|-?[0-9]{1,20}|\r\n|\r\n|\r|\n|\\^){0,20}", len in 1..99_usize) {
-            let whole = |fill| replies(fill, output.as_bytes(), 1000);
+        fn no_output_for_one_connection_reaches_the_next(
+            output in "([-+:$*%_]|-?[0-9]{1,20}|\r\n|\r\n|\r|\n|\\^){0,20}",
+            len in 1..99_usize,
+        ) {
+            let whole = replies(pipeline("get get"), output.as_bytes(), 1000);
+            prop_assert_eq!(replies(pipeline("get get"), output.as_bytes(), len), whole);
+
             let queued = "+OK\r\n".repeat(5) + &output;
-            prop_assert_eq!(replies(pipeline("get get"), output.as_bytes(), len), whole(pipeline("get get")));
             replies(transaction("eval get"), queued.as_bytes(), len);
         }
     }

@@ -1,4 +1,4 @@
-//! The Redis server as a child process of its node: how it is started, and why it has ended.
+//! Starts the server as a child process, and works out why it stopped.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -21,12 +21,12 @@ use super::sandbox;
 
 const MODULE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/module.so"));
 
-/// Time after which a silent Redis server counts as dead. A script can hang despite its work
-/// budget, which does not limit the Lua functions that are implemented in C.
+/// Silence after which a server counts as dead. Scripts can still hang, because their budget
+/// doesn't cover Lua functions implemented in C.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(300);
 
-/// Configuration of the Redis server: no persistence, no eviction and no TCP port. `RESTORE`
-/// validates its payload, because a damaged value would crash every replica.
+/// No persistence, eviction or TCP port. `RESTORE` validates its payload, because a corrupt value
+/// would crash every replica.
 const CONFIGURATION: &str = "
     port 0
     unixsocket socket
@@ -40,60 +40,55 @@ const CONFIGURATION: &str = "
     client-output-buffer-limit normal 1gb 0 0
 ";
 
-/// The environment variables that the Redis server inherits. Other variables may hold secrets of
-/// the node.
+/// The only environment variables passed to the server, as others may hold secrets.
 const INHERITED: [&str; 5] = ["PATH", "LD_LIBRARY_PATH", "HOME", "TMPDIR", "TZ"];
 
-/// Assumed loading speed for an RDB file, in bytes per second. It extends the timeout for the start
-/// of a server.
+/// Assumed RDB loading speed in bytes, which extends the startup timeout.
 const LOADED_PER_SECOND: u64 = 1 << 20;
 
-/// Maximum time to wait for a server process to exit after its connection has closed.
+/// How long to wait for a process to exit after its connection closes.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The program, files and settings that all Redis server processes of one node share. Dropping it
-/// removes the files.
+/// What all of a node's server processes share. The files are removed on drop.
 #[derive(Debug)]
 pub(super) struct Installation {
-    program: PathBuf,
+    binary: PathBuf,
     directory: Directory,
-    /// Parent of the directories for RDB files. The processes that write these files can outlive
-    /// their server.
+    /// Holds the dump directories, whose writers can outlive their server.
     dumps: PathBuf,
-    /// The shared library that each Redis server process loads as a module. It is an in-memory
-    /// file, because the temporary directory may forbid execution.
+    /// An in-memory file, because the temporary directory may be mounted `noexec`.
     module: File,
     filter: Vec<u8>,
     seed: u128,
-    /// Flavour and version of the first server process that this node started, such as `Redis 7.0`.
+    /// Flavour and version of the first process.
     engine: OnceLock<String>,
 }
 
 impl Installation {
     pub(super) fn new(seed: u128) -> io::Result<Self> {
         let paths = env::var_os("PATH").unwrap_or_default();
-        let mut programs = env::split_paths(&paths)
-            .flat_map(|path| [path.join("redis-server"), path.join("valkey-server")]);
+        let binary = env::split_paths(&paths)
+            .flat_map(|path| [path.join("redis-server"), path.join("valkey-server")])
+            .find(|path| path.is_file());
         let missing = "neither redis-server nor valkey-server is in PATH; install version 7 or \
                        newer, for example with `apt install redis-server` or `dnf install valkey`";
-        let program = std::path::absolute(
-            programs
-                .find(|path| path.is_file())
-                .ok_or_else(|| io::Error::other(missing))?,
-        )?;
-        trusted::check(&program)?;
+        let binary = std::path::absolute(binary.ok_or_else(|| io::Error::other(missing))?)?;
+        trusted::check(&binary)?;
+
         let directory = Directory::of_node(&std::path::absolute(env::temp_dir())?)?;
         let dumps = files::private_directory(directory.path())?;
+
         for part in sandbox() {
             match part {
                 Ok(enforced) => tracing::info!("{enforced}"),
                 Err(missing) => tracing::warn!("{missing}"),
             }
         }
+
         let module = sealed_module()?;
         let filter = sandbox::filter()?;
         Ok(Self {
-            program,
+            binary,
             directory,
             dumps,
             module,
@@ -103,12 +98,11 @@ impl Installation {
         })
     }
 
-    pub(super) fn program(&self) -> &Path {
-        &self.program
+    pub(super) fn binary(&self) -> &Path {
+        &self.binary
     }
 
-    /// The directory for files that only the node uses. The Redis server processes that the node
-    /// starts cannot read or write them.
+    /// Returns the node's private directory, whose files servers can't read or write.
     pub(super) fn directory(&self) -> &Path {
         self.directory.path()
     }
@@ -122,24 +116,24 @@ impl Installation {
         self.engine.get().map_or("", String::as_str)
     }
 
-    /// Checks that a new server process has the same flavour and version as the first process. A
-    /// package manager can replace the program while the node runs.
+    /// Checks a new process against the first, since a package manager can replace the binary.
     pub(super) fn admit(&self, engine: &str) -> io::Result<()> {
         let first = self.engine.get_or_init(|| engine.to_owned());
-        let program = self.program.display();
         if first == engine {
             return Ok(());
         }
+
+        let binary = self.binary.display();
         Err(io::Error::other(format!(
-            "{program} is now {engine}, but the node has started with {first}; install that \
+            "{binary} is now {engine}, but the node has started with {first}; install that \
              version again"
         )))
     }
 
-    /// Creates a working directory for a new server process, with its configuration and data.
+    /// Creates a working directory with a new process's configuration and data.
     ///
-    /// The server reads its configuration before it is sandboxed. So it gets a directory to which
-    /// neither an earlier server nor a leftover child of one can write.
+    /// The server reads its configuration before it's sandboxed, so earlier servers and their
+    /// children must not be able to write here.
     fn prepare(&self, data: Option<&Dump>) -> io::Result<Directory> {
         let directory = Directory::new(self.directory())?;
         let module = files::path_of(&self.module);
@@ -150,24 +144,25 @@ impl Installation {
                 format!("{CONFIGURATION}loadmodule {}\n", module.display()),
             )?;
             fs::write(directory.entry(FILTER_FILE), &self.filter)?;
-            data.map_or(Ok(()), |data| {
-                data.copy(&mut File::create_new(directory.entry(dump::NAME))?)
-            })
+            match data {
+                Some(data) => data.copy(&mut File::create_new(directory.entry(dump::NAME))?),
+                None => Ok(()),
+            }
         };
+
         fill().map_err(|error| {
             let path = directory.path().display();
             io::Error::new(
                 error.kind(),
-                format!("cannot write the files of the server into {path}: {error}"),
+                format!("cannot write the server's files to {path}: {error}"),
             )
         })?;
         Ok(directory)
     }
 }
 
-/// Returns this crate's Redis module (a shared library) as an in-memory file that is sealed against
-/// changes. Redis server processes inherit the file descriptor. Without the seals, one of them
-/// could change the code that the next one loads.
+/// Returns the module as an in-memory file. Servers inherit it, so it's sealed to keep one from
+/// changing the code that the next one loads.
 fn sealed_module() -> io::Result<File> {
     // SAFETY: the name is a C string, and the new descriptor has no other owner.
     let mut module = unsafe {
@@ -179,37 +174,35 @@ fn sealed_module() -> io::Result<File> {
             descriptor => File::from_raw_fd(descriptor),
         }
     };
+
     module.write_all(MODULE)?;
     let seals = libc::F_SEAL_WRITE | libc::F_SEAL_SHRINK | libc::F_SEAL_GROW | libc::F_SEAL_SEAL;
-    // SAFETY: the call accesses no memory of this program.
+    // SAFETY: the call accesses no memory.
     match unsafe { libc::fcntl(module.as_raw_fd(), libc::F_ADD_SEALS, seals) } {
         -1 => Err(io::Error::last_os_error()),
         _ => Ok(module),
     }
 }
 
-/// Lets the child inherit only `passed` and its standard streams. The node's own parent may have
-/// left it further descriptors.
+/// Limits the child to `passed` and its standard streams. We may have inherited other descriptors.
 fn pass_only(command: &mut Command, passed: Vec<RawFd>) -> io::Result<()> {
     let number = |entry: fs::DirEntry| entry.file_name().to_str()?.parse().ok();
     let open: Vec<RawFd> = fs::read_dir("/proc/self/fd")?
         .flatten()
         .filter_map(number)
-        .filter(|it| *it > 2)
+        .filter(|descriptor| *descriptor > 2)
         .collect();
-    // SAFETY: `fcntl` may be called between fork and exec. It fails only for a closed descriptor.
+
+    // SAFETY: `fcntl` is safe between fork and exec, and only fails for a closed descriptor.
     unsafe {
         command.pre_exec(move || {
             for descriptor in &open {
-                libc::fcntl(
-                    *descriptor,
-                    libc::F_SETFD,
-                    if passed.contains(descriptor) {
-                        0
-                    } else {
-                        libc::FD_CLOEXEC
-                    },
-                );
+                let flags = if passed.contains(descriptor) {
+                    0
+                } else {
+                    libc::FD_CLOEXEC
+                };
+                libc::fcntl(*descriptor, libc::F_SETFD, flags);
             }
             Ok(())
         })
@@ -217,19 +210,18 @@ fn pass_only(command: &mut Command, passed: Vec<RawFd>) -> io::Result<()> {
     Ok(())
 }
 
-/// A server process, which is killed when it is dropped.
+/// A server process, killed on drop.
 #[derive(Debug)]
 pub(super) struct Child {
     process: process::Child,
-    /// Socket connected to the server's standard input. The server exits when it reads a byte or
-    /// end-of-file from it.
+    /// The server's stdin. It exits on reading a byte or EOF.
     lifeline: UnixStream,
     output: Output,
     directory: Directory,
 }
 
 impl Child {
-    /// Starts the Redis server as a child process, and connects to it once it has loaded `data`.
+    /// Starts the server, and connects once it has loaded `data`.
     pub(super) fn start(
         installation: &Installation,
         data: Option<&Dump>,
@@ -240,27 +232,30 @@ impl Child {
             .lifeline
             .set_read_timeout(Some(SILENCE_MAX + loading))?;
         if let Err(error) = child.lifeline.read_exact(&mut [0]) {
-            let program = installation.program.display();
-            let ending = child.ending(&error);
-            let lines = child.output.last_lines();
-            let kind = if ending.is_local() {
-                io::ErrorKind::Other
-            } else {
-                io::ErrorKind::InvalidData
-            };
-            let quote = if lines.is_empty() {
-                String::new()
-            } else {
-                format!(" (its last lines: {})", lines.join(" | "))
-            };
-            return Err(io::Error::new(
-                kind,
-                format!("{program} did not start: it {ending}{quote}"),
-            ));
+            return Err(child.startup_error(installation, &error));
         }
+
         _ = fs::remove_file(child.directory.entry(dump::NAME));
         let socket = files::open(&child.directory.entry("socket"), libc::O_PATH)?;
         Ok((child, UnixStream::connect(files::path_of(&socket))?))
+    }
+
+    fn startup_error(&mut self, installation: &Installation, error: &io::Error) -> io::Error {
+        let ending = self.ending(error);
+        let kind = if ending.is_local() {
+            io::ErrorKind::Other
+        } else {
+            io::ErrorKind::InvalidData
+        };
+
+        let lines = self.output.last_lines();
+        let quote = if lines.is_empty() {
+            String::new()
+        } else {
+            format!(" (its last lines: {})", lines.join(" | "))
+        };
+        let binary = installation.binary.display();
+        io::Error::new(kind, format!("{binary} did not start: it {ending}{quote}"))
     }
 
     fn spawn(installation: &Installation, directory: Directory) -> io::Result<Self> {
@@ -271,37 +266,38 @@ impl Child {
         let ruleset = ruleset.as_ref().map(OwnedFd::as_raw_fd);
         let (lifeline, other_end) = UnixStream::pair()?;
         let (output, pipe) = Output::start()?;
-        let mut command = Command::new(&installation.program);
+
+        let mut command = Command::new(&installation.binary);
         command
             .arg("redis.conf")
             .current_dir(directory.path())
-            .process_group(0);
-        command.env_clear().envs(
-            INHERITED
-                .iter()
-                .filter_map(|name| Some((name, env::var_os(name)?))),
-        );
-        // `SORT` and Lua compare strings by the locale.
-        command
-            .env("LC_ALL", "C")
-            .env("LD_PRELOAD", files::path_of(&installation.module));
-        command.env(DIRECTORY_VARIABLE, installation.directory());
-        command.envs(ruleset.map(|descriptor| (RULESET_VARIABLE, descriptor.to_string())));
-        command
+            .process_group(0)
             .stdin(OwnedFd::from(other_end))
             .stdout(pipe.try_clone()?)
             .stderr(pipe);
-        pass_only(
-            &mut command,
-            ruleset
-                .into_iter()
-                .chain([installation.module.as_raw_fd()])
-                .collect(),
-        )?;
-        let program = installation.program.display();
+
+        let inherited = INHERITED
+            .iter()
+            .filter_map(|name| Some((name, env::var_os(name)?)));
+        command
+            .env_clear()
+            .envs(inherited)
+            // `SORT` and Lua compare strings by locale.
+            .env("LC_ALL", "C")
+            .env("LD_PRELOAD", files::path_of(&installation.module))
+            .env(DIRECTORY_VARIABLE, installation.directory());
+
+        let mut passed = vec![installation.module.as_raw_fd()];
+        if let Some(descriptor) = ruleset {
+            command.env(RULESET_VARIABLE, descriptor.to_string());
+            passed.push(descriptor);
+        }
+        pass_only(&mut command, passed)?;
+
+        let binary = installation.binary.display();
         let process = command
             .spawn()
-            .map_err(|error| io::Error::other(format!("cannot run {program}: {error}")))?;
+            .map_err(|error| io::Error::other(format!("cannot run {binary}: {error}")))?;
         Ok(Self {
             process,
             lifeline,
@@ -314,19 +310,21 @@ impl Child {
         self.process.id()
     }
 
-    /// Finds out why the communication with the server has failed with `error`.
+    /// Diagnoses an `error` in talking to the server.
     #[expect(
         clippy::disallowed_methods,
         reason = "std cannot wait for a child with a timeout"
     )]
     pub(super) fn ending(&mut self, error: &io::Error) -> Ending {
         const STEP: Duration = Duration::from_millis(2);
+
         if matches!(
             error.kind(),
             io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock
         ) {
             return Ending::Silent;
         }
+
         for _ in 0..EXIT_TIMEOUT.as_millis() / STEP.as_millis() {
             match self.process.try_wait() {
                 Ok(Some(status)) => return Ending::Ended(status),
@@ -339,46 +337,46 @@ impl Child {
 
 impl Drop for Child {
     fn drop(&mut self) {
-        // The signal would reach only the wrapper of a server that has one.
+        // If the server has a wrapper, the signal only reaches that.
         _ = self.lifeline.write_all(b"!");
         _ = self.process.kill();
         _ = self.process.wait();
     }
 }
 
-/// The way in which a Redis server has stopped serving. Its `Display` text completes a sentence
-/// that begins with "the server".
+/// How a server stopped serving. Displays as the rest of a sentence starting with "the server".
 #[derive(Debug)]
 pub(super) enum Ending {
     Ended(ExitStatus),
-    /// The process still runs, but does not answer.
+    /// Still running, but not answering.
     Silent,
-    /// The process still runs, but its connection has failed with this error.
+    /// Still running, but its connection failed with this error.
     Disconnected(String),
 }
 
 impl Ending {
-    /// Whether the Redis server has ended because of a problem of this machine, so that the same
-    /// Redis command would succeed on another machine.
+    /// Whether the cause lies with this machine, so the same command would succeed elsewhere.
     ///
-    /// A command can make a server fault, abort, exit with 1, hang, or drop its connection. A
-    /// command cannot make the server receive `SIGKILL` or shut down cleanly, except by exhausting
-    /// the memory.
+    /// A command can make a server fault, abort, exit with 1, hang or disconnect. It can't cause a
+    /// `SIGKILL` or a clean shutdown, except by exhausting memory.
     pub(super) fn is_local(&self) -> bool {
-        const FAULTS: [i32; 5] = [
+        const FAULTS: [i32; 6] = [
             libc::SIGSEGV,
             libc::SIGBUS,
             libc::SIGILL,
             libc::SIGFPE,
             libc::SIGABRT,
+            libc::SIGTRAP,
         ];
+
         let Self::Ended(status) = self else {
             return false;
         };
-        // A shell around the server reports a signal as 128 plus its number.
+
+        // A wrapper shell reports a signal as 128 plus its number.
         let signal = status.signal().or(status.code().map(|code| code - 128));
-        status.code() != Some(1)
-            && !signal.is_some_and(|signal| FAULTS.contains(&signal) || signal == libc::SIGTRAP)
+        let is_fault = signal.is_some_and(|signal| FAULTS.contains(&signal));
+        status.code() != Some(1) && !is_fault
     }
 }
 

@@ -10,13 +10,12 @@ use super::files;
 
 pub(super) const NAME: &str = "dump.rdb";
 
-/// An RDB file (a Redis dump) in its own directory. The process that writes the file locks the
-/// directory, and the file appears there only once it is complete.
+/// An RDB file in its own directory, which the writer keeps locked. The file only appears once it's
+/// complete.
 #[derive(Debug)]
 pub(crate) struct Dump {
     directory: PathBuf,
-    /// The complete file and its length in bytes. The file is already unlinked, so a crash does not
-    /// leave it behind.
+    /// The finished file and its size. Already unlinked, so a crash won't leave it behind.
     file: OnceLock<io::Result<(File, u64)>>,
 }
 
@@ -32,38 +31,37 @@ impl Dump {
         &self.directory
     }
 
-    pub(super) fn fill(&self, from: &mut dyn Read) -> io::Result<()> {
+    pub(super) fn fill(&self, reader: &mut dyn Read) -> io::Result<()> {
         let directory = files::open_directory(&self.directory)?;
-        io::copy(
-            from,
-            &mut File::create_new(files::path_of(&directory).join(NAME))?,
-        )
-        .map(drop)
+        let mut file = File::create_new(files::path_of(&directory).join(NAME))?;
+        io::copy(reader, &mut file)?;
+        Ok(())
     }
 
-    /// Whether the writer has ended, with or without success.
+    /// Whether the writer has exited, successfully or not.
     pub(super) fn has_ended(&self) -> bool {
         !self
             .lock(libc::LOCK_NB)
             .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
     }
 
-    /// Waits for the writer, and returns the length of the file in bytes.
+    /// Waits for the writer, and returns the file's size.
     pub(super) fn len(&self) -> io::Result<u64> {
         self.wait().map(|(_, len)| *len)
     }
 
-    /// Waits until the forked Redis process has finished writing the RDB file, and copies the file
-    /// to `to`.
-    pub(crate) fn copy(&self, to: &mut dyn Write) -> io::Result<()> {
+    /// Waits for the writer, and copies the file.
+    pub(crate) fn copy(&self, writer: &mut dyn Write) -> io::Result<()> {
         const STEP: usize = 64 << 10;
+
         let (file, len) = self.wait()?;
         let mut buffer = vec![0; STEP];
-        (0..*len).step_by(STEP).try_for_each(|at| {
-            let piece = &mut buffer[..(len - at).min(STEP as u64) as usize];
-            file.read_exact_at(piece, at)
-                .and_then(|()| to.write_all(piece))
-        })
+        for offset in (0..*len).step_by(STEP) {
+            let piece = &mut buffer[..(len - offset).min(STEP as u64) as usize];
+            file.read_exact_at(piece, offset)?;
+            writer.write_all(piece)?;
+        }
+        Ok(())
     }
 
     fn wait(&self) -> io::Result<&(File, u64)> {
@@ -73,6 +71,7 @@ impl Dump {
             fs::remove_dir_all(&self.directory)?;
             file.metadata().map(|metadata| (file, metadata.len()))
         };
+
         self.file.get_or_init(open).as_ref().map_err(|error| {
             let directory = self.directory.display();
             let message = format!(
@@ -84,7 +83,8 @@ impl Dump {
 
     fn lock(&self, flags: libc::c_int) -> io::Result<File> {
         let directory = files::open_directory(&self.directory)?;
-        files::lock(&directory, libc::LOCK_SH | flags).map(|()| directory)
+        files::lock(&directory, libc::LOCK_SH | flags)?;
+        Ok(directory)
     }
 }
 

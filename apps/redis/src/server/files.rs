@@ -1,7 +1,7 @@
-//! Temporary files of a node's Redis servers, and of imports and exports.
+//! Temporary files for servers, imports and exports.
 //!
-//! An attacker who escapes from the Lua sandbox controls the contents of the server's directories.
-//! So the node follows no symbolic link in them.
+//! An attacker who escapes from Lua controls the server's directories, so we never follow symlinks
+//! in them.
 
 use std::fs::{self, DirBuilder, File};
 use std::hash::{BuildHasher as _, RandomState};
@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 
 use hovercraft_config::trusted;
 
-/// First part of the name of a node's directory. 16 hexadecimal digits follow.
+/// A node's directory is named with this prefix and 16 hex digits.
 const PREFIX: &str = "hovercraft-redis-";
 
-/// A private directory that is removed when it is dropped.
+/// A private directory that's removed on drop.
 #[derive(Debug)]
 pub struct Directory {
     path: PathBuf,
@@ -26,7 +26,7 @@ impl Directory {
     /// Creates an empty directory in `TMPDIR`.
     ///
     /// # Errors
-    /// The directory cannot be created. The message gives the cause and a remedy.
+    /// Fails if the directory can't be created.
     pub fn temporary() -> io::Result<Self> {
         Self::new(&std::env::temp_dir())
     }
@@ -39,17 +39,17 @@ impl Directory {
         })
     }
 
-    /// Creates the directory of a node, and removes those that killed nodes have left in `parent`.
+    /// Creates a node's directory, and removes any that killed nodes left in `parent`.
     ///
-    /// A lock marks the directory as used, also for programs that clean the temporary directory.
+    /// A lock marks the directory as in use, which temp file cleaners also respect.
     pub(super) fn of_node(parent: &Path) -> io::Result<Self> {
         for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
-            let is_of_node = entry
+            let is_node_directory = entry
                 .file_name()
                 .to_str()
                 .and_then(|name| name.strip_prefix(PREFIX))
                 .is_some_and(is_id);
-            if is_of_node
+            if is_node_directory
                 && let Ok(handle) = open_directory(&entry.path())
                 && handle
                     .metadata()
@@ -59,7 +59,8 @@ impl Directory {
                 _ = fs::remove_dir_all(entry.path());
             }
         }
-        // The directory gets its final name only with the lock, so that no other node removes it.
+
+        // Lock the directory before giving it its final name, so that no other node removes it.
         let mut directory = Self::new(parent)?;
         _ = lock(&directory.handle, libc::LOCK_SH);
         let path = parent.join(format!("{PREFIX}{}", new_id()));
@@ -68,19 +69,17 @@ impl Directory {
         Ok(directory)
     }
 
-    /// Returns the path of the directory.
+    /// Returns the directory's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Creates an unlinked file in append mode. The file stays usable after this directory is
-    /// removed.
+    /// Creates an unlinked, append-only file, which stays usable after the directory is removed.
     pub(crate) fn unnamed_file(&self) -> io::Result<File> {
         unnamed(&self.path)
     }
 
-    /// Returns a path to the file `name` in this directory that is short enough for a Unix socket
-    /// address.
+    /// Returns a path to `name` that's short enough for a Unix socket address.
     pub(super) fn entry(&self, name: &str) -> PathBuf {
         path_of(&self.handle).join(name)
     }
@@ -100,7 +99,7 @@ fn is_id(text: &str) -> bool {
     text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Creates a directory with a new name, which only this user can enter.
+/// Creates a uniquely named directory that only this user can enter.
 pub(super) fn private_directory(parent: &Path) -> io::Result<PathBuf> {
     let path = parent.join(format!("redis-{}", new_id()));
     let explain = |error: io::Error| {
@@ -109,6 +108,7 @@ pub(super) fn private_directory(parent: &Path) -> io::Result<PathBuf> {
             format!("cannot create {}: {error}; set TMPDIR", path.display()),
         )
     };
+
     trusted::check(&path).map_err(explain)?;
     DirBuilder::new()
         .mode(0o700)
@@ -117,7 +117,7 @@ pub(super) fn private_directory(parent: &Path) -> io::Result<PathBuf> {
     Ok(path)
 }
 
-/// Creates a file that has no name, so that no crash leaves it behind. Writes go to its end.
+/// Creates an append-only file and unlinks it, so that a crash won't leave it behind.
 pub(super) fn unnamed(directory: &Path) -> io::Result<File> {
     let path = directory.join(new_id());
     let file = File::options()
@@ -125,15 +125,16 @@ pub(super) fn unnamed(directory: &Path) -> io::Result<File> {
         .append(true)
         .create_new(true)
         .open(&path)?;
-    fs::remove_file(path).map(|()| file)
+    fs::remove_file(path)?;
+    Ok(file)
 }
 
-/// Returns a path that leads to an open file, whatever happens to its name.
+/// Returns a path to an open file that works whatever happens to its name.
 pub(super) fn path_of(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
-/// Opens a path for reading with these flags of `open`, unless its last component is a link.
+/// Opens a path for reading, unless its last component is a symlink.
 pub(super) fn open(path: &Path, flags: libc::c_int) -> io::Result<File> {
     File::options()
         .read(true)
@@ -145,9 +146,9 @@ pub(super) fn open_directory(path: &Path) -> io::Result<File> {
     open(path, libc::O_DIRECTORY)
 }
 
-/// Calls `flock`. The lock ends when the file is closed.
+/// Calls `flock`. Closing the file releases the lock.
 pub(super) fn lock(file: &File, operation: libc::c_int) -> io::Result<()> {
-    // SAFETY: the call accesses no memory of this program.
+    // SAFETY: the call accesses no memory.
     while unsafe { libc::flock(file.as_raw_fd(), operation) } != 0 {
         let error = io::Error::last_os_error();
         if error.kind() != io::ErrorKind::Interrupted {
@@ -168,9 +169,9 @@ mod tests {
         let running = Directory::of_node(parent.path()).unwrap();
         let [left, other] = [new_id(), "notes".to_owned()]
             .map(|name| parent.path().join(format!("{PREFIX}{name}")));
-        [&left, &other]
-            .iter()
-            .for_each(|path| fs::create_dir_all(path.join("files")).unwrap());
+        for path in [&left, &other] {
+            fs::create_dir_all(path.join("files")).unwrap();
+        }
         Directory::of_node(parent.path()).unwrap();
         assert_eq!(
             [running.path(), &left, &other].map(Path::exists),
@@ -187,6 +188,7 @@ mod tests {
         let linked = parent.path().join("link");
         std::os::unix::fs::symlink(&secret, with_link.join(NAME)).unwrap();
         std::os::unix::fs::symlink(parent.path(), &linked).unwrap();
+
         for dump in [with_link, linked].map(Dump::new) {
             assert!(dump.fill(&mut &b"data"[..]).is_err() && dump.copy(&mut Vec::new()).is_err());
         }

@@ -1,8 +1,7 @@
-//! The writes sent to the Redis server since its last checkpoint, kept in unlinked files.
+//! The writes since the last checkpoint, kept in unlinked files.
 //!
-//! Only a new server process reads them, so nothing is synced. If a file cannot be written, the
-//! node continues without it. The node then cannot replace its server until the next checkpoint is
-//! complete.
+//! Only a replacement server process reads them, so nothing is synced. The node carries on after a
+//! write error, but then can't replace its server until the next checkpoint.
 
 use std::fs::File;
 use std::io::{self, Seek as _, Write};
@@ -10,17 +9,15 @@ use std::path::PathBuf;
 
 use super::files;
 
-/// Bytes that are collected for one system call.
 const BUFFER_LEN: usize = 256 << 10;
 
 #[derive(Debug)]
 pub(super) struct Journal {
     directory: PathBuf,
-    /// The journal's files, oldest first. An error stands for a file that could not be written.
+    /// Oldest first, with an error in place of a file that couldn't be written.
     parts: Vec<io::Result<File>>,
-    /// Whether further writes are appended to the last file in `parts`.
+    /// Whether the last part is still being appended to.
     is_open: bool,
-    /// The newest writes, which are not in a file yet.
     buffer: Vec<u8>,
 }
 
@@ -42,14 +39,17 @@ impl Journal {
         }
     }
 
-    /// Writes the buffer and then `more` to the journal's last file, and creates a new file first
-    /// if necessary.
+    /// Flushes the buffer and then `more`, starting a new file if needed.
     fn store(&mut self, more: &[u8]) {
-        let is_new = !std::mem::replace(&mut self.is_open, true);
+        let is_new = !self.is_open;
         if is_new {
+            self.is_open = true;
             self.parts.push(files::unnamed(&self.directory));
         }
-        if let Some(part) = self.parts.last_mut().filter(|part| is_new || part.is_ok()) {
+
+        if let Some(part) = self.parts.last_mut()
+            && (is_new || part.is_ok())
+        {
             if let Ok(file) = part
                 && let Err(error) = file
                     .write_all(&self.buffer)
@@ -69,17 +69,16 @@ impl Journal {
         self.buffer.clear();
     }
 
-    /// Ends the journal's current file, and returns the position of the journal's end. Passing that
-    /// position to [`forget_until`](Self::forget_until) later discards the writes before it.
+    /// Closes the current file, and returns a position for
+    /// [`truncate_before`](Self::truncate_before).
     pub(super) fn mark(&mut self) -> usize {
         self.store(&[]);
         self.is_open = false;
         self.parts.len()
     }
 
-    /// Drops the recorded Redis writes before the journal position `mark`. That position must come
-    /// from the latest call of the method `mark`.
-    pub(super) fn forget_until(&mut self, mark: usize) {
+    /// Drops the writes before `mark`, which must be the latest one.
+    pub(super) fn truncate_before(&mut self, mark: usize) {
         self.parts.drain(..mark);
     }
 
@@ -87,7 +86,6 @@ impl Journal {
         *self = Self::new(std::mem::take(&mut self.directory));
     }
 
-    /// Fails if a write to the Redis server could not be stored in this journal.
     pub(super) fn check(&self) -> io::Result<()> {
         let Some(error) = self.parts.iter().find_map(|part| part.as_ref().err()) else {
             return Ok(());
@@ -98,15 +96,13 @@ impl Journal {
         )))
     }
 
-    /// Copies the journal to `to`: all writes that were sent to the Redis server since its last
-    /// checkpoint.
-    pub(super) fn copy(&self, to: &mut dyn Write) -> io::Result<()> {
+    pub(super) fn copy(&self, writer: &mut dyn Write) -> io::Result<()> {
         self.check()?;
         for mut file in self.parts.iter().flatten() {
             file.rewind()?;
-            io::copy(&mut file, to)?;
+            io::copy(&mut file, writer)?;
         }
-        to.write_all(&self.buffer)
+        writer.write_all(&self.buffer)
     }
 }
 
@@ -125,22 +121,24 @@ mod tests {
         let mut expected = Vec::new();
         journal.append(b"forgotten");
         let mark = journal.mark();
+
         for (byte, len) in (0..).zip([BUFFER_LEN, 1, 7, 3 * BUFFER_LEN, 5]) {
             journal.append(&vec![byte; len]);
             expected.extend(vec![byte; len]);
             assert!(journal.copy(&mut &mut [0; 20][..]).is_err());
             assert_eq!(journal.buffer.capacity(), BUFFER_LEN);
         }
+
         assert!(contents(&journal).unwrap() == [b"forgotten", &expected[..]].concat());
-        journal.forget_until(mark);
+        journal.truncate_before(mark);
         assert!(contents(&journal).unwrap() == expected);
     }
 
     #[test]
     fn a_lost_part_fails_each_copy_until_a_checkpoint_contains_it() {
         let mut journal = Journal::new(std::env::temp_dir());
-        (journal.parts, journal.is_open) =
-            (vec![File::options().write(true).open("/dev/full")], true);
+        journal.parts = vec![File::options().write(true).open("/dev/full")];
+        journal.is_open = true;
         journal.append(&vec![0; BUFFER_LEN + 1]);
         let mark = journal.mark();
         journal.append(b"kept");
@@ -150,7 +148,8 @@ mod tests {
                 .to_string()
                 .contains("No space left")
         );
-        journal.forget_until(mark);
+
+        journal.truncate_before(mark);
         assert_eq!(contents(&journal).unwrap(), b"kept");
     }
 }

@@ -1,19 +1,17 @@
-//! Marks, which keep the replies of one connection apart from those of the next.
+//! Marks, which keep one connection's replies apart from the next one's.
 //!
-//! A node has one connection to its server for all clients, and the server's framing cannot be
-//! trusted: some errors repeat an argument with its line breaks, and so look like several replies.
-//! A batch therefore has an `ECHO` of a secret behind the commands of each connection. The
-//! [`Reader`] searches for that secret before anything is parsed, so no client's bytes reach past
-//! it.
+//! All clients share the node's connection to its server, whose framing can't be trusted: some
+//! errors echo an argument with its line breaks, and look like several replies. Each connection's
+//! commands are therefore followed by an `ECHO` of a secret. The [`Reader`] finds it before parsing
+//! anything, so no client's bytes can get past it.
 //!
-//! Each node draws its own marks from the system, because scripts can see the agreed random
-//! numbers. A mark never leaves this module in a reply. The *segment* between two marks is the same
-//! on all replicas, and so is the result of decoding it:
+//! Marks come from each node's own OS, because scripts can see the shared random numbers, and never
+//! appear in a reply. The *segment* between two marks decodes the same way on all replicas:
 //!
-//! - An error at the end of a segment extends to the mark, and becomes one line. So each command
-//!   whose errors may have line breaks ends its segment. In a transaction, an *inner* mark behind
-//!   each command does the same for the elements of `EXEC`.
-//! - In any other segment that is not well-formed, each reply becomes [`OUT_OF_STEP`].
+//! - An error at the end of a segment extends to the mark and becomes one line, so a command whose
+//!   errors may contain line breaks ends its segment. In a transaction, *inner* marks do the same
+//!   for each element of `EXEC`.
+//! - In any other malformed segment, every reply becomes [`OUT_OF_STEP`].
 
 use std::io::{self, BufRead, ErrorKind, Read};
 use std::sync::LazyLock;
@@ -28,8 +26,8 @@ pub(super) const OUT_OF_STEP: &str = "ERR the outcome is unknown: the server's r
 
 const BUFFER_LEN: usize = 64 << 10;
 
-pub(super) static OUTER: LazyLock<Mark> = LazyLock::new(Mark::draw);
-pub(super) static INNER: LazyLock<Mark> = LazyLock::new(Mark::draw);
+pub(super) static OUTER: LazyLock<Mark> = LazyLock::new(Mark::generate);
+pub(super) static INNER: LazyLock<Mark> = LazyLock::new(Mark::generate);
 
 pub(super) struct Mark {
     command: Vec<u8>,
@@ -37,7 +35,7 @@ pub(super) struct Mark {
 }
 
 impl Mark {
-    fn draw() -> Self {
+    fn generate() -> Self {
         let secret: [u8; 16] = random_bytes();
         Self {
             command: write::array(&[b"echo", &secret]),
@@ -45,18 +43,16 @@ impl Mark {
         }
     }
 
-    /// The encoded `ECHO` command that makes the Redis server output this mark, a secret string
-    /// that delimits replies.
+    /// Returns the encoded `ECHO`.
     pub(super) fn command(&self) -> &[u8] {
         &self.command
     }
 
-    /// Splits encoded Redis commands into pieces, each ending with the command that `ECHO`es this
-    /// mark. The mark is a secret string whose echo separates one client connection's replies from
-    /// the next connection's.
+    /// Splits encoded commands after each occurrence of this mark.
     pub(super) fn split<'a>(&self, mut commands: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         std::iter::from_fn(move || {
-            commands.split_off(..memmem::find(commands, &self.command)? + self.command.len())
+            let end = memmem::find(commands, &self.command)? + self.command.len();
+            commands.split_off(..end)
         })
     }
 
@@ -65,31 +61,25 @@ impl Mark {
     }
 }
 
-/// A buffered reader of the Redis server's replies. Delimiters (marks) in the stream separate the
-/// replies for different client connections. Between two delimiters, the reader treats the next one
-/// as the end of its input. End-of-file on the underlying stream is an error.
+/// A buffered reader that reports EOF at the end of a segment. A real EOF is an error.
 #[derive(Debug)]
 pub(super) struct Reader<R> {
     source: R,
     buffer: Box<[u8]>,
-    /// Offset of the first unread byte in the buffer. The unread bytes are `start..end`. The bytes
-    /// in `start..searched` are known to contain no delimiter, which separates the replies for
-    /// different connections.
+    /// The unread bytes are `start..end`, of which `start..searched` contain no mark.
     start: usize,
     searched: usize,
     end: usize,
     is_in_segment: bool,
-    /// Whether a mark, the delimiter between the replies for different client connections, begins
-    /// at the buffer offset `searched`.
+    /// Whether a mark starts at `searched`.
     has_found: bool,
 }
 
 impl<R: Read> Reader<R> {
     pub(super) fn new(source: R) -> Self {
-        let buffer = vec![0; BUFFER_LEN].into();
         Self {
             source,
-            buffer,
+            buffer: vec![0; BUFFER_LEN].into(),
             start: 0,
             searched: 0,
             end: 0,
@@ -107,71 +97,70 @@ impl<R: Read> Reader<R> {
     }
 
     pub(super) fn begin_segment(&mut self) {
-        (self.is_in_segment, self.searched) = (true, self.start);
+        self.is_in_segment = true;
+        self.searched = self.start;
     }
 
-    /// Skips the Redis server's output up to and including the next delimiter (mark), which
-    /// separates the replies for different connections. Returns whether the delimiter came first,
-    /// with no output before it.
+    /// Skips past the next mark. Returns whether the segment had been read completely.
     pub(super) fn end_segment(&mut self) -> io::Result<bool> {
         let is_empty = self.read_rest(&mut Vec::new(), 0)?;
         self.start += OUTER.len();
-        (self.is_in_segment, self.has_found, self.searched) = (false, false, self.start);
+        self.searched = self.start;
+        self.is_in_segment = false;
+        self.has_found = false;
         Ok(is_empty)
     }
 
-    /// Reads the Redis server's reply to the last command before a mark (a delimiter), and appends
-    /// it to `to`. Like [`read::reply`], returns `false` if the reply is longer than `len_max`
-    /// bytes. `has_inner_marks` says that the command is an `EXEC`, and that `ECHO` delimiters
-    /// separate the elements of its reply.
+    /// Like [`read::reply`], for the last reply in a segment.
     pub(super) fn read_last(
         &mut self,
-        to: &mut Vec<u8>,
+        out: &mut Vec<u8>,
         len_max: usize,
         has_inner_marks: bool,
     ) -> io::Result<bool> {
         if !has_inner_marks && !self.fill_buf()?.starts_with(b"-") {
-            return read::reply(self, to, len_max);
+            return read::reply(self, out, len_max);
         }
+
         let mut rest = Vec::new();
         if !self.read_rest(&mut rest, len_max)? {
             return Ok(false);
         }
-        match read::header(&rest)
-            .filter(|_| rest.starts_with(b"*") && rest.ends_with(INNER.reply.needle()))
-        {
-            Some((_, mut elements)) => {
-                to.extend(format!("*{}\r\n", INNER.reply.find_iter(elements).count()).bytes());
+
+        let is_exec = rest.starts_with(b"*") && rest.ends_with(INNER.reply.needle());
+        match read::header(&rest) {
+            Some((_, mut elements)) if is_exec => {
+                let count = INNER.reply.find_iter(elements).count();
+                out.extend(format!("*{count}\r\n").bytes());
                 while let Some(len) = INNER.reply.find(elements) {
-                    append_one(&elements[..len], to);
+                    append_one(&elements[..len], out);
                     elements = &elements[len + INNER.len()..];
                 }
             }
-            None if INNER.reply.find(&rest).is_some() => return Err(ErrorKind::InvalidData.into()),
-            None => append_one(&rest, to),
+            _ if INNER.reply.find(&rest).is_some() => return Err(ErrorKind::InvalidData.into()),
+            _ => append_one(&rest, out),
         }
         Ok(true)
     }
 
-    /// Reads the Redis server's output up to the next mark (a secret that delimits replies), and
-    /// appends the bytes to `to`. Returns false, and leaves `to` incomplete, if they are longer
-    /// than `len_max`.
-    fn read_rest(&mut self, to: &mut Vec<u8>, len_max: usize) -> io::Result<bool> {
+    /// Reads up to the next mark. Returns false, leaving `out` incomplete, if that exceeds
+    /// `len_max`.
+    fn read_rest(&mut self, out: &mut Vec<u8>, len_max: usize) -> io::Result<bool> {
         let mut len = 0;
         while let bytes @ [_, ..] = self.fill_buf()? {
             len += bytes.len();
-            to.extend_from_slice(if len <= len_max { bytes } else { b"" });
+            if len <= len_max {
+                out.extend_from_slice(bytes);
+            }
             self.start = self.searched;
         }
         Ok(len <= len_max)
     }
 
-    /// Advances `searched` through the Redis server's output, up to the next mark if there is one.
-    /// A mark separates the replies for one connection from those for the next. Reads more of the
-    /// output if necessary.
+    /// Advances `searched` as far as the next mark, reading more if necessary.
     #[inline(never)]
     fn search(&mut self) -> io::Result<()> {
-        // The last bytes may be the beginning of a mark.
+        // The last few bytes could be the start of a mark.
         let held = if self.is_in_segment {
             OUTER.len() - 1
         } else {
@@ -179,28 +168,32 @@ impl<R: Read> Reader<R> {
         };
         while self.end - self.start <= held {
             self.buffer.copy_within(self.start..self.end, 0);
-            (self.start, self.searched, self.end) = (0, 0, self.end - self.start);
+            self.end -= self.start;
+            self.start = 0;
+            self.searched = 0;
             match self.source.read(&mut self.buffer[self.end..]) {
                 Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 len => self.end += len?,
             }
         }
-        let found = self
-            .is_in_segment
-            .then(|| OUTER.reply.find(&self.buffer[self.start..self.end]))
-            .flatten();
-        (self.has_found, self.searched) = (
-            found.is_some(),
-            found.map_or(self.end - held, |at| self.start + at),
-        );
+
+        let found = if self.is_in_segment {
+            OUTER.reply.find(&self.buffer[self.start..self.end])
+        } else {
+            None
+        };
+        self.has_found = found.is_some();
+        self.searched = found.map_or(self.end - held, |offset| self.start + offset);
         Ok(())
     }
 }
 
 impl<R: Read> Read for Reader<R> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        self.fill_buf()?.read(to).inspect(|len| self.consume(*len))
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.fill_buf()?.read(buffer)?;
+        self.consume(len);
+        Ok(len)
     }
 }
 
@@ -217,18 +210,18 @@ impl<R: Read> BufRead for Reader<R> {
     }
 }
 
-/// Appends `bytes` to `to` if they are exactly one RESP reply, and otherwise the error reply
-/// `OUT_OF_STEP`. Line breaks in an error reply become spaces.
-fn append_one(mut bytes: &[u8], to: &mut Vec<u8>) {
-    let before = to.len();
+/// Appends `bytes` if they're exactly one reply, and [`OUT_OF_STEP`] otherwise. Line breaks in an
+/// error become spaces.
+fn append_one(mut bytes: &[u8], out: &mut Vec<u8>) {
+    let before = out.len();
     if let [b'-', text @ .., b'\r', b'\n'] = bytes {
         let line = text
             .iter()
             .map(|byte| if b"\r\n".contains(byte) { b' ' } else { *byte });
-        to.extend([b'-'].into_iter().chain(line).chain(*b"\r\n"));
-    } else if read::reply(&mut bytes, to, usize::MAX).is_err() || !bytes.is_empty() {
-        to.truncate(before);
-        to.extend(write::error(OUT_OF_STEP));
+        out.extend([b'-'].into_iter().chain(line).chain(*b"\r\n"));
+    } else if read::reply(&mut bytes, out, usize::MAX).is_err() || !bytes.is_empty() {
+        out.truncate(before);
+        out.extend(write::error(OUT_OF_STEP));
     }
 }
 
@@ -236,7 +229,7 @@ fn append_one(mut bytes: &[u8], to: &mut Vec<u8>) {
 pub(super) mod tests {
     use super::*;
 
-    /// The output of a server, with `|` for an outer and `^` for an inner mark.
+    /// Expands `|` to an outer mark and `^` to an inner one.
     pub(in crate::server) fn marked(text: &[u8]) -> Vec<u8> {
         let expand = |byte| match byte {
             &b'|' => OUTER.reply.needle(),

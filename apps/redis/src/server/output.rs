@@ -1,9 +1,8 @@
-//! Passes the output of a Redis server process to the node's log.
+//! Forwards a server's output to the node's log.
 //!
-//! A thread drains the server's pipe at all times. It never waits for standard error, because
-//! [`log_output`](hovercraft_control::log_output) drops and counts the lines that do not fit into
-//! its queue. Scripts can write any bytes at any rate, so lines are truncated, escaped and
-//! rate-limited.
+//! A thread keeps the pipe drained. It never blocks on stderr, because
+//! [`log_output`](hovercraft_control::log_output) drops lines when its queue is full. Scripts can
+//! write anything at any rate, so lines are truncated, escaped and rate-limited.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, PipeWriter, Read as _};
@@ -16,41 +15,36 @@ use hovercraft::Instant;
 use hovercraft_control::log_output;
 use r2p2_udp::Clock;
 
-/// Maximum number of bytes that the node logs of each line of the Redis server's output.
 const LINE_LEN_MAX: u64 = 1024;
 
-/// Maximum number of lines of the Redis server's output that the node logs in one [`PERIOD`]. This
-/// is enough for a crash report, and leaves half of the logger's queue for the node's own lines.
+/// Lines logged per [`PERIOD`]. Enough for a crash report, but only half of the logger's queue.
 const LINES_MAX: usize = log_output::LINES_MAX / 2;
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Substrings of harmless warnings from the Redis server. Lines that contain one of them are not
-/// logged.
+/// Harmless warnings that we don't log.
 const EXPECTED: [&str; 6] = [
     // The service lowers `maxmemory` around a command.
     "the new maxmemory value",
-    // The node no longer needs the RDB file, and has removed its directory.
+    // The node no longer needs the dump, and has removed its directory.
     "in server root dir unknown",
-    // Redis 7.0 writes these at every start.
+    // Redis 7.0 prints these on every start.
     "Redis is starting",
     "just started",
     "Configuration loaded",
     "Server initialized",
 ];
 
-/// Substring of the warning about the kernel's memory overcommit. Each server repeats it at its
-/// start, and each restore or recovery starts a new server, so this process logs it only once.
+/// Every new server process repeats this warning, so we only log it once.
 const OVERCOMMIT: &str = "vm.overcommit_memory";
 static HAS_LOGGED_OVERCOMMIT: AtomicBool = AtomicBool::new(false);
 
-/// Number of the server's last output lines that an error message quotes.
+/// Lines of output to quote in an error.
 const LAST_LINES: usize = 3;
 
-/// Maximum time to wait for the Redis server's output pipe to close. A limit is needed because a
-/// process that is writing a snapshot keeps the pipe open.
+/// How long to wait for the pipe to close, which a snapshot writer may keep open.
 const END_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The thread that reads the output of one server. It ends when all writers have closed the pipe.
+/// The thread that reads one server's output, until all writers close the pipe.
 #[derive(Debug)]
 pub(super) struct Output {
     last_lines: Receiver<VecDeque<String>>,
@@ -72,7 +66,7 @@ impl Output {
         Ok((Self { last_lines }, writer))
     }
 
-    /// Returns the last lines of a server that has ended.
+    /// Returns the last lines of a server that has exited.
     pub(super) fn last_lines(&self) -> Vec<String> {
         self.last_lines
             .recv_timeout(END_TIMEOUT)
@@ -81,27 +75,29 @@ impl Output {
     }
 }
 
-/// Logs lines until the input ends, and returns the last ones.
+/// Logs lines until EOF, and returns the last few.
 fn forward(
-    mut from: impl BufRead,
+    mut reader: impl BufRead,
     mut now: impl FnMut() -> Instant,
     mut log: impl FnMut(&str),
 ) -> VecDeque<String> {
     let mut last = VecDeque::new();
-    let mut began = now();
+    let mut period_start = now();
     let mut count = 0_usize;
     loop {
-        let line = next_line(&mut from);
+        let line = next_line(&mut reader);
         let now = now();
-        if line.is_none() || now.since(began) >= PERIOD {
+        if line.is_none() || now.since(period_start) >= PERIOD {
             if count > LINES_MAX {
                 log(&format!(
                     "dropped {} lines of the Redis server",
                     count - LINES_MAX
                 ));
             }
-            (began, count) = (now, 0);
+            period_start = now;
+            count = 0;
         }
+
         let Some(line) = line else { return last };
         if line.is_empty() || EXPECTED.iter().any(|part| line.contains(part)) {
             continue;
@@ -109,6 +105,7 @@ fn forward(
         if line.contains(OVERCOMMIT) && HAS_LOGGED_OVERCOMMIT.swap(true, Ordering::Relaxed) {
             continue;
         }
+
         count += 1;
         if count <= LINES_MAX {
             log(&line);
@@ -118,19 +115,22 @@ fn forward(
                  further ones"
             ));
         }
+
         last.push_back(line);
         last.drain(..last.len().saturating_sub(LAST_LINES));
     }
 }
 
-fn next_line(from: &mut impl BufRead) -> Option<String> {
+fn next_line(reader: &mut impl BufRead) -> Option<String> {
     let mut line = Vec::new();
-    from.by_ref()
+    reader
+        .by_ref()
         .take(LINE_LEN_MAX)
         .read_until(b'\n', &mut line)
         .ok()
         .filter(|len| *len > 0)?;
-    let is_cut = !line.ends_with(b"\n") && from.skip_until(b'\n').ok()? > 1;
+    let is_cut = !line.ends_with(b"\n") && reader.skip_until(b'\n').ok()? > 1;
+
     let mut text = String::with_capacity(line.len());
     for byte in line.trim_ascii_end() {
         match byte {
@@ -145,7 +145,7 @@ fn next_line(from: &mut impl BufRead) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Returns the log for an input whose lines come at this interval.
+    /// Returns what gets logged if lines arrive at this interval.
     fn logged(input: &str, interval: Duration) -> Vec<String> {
         let mut lines = Vec::new();
         let mut time = Instant::ZERO;
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn a_later_server_does_not_repeat_the_overcommit_warning() {
         let input = "# WARNING To fix this issue add 'vm.overcommit_memory = 1'\nother\n";
-        // The server of another test may already have been the first.
+        // Another test's server may already have logged it.
         logged(input, Duration::ZERO);
         assert_eq!(logged(input, Duration::ZERO), ["other"]);
     }

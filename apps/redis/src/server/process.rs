@@ -1,4 +1,4 @@
-//! The connection to one process of `redis-server`.
+//! The connection to one server process.
 
 use std::io::{self, BufWriter, Write as _};
 use std::os::fd::AsRawFd as _;
@@ -17,13 +17,12 @@ pub(super) struct Process {
     child: Child,
     reader: Reader<UnixStream>,
     writer: BufWriter<UnixStream>,
-    /// Length of the last replies in bytes, as an estimate for the next.
+    /// Size of the last replies, as an estimate for the next.
     last_len: usize,
 }
 
 impl Process {
-    /// Starts a Redis server with the RDB file `data`, and checks that its clock follows the time
-    /// that each batch sets.
+    /// Starts a server with `data`, and checks that its clock follows the batches.
     pub(super) fn start(installation: &Installation, data: Option<&Dump>) -> io::Result<Self> {
         let (child, socket) = Child::start(installation, data)?;
         let writer = BufWriter::with_capacity(64 << 10, socket.try_clone()?);
@@ -40,13 +39,14 @@ impl Process {
         let info = check.push(&[b"info", b"server"]);
         let check = check.finish();
         let unfit = |problem: &str| {
-            io::Error::other(format!("{} {problem}", installation.program().display()))
+            io::Error::other(format!("{} {problem}", installation.binary().display()))
         };
         let replies = process
             .send([&check.bytes])
             .and_then(|()| process.receive(&check, usize::MAX));
         let replies =
             replies.map_err(|error| unfit(&format!("{} at its start", process.ending(&error))))?;
+
         if replies.get(time) != write::array(&[b"1", b"7"]) {
             return Err(unfit("ignores the agreed time"));
         }
@@ -54,10 +54,10 @@ impl Process {
             .is_some_and(|clock| !clock.starts_with("POSIX"))
         {
             tracing::warn!(
-                "the Redis server reads the clock of the processor, so endless scripts are not \
-                 killed"
+                "the Redis server reads the CPU's clock directly, so endless scripts are not killed"
             );
         }
+
         let (flavour, version) =
             identify(replies.get(info)).ok_or_else(|| unfit("reports no version"))?;
         installation.admit(&engine(flavour, version))?;
@@ -70,27 +70,23 @@ impl Process {
         Ok(process)
     }
 
-    /// Diagnoses an I/O `error` on the connection to the Redis server. The result says whether the
-    /// process has exited, does not answer, or has only lost the connection.
     pub(super) fn ending(&mut self, error: &io::Error) -> Ending {
         self.child.ending(error)
     }
 
-    /// Sends batches of commands. The server keeps reading while its replies are unread, so this
-    /// cannot deadlock.
+    /// Can't deadlock, because the server keeps reading even if its replies aren't.
     pub(super) fn send<'a>(
         &mut self,
         batches: impl IntoIterator<Item = &'a Vec<u8>>,
     ) -> io::Result<()> {
-        batches
-            .into_iter()
-            .try_for_each(|batch| self.writer.write_all(batch))?;
+        for batch in batches {
+            self.writer.write_all(batch)?;
+        }
         self.writer.flush()
     }
 
-    /// Brings a new Redis server up to date, with replies switched off. Sends `setup`, the commands
-    /// that restore the state which an RDB file lacks, and then the writes recorded in `journal`.
-    /// There is no timeout, because each batch of commands has already finished in time once.
+    /// Replays `setup` and `journal` with replies off. There's no timeout, because every batch has
+    /// already finished in time once.
     pub(super) fn replay(&mut self, setup: Option<&Batch>, journal: &Journal) -> io::Result<()> {
         self.limit_silence(None)?;
         self.writer.write_all(b"CLIENT REPLY OFF\r\n")?;
@@ -106,8 +102,7 @@ impl Process {
         self.writer.get_ref().set_write_timeout(limit)
     }
 
-    /// Waits with `poll` until replies arrive. A thread blocked in `read` would also be woken when
-    /// the server consumes the commands.
+    /// Waits in `poll`, because a blocked `read` would also wake when the server consumes commands.
     fn await_replies(&self) -> io::Result<()> {
         let mut socket = libc::pollfd {
             fd: self.reader.source().as_raw_fd(),
@@ -115,51 +110,50 @@ impl Process {
             revents: 0,
         };
         let millis = SILENCE_MAX.as_millis() as libc::c_int;
-        // SAFETY: the call accesses only this structure.
+        // SAFETY: the call accesses only `socket`.
         if !self.reader.has_buffered() && unsafe { libc::poll(&raw mut socket, 1, millis) } == 0 {
             return Err(io::ErrorKind::TimedOut.into());
         }
         Ok(())
     }
 
-    /// Finds the segment (a run of consecutive commands) of `batch` that crashes the Redis server.
-    /// Executes one segment at a time, and discards the replies. Returns the segment's index and
-    /// how the server stopped, or `None` if the server survives.
+    /// Runs `batch` one segment at a time, and returns the index of the one that crashes the
+    /// server.
     pub(super) fn find_crash(mut self, batch: &Batch) -> Option<(usize, Ending)> {
-        OUTER
-            .split(&batch.bytes)
-            .enumerate()
-            .find_map(|(number, segment)| {
-                self.reader.begin_segment();
-                let sent = self
-                    .writer
-                    .write_all(segment)
-                    .and_then(|()| self.writer.flush());
-                let error = sent.and_then(|()| self.reader.end_segment()).err()?;
-                Some((number, self.ending(&error)))
-            })
+        for (index, segment) in OUTER.split(&batch.bytes).enumerate() {
+            if let Err(error) = self.run_segment(segment) {
+                return Some((index, self.ending(&error)));
+            }
+        }
+        None
     }
 
-    pub(super) fn receive(&mut self, batch: &Batch, room: usize) -> io::Result<Replies> {
+    fn run_segment(&mut self, segment: &[u8]) -> io::Result<()> {
+        self.reader.begin_segment();
+        self.writer.write_all(segment)?;
+        self.writer.flush()?;
+        self.reader.end_segment()?;
+        Ok(())
+    }
+
+    pub(super) fn receive(&mut self, batch: &Batch, budget: usize) -> io::Result<Replies> {
         self.await_replies()?;
-        let replies = batch.receive(
-            &mut self.reader,
-            room,
-            (self.last_len + self.last_len / 2).min(1 << 20),
-        )?;
+        let capacity = (self.last_len + self.last_len / 2).min(1 << 20);
+        let replies = batch.receive(&mut self.reader, budget, capacity)?;
         self.last_len = replies.bytes.len();
         Ok(replies)
     }
 }
 
-/// Returns flavour and version from the reply to `INFO`. Valkey also claims to be Redis 7.2.
+/// Extracts flavour and version from `INFO`. Valkey also claims to be Redis 7.2.
 fn identify(info: &[u8]) -> Option<(&'static str, &str)> {
-    let valkey = read::field(info, "valkey_version").map(|version| ("Valkey", version));
-    valkey.or_else(|| Some(("Redis", read::field(info, "redis_version")?)))
+    match read::field(info, "valkey_version") {
+        Some(version) => Some(("Valkey", version)),
+        None => Some(("Redis", read::field(info, "redis_version")?)),
+    }
 }
 
-/// Returns the server's flavour with its major and minor version, such as `Redis 7.0`. The patch
-/// level is omitted, so that patch releases can be installed node by node.
+/// Formats a name like `Redis 7.0`, omitting the patch level to allow rolling patch upgrades.
 fn engine(flavour: &str, version: &str) -> String {
     format!(
         "{flavour} {}",

@@ -1,15 +1,14 @@
-//! The rules that confine a server, so that an escape from Lua reaches nothing of its node.
+//! Confines a server, so that an escape from Lua can't reach its node.
 //!
-//! The node compiles the rules, and `module/sandbox.rs` applies them in the server. By then the
-//! server has loaded its libraries, so the rules need not know where it is installed.
+//! The node compiles the rules, and `module/sandbox.rs` applies them once the server has loaded its
+//! libraries, so they don't depend on where it's installed.
 //!
-//! - **Landlock** limits the server to the files of its own directories. It also closes the files
-//!   of other processes in `/proc`.
-//! - **Seccomp** permits only the system calls that a server needs once it listens. So it can open
-//!   no socket, run no program, and neither signal nor trace another process.
+//! - **Landlock** limits the server to its own directories, and hides other processes in `/proc`.
+//! - **Seccomp** allows only the system calls that a listening server needs, so it can't open
+//!   sockets, run programs, or signal or trace other processes.
 //!
-//! A part that the kernel lacks is left out, and [`sandbox`] reports that. If a part that the
-//! kernel has cannot be applied, the server does not start.
+//! We skip a mechanism that the kernel doesn't have, and [`sandbox`] reports that. If one is
+//! available but can't be applied, the server doesn't start.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,40 +27,40 @@ use seccompiler::{
 
 use super::handover::OWN_PID;
 
-/// The newest version of Landlock whose rights the rules know. An older kernel enforces a subset.
+/// The newest Landlock version that the rules cover. Older kernels enforce a subset.
 const LANDLOCK: ABI = ABI::V9;
 
-/// System calls that the server may make with any arguments. Landlock checks the calls that take a
-/// path. It does not check `chmod`, `chown`, `utimes` and `setxattr`, so these must never be added.
+/// System calls allowed with any arguments, relying on Landlock to check paths. It doesn't check
+/// `chmod`, `chown`, `utimes` or `setxattr`, so never add those.
 #[rustfmt::skip]
 const PERMITTED: &[c_long] = {
     use libc::*;
     &[
         // Open descriptors.
-        SYS_read, SYS_readv, SYS_pread64, SYS_write, SYS_writev, SYS_pwrite64, SYS_lseek, SYS_close, SYS_dup,
-        SYS_dup3, SYS_pipe2, SYS_eventfd2, SYS_fstat, SYS_fsync, SYS_fdatasync, SYS_sync_file_range, SYS_fadvise64,
-        SYS_ftruncate, SYS_flock, SYS_getdents64, SYS_epoll_ctl, SYS_epoll_pwait, SYS_ppoll, SYS_pselect6,
-        SYS_accept, SYS_accept4, SYS_recvfrom, SYS_sendto, SYS_shutdown, SYS_getsockname, SYS_getpeername,
-        SYS_getsockopt, SYS_setsockopt,
+        SYS_read, SYS_readv, SYS_pread64, SYS_write, SYS_writev, SYS_pwrite64, SYS_lseek, SYS_close,
+        SYS_dup, SYS_dup3, SYS_pipe2, SYS_eventfd2, SYS_fstat, SYS_fsync, SYS_fdatasync,
+        SYS_sync_file_range, SYS_fadvise64, SYS_ftruncate, SYS_flock, SYS_getdents64, SYS_epoll_ctl,
+        SYS_epoll_pwait, SYS_ppoll, SYS_pselect6, SYS_accept, SYS_accept4, SYS_recvfrom, SYS_sendto,
+        SYS_shutdown, SYS_getsockname, SYS_getpeername, SYS_getsockopt, SYS_setsockopt,
         // Paths.
-        SYS_newfstatat, SYS_statx, SYS_faccessat, SYS_getcwd, SYS_chdir, SYS_renameat, SYS_renameat2, SYS_unlinkat,
-        SYS_umask,
+        SYS_newfstatat, SYS_statx, SYS_faccessat, SYS_getcwd, SYS_chdir, SYS_renameat,
+        SYS_renameat2, SYS_unlinkat, SYS_umask,
         // Memory.
         SYS_brk, SYS_mmap, SYS_munmap, SYS_mremap, SYS_mprotect, SYS_madvise, SYS_membarrier,
         // Its own threads, children and signal handlers.
-        SYS_futex, SYS_set_robust_list, SYS_rseq, SYS_sched_yield, SYS_sched_getaffinity, SYS_getcpu, SYS_wait4,
-        SYS_exit, SYS_exit_group, SYS_rt_sigaction, SYS_rt_sigprocmask, SYS_rt_sigreturn, SYS_sigaltstack,
-        SYS_restart_syscall, SYS_setitimer,
+        SYS_futex, SYS_set_robust_list, SYS_rseq, SYS_sched_yield, SYS_sched_getaffinity,
+        SYS_getcpu, SYS_wait4, SYS_exit, SYS_exit_group, SYS_rt_sigaction, SYS_rt_sigprocmask,
+        SYS_rt_sigreturn, SYS_sigaltstack, SYS_restart_syscall, SYS_setitimer,
         // Time and information.
-        SYS_clock_gettime, SYS_gettimeofday, SYS_nanosleep, SYS_clock_nanosleep, SYS_getpid, SYS_getppid, SYS_gettid,
-        SYS_getuid, SYS_geteuid, SYS_getrusage, SYS_getrandom, SYS_uname, SYS_sysinfo,
+        SYS_clock_gettime, SYS_gettimeofday, SYS_nanosleep, SYS_clock_nanosleep, SYS_getpid,
+        SYS_getppid, SYS_gettid, SYS_getuid, SYS_geteuid, SYS_getrusage, SYS_getrandom, SYS_uname,
+        SYS_sysinfo,
     ]
 };
 
-/// Legacy variants of the [`PERMITTED`] system calls, such as `stat` and `poll`, which the sandbox
-/// also allows on x86-64.
+/// Legacy x86-64 variants of the [`PERMITTED`] calls.
 #[cfg(target_arch = "x86_64")]
-const OLDER: &[c_long] = {
+const LEGACY: &[c_long] = {
     use libc::*;
     &[
         SYS_stat,
@@ -76,10 +75,11 @@ const OLDER: &[c_long] = {
     ]
 };
 #[cfg(not(target_arch = "x86_64"))]
-const OLDER: &[c_long] = &[];
+const LEGACY: &[c_long] = &[];
 
-/// Describes the two parts of the sandbox, Landlock and seccomp, in one sentence each. `Err` means
-/// that the kernel does not enforce that part for this process.
+/// Describes the status of Landlock and seccomp, in one sentence each.
+///
+/// `Err` means that the kernel doesn't enforce that mechanism for this process.
 pub fn sandbox() -> [Result<String, String>; 2] {
     let files = landlock_version()
         .map(|version| {
@@ -92,6 +92,7 @@ pub fn sandbox() -> [Result<String, String>; 2] {
                  the system calls `landlock_*`"
             )
         });
+
     let calls = check_seccomp()
         .map(|()| {
             "seccomp denies the Redis server new sockets, signals to other processes and tracing"
@@ -104,6 +105,7 @@ pub fn sandbox() -> [Result<String, String>; 2] {
                  system call `seccomp`"
             )
         });
+
     [files, calls]
 }
 
@@ -139,14 +141,16 @@ fn check_seccomp() -> io::Result<()> {
     }
 }
 
-/// Returns the Landlock rules that confine a Redis server process, unless the kernel has no
-/// Landlock.
+/// Builds the Landlock rules, if the kernel supports them.
 ///
-/// The server may keep regular files and its socket in the `writable` directories, but no links. It
-/// may delete everything below `removable`, and does so when its node is killed.
+/// The server may keep regular files and its socket in `writable`, but no links. It may delete
+/// anything under `removable`, which it does when its node is killed.
 pub(super) fn ruleset(writable: [&Path; 2], removable: &Path) -> io::Result<Option<OwnedFd>> {
-    let write = make_bitflags!(AccessFs::{ReadFile | WriteFile | Truncate | MakeReg | MakeSock | ResolveUnix});
+    let write = make_bitflags!(AccessFs::{
+        ReadFile | WriteFile | Truncate | MakeReg | MakeSock | ResolveUnix
+    });
     let remove = make_bitflags!(AccessFs::{ReadDir | RemoveFile | RemoveDir});
+
     let create = || -> Result<_, Box<dyn std::error::Error>> {
         let mut rules = Ruleset::default()
             .handle_access(AccessFs::from_all(LANDLOCK))?
@@ -159,6 +163,7 @@ pub(super) fn ruleset(writable: [&Path; 2], removable: &Path) -> io::Result<Opti
         }
         Ok(rules.into())
     };
+
     create().map_err(|error| {
         io::Error::other(format!(
             "cannot create the Landlock rules of the server: {error}"
@@ -166,53 +171,50 @@ pub(super) fn ruleset(writable: [&Path; 2], removable: &Path) -> io::Result<Opti
     })
 }
 
-/// Returns the contents of the [file](super::handover::FILTER_FILE) with the seccomp program.
+/// Returns the contents of the seccomp [filter file](super::handover::FILTER_FILE).
 pub(super) fn filter() -> io::Result<Vec<u8>> {
-    let program = if check_seccomp().is_ok() {
-        compile()
-    } else {
-        Ok(Vec::new())
-    };
-    let program = program
+    if check_seccomp().is_err() {
+        return Ok(Vec::new());
+    }
+
+    let program = compile()
         .map_err(|error| io::Error::other(format!("cannot compile the seccomp filter: {error}")))?;
-    let encode = |it: &seccompiler::sock_filter| {
+    let encode = |instruction: &seccompiler::sock_filter| {
         [
-            &it.code.to_ne_bytes()[..],
-            &[it.jt, it.jf],
-            &it.k.to_ne_bytes(),
+            &instruction.code.to_ne_bytes()[..],
+            &[instruction.jt, instruction.jf],
+            &instruction.k.to_ne_bytes(),
         ]
         .concat()
     };
     Ok(program.iter().flat_map(encode).collect())
 }
 
+/// Allows a call if `argument` matches one of the (mask, value) `choices`.
+fn masked(argument: u8, choices: &[(c_int, c_int)]) -> Result<Vec<SeccompRule>, BackendError> {
+    let rule = |&(mask, value): &(c_int, c_int)| {
+        let compare = SeccompCmpOp::MaskedEq(mask.cast_unsigned().into());
+        let value = value.cast_unsigned().into();
+        let condition = SeccompCondition::new(argument, SeccompCmpArgLen::Dword, compare, value)?;
+        SeccompRule::new(vec![condition])
+    };
+    choices.iter().map(rule).collect()
+}
+
+/// Allows a call if `argument` is one of `values`.
+fn one_of(argument: u8, values: &[c_int]) -> Result<Vec<SeccompRule>, BackendError> {
+    let choices: Vec<_> = values.iter().map(|value| (!0, *value)).collect();
+    masked(argument, &choices)
+}
+
 fn compile() -> Result<BpfProgram, BackendError> {
-    // Rules that permit a call if the masked bits of one argument have one of the values.
-    let masked = |argument: u8, choices: &[(c_int, c_int)]| {
-        let rule = |&(mask, value): &(c_int, c_int)| {
-            let compare = SeccompCmpOp::MaskedEq(mask.cast_unsigned().into());
-            let value = value.cast_unsigned().into();
-            SeccompRule::new(vec![SeccompCondition::new(
-                argument,
-                SeccompCmpArgLen::Dword,
-                compare,
-                value,
-            )?])
-        };
-        choices.iter().map(rule).collect::<Result<Vec<_>, _>>()
-    };
-    let one_of = |argument, values: &[c_int]| {
-        masked(argument, &Vec::from_iter(values.iter().map(|it| (!0, *it))))
-    };
     let mut rules = BTreeMap::new();
+    for call in PERMITTED.iter().chain(LEGACY) {
+        rules.insert(*call, Vec::new());
+    }
+
     let own = OWN_PID.cast_signed();
-    rules.extend(
-        PERMITTED
-            .iter()
-            .chain(OLDER)
-            .map(|call| (*call, Vec::new())),
-    );
-    // Before Linux 6.2, Landlock does not notice a truncation by an `open` that does not write.
+    // Before Linux 6.2, Landlock misses truncation by a read-only `open`.
     let opens = [
         (libc::O_ACCMODE | libc::O_TRUNC, libc::O_RDONLY),
         (libc::O_ACCMODE, libc::O_WRONLY),
@@ -226,7 +228,7 @@ fn compile() -> Result<BpfProgram, BackendError> {
         | libc::CLONE_NEWUTS
         | libc::CLONE_NEWCGROUP
         | libc::CLONE_PARENT;
-    // `F_SETOWN` and its `ioctl` would make the kernel send signals to another process.
+    // `F_SETOWN` and its `ioctl` could make the kernel signal another process.
     let controls = [
         libc::F_GETFD,
         libc::F_SETFD,
@@ -248,7 +250,8 @@ fn compile() -> Result<BpfProgram, BackendError> {
             one_of(0, &[libc::PR_SET_NAME, libc::PR_GET_NAME])?,
         ),
     ]);
-    // With this error, glibc falls back from `clone3`, whose flags no filter can read, to `clone`.
+
+    // Filters can't read the flags of `clone3`, and this error makes glibc fall back to `clone`.
     let denied = SeccompAction::Errno(libc::ENOSYS.cast_unsigned());
     SeccompFilter::new(
         rules,

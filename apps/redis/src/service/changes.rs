@@ -1,4 +1,4 @@
-//! The newest changes of keys, for `WATCH`.
+//! Recent key changes, for `WATCH`.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,61 +7,74 @@ use serde::{Deserialize, Serialize};
 
 use crate::request::{DATABASES, Watched};
 
-/// Number of recent key changes that the service remembers for `WATCH`. A transaction aborts if its
-/// `WATCH` is older than the remembered changes.
+/// Changes to remember. A transaction aborts if its `WATCH` is older than all of them.
 const CHANGES_MAX: usize = 1 << 18;
+
+#[derive(Serialize, Deserialize, Clone, Debug)]
+struct Change {
+    index: u64,
+    /// A collision only causes a needless abort.
+    key_hash: u64,
+}
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Changes {
-    /// Recent changes as (log index, hash of the key), oldest first. A hash collision only aborts a
-    /// transaction needlessly.
-    recent: VecDeque<(u64, u64)>,
-    /// Log index of the newest change that has been dropped from `recent`.
+    /// Oldest first.
+    recent: VecDeque<Change>,
+    /// Log index of the newest change dropped from `recent`.
     forgotten: u64,
-    /// Index of the last `SWAPDB` of each database.
+    /// Log index of each database's last `SWAPDB`.
     swapped: [u64; DATABASES as usize],
 }
 
 impl Changes {
     pub(super) fn record(&mut self, index: u64, db: u8, key: &[u8]) {
         if self.recent.len() == CHANGES_MAX {
-            self.forgotten = self.recent.pop_front().map_or(0, |(index, _)| index);
+            self.forgotten = self.recent.pop_front().map_or(0, |change| change.index);
         }
-        self.recent.push_back((index, hash(db, key)));
+        self.recent.push_back(Change {
+            index,
+            key_hash: hash(db, key),
+        });
     }
 
-    /// Discards the recorded key changes, and makes `WATCH` treat every key as changed at the log
-    /// index `index`.
+    /// Treats every key as changed at `index`.
     pub(super) fn forget(&mut self, index: u64) {
-        (self.recent, self.forgotten) = (VecDeque::new(), index);
+        self.recent = VecDeque::new();
+        self.forgotten = index;
     }
 
     pub(super) fn record_swap(&mut self, index: u64, db: u8) {
         self.swapped[usize::from(db)] = index;
     }
 
-    /// Returns whether a command may have changed one of the `watched` keys since its `WATCH`.
-    /// Expired and flushed keys are not detected here: the caller finds them by their absence.
+    /// Whether a watched key may have changed. The caller must check for expired and flushed keys.
     pub(super) fn affect(&self, watched: &[Watched]) -> bool {
-        // If a key was watched twice, the first time counts.
+        // If a key was watched twice, the first `WATCH` counts.
         let since: BTreeMap<_, _> = watched
             .iter()
             .rev()
-            .map(|it| (hash(it.db, &it.key), it.index))
+            .map(|watch| (hash(watch.db, &watch.key), watch.index))
             .collect();
         let Some(&oldest) = since.values().min() else {
             return false;
         };
-        let mut newer = self
-            .recent
+
+        let was_swapped =
+            |watch: &Watched| watch.existed && self.swapped[usize::from(watch.db)] > watch.index;
+        if oldest < self.forgotten || watched.iter().any(was_swapped) {
+            return true;
+        }
+
+        self.recent
             .iter()
             .rev()
-            .take_while(|(index, _)| *index > oldest);
-        oldest < self.forgotten
-            || watched
-                .iter()
-                .any(|it| it.existed && self.swapped[usize::from(it.db)] > it.index)
-            || newer.any(|(index, hash)| since.get(hash).is_some_and(|since| index > since))
+            .take_while(|change| change.index > oldest)
+            .any(|change| {
+                since
+                    .get(&change.key_hash)
+                    .is_some_and(|since| change.index > *since)
+            })
     }
 }
 

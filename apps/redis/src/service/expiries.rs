@@ -1,8 +1,7 @@
-//! Tracks when keys expire, for keyspace notifications.
+//! Tracks key expiry while expiry notifications are enabled.
 //!
-//! Each Redis server removes an expired key at a different moment. A timer gives the notification
-//! the same log index on all replicas. The service keeps these times only while expiry
-//! notifications are switched on.
+//! Each server evicts an expired key at a different moment, so a timer gives the notification the
+//! same log index on all replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,14 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::resp::Blob;
 
-/// Id of the timer for the next expiry.
+/// Fires at the next expiry.
 pub(super) const TIMER: u64 = 0;
 
 /// A database and a key in it.
 pub(super) type Key = (u8, Blob);
 
-/// The expiry time of each key: the first moment at which the key no longer exists, in microseconds
-/// since 1970.
+/// The first moment at which each key no longer exists, in microseconds since 1970.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Expiries {
     by_key: BTreeMap<Key, u64>,
@@ -40,7 +38,9 @@ impl Expiries {
     }
 
     pub(super) fn take_due(&mut self, now: u64) -> Option<Key> {
-        self.next().filter(|at| *at <= now)?;
+        if self.next()? > now {
+            return None;
+        }
         let (_, key) = self.by_time.pop_first()?;
         self.by_key.remove(&key);
         Some(key)

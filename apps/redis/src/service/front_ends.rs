@@ -1,10 +1,8 @@
-//! Records which front end process owns each session. This lets a restarted front end end its
-//! predecessor's blocked commands and subscriptions at once, and lets front ends discover each
-//! other.
+//! Tracks which front end owns each session, so that front ends can find each other, and a
+//! restarted one can immediately cancel its predecessor's waits and subscriptions.
 //!
-//! Both work only among sessions with the same client key. Clients send their passwords to the
-//! addresses that a front end lists, so the holder of another key must not add or remove an
-//! address.
+//! Both only work within one client key. Clients send their passwords to the listed addresses, so
+//! another key mustn't be able to change them.
 
 use std::collections::BTreeMap;
 
@@ -14,38 +12,31 @@ use serde::{Deserialize, Serialize};
 use crate::listing::Listing;
 use crate::request::Origin;
 
-/// Maximum number of other front ends that the service reports to one front end. Their descriptions
-/// then fit into one reply, even with the smallest `reply_max`.
+/// Limits the peers that we report, so they fit in even the smallest `reply_max`.
 const PEERS_MAX: usize = 24;
 
 #[derive(Serialize, Deserialize, Clone, Debug)]
 struct Session {
     origin: Origin,
-    /// Id of the client key with which the session has authenticated; `None` in a cluster without
-    /// keys.
+    /// The client key, or `None` in a cluster without keys.
     key: Option<u32>,
-    /// The information that this session's Redis proxy shares with the other proxies: its address
-    /// and the hosts of its clients. `Some` only for the session in which the proxy sends its own
-    /// requests.
+    /// Only set for the session that carries the front end's own requests.
     listing: Option<Listing>,
 }
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct FrontEnds {
     by_session: BTreeMap<ClientId, Session>,
-    /// Log index at which a front end (a proxy for Redis clients) last appeared, disappeared, or
-    /// changed its advertised address or client hosts.
+    /// Log index at which a listing was last added, removed or changed.
     changed_at: u64,
 }
 
 impl FrontEnds {
-    /// Records that the session `client` belongs to the process `origin`, a proxy for Redis
-    /// clients. `key` is the id of the credential with which the session has authenticated.
+    /// Records that session `client` belongs to `origin`.
     ///
-    /// If the session is new, returns all sessions of the predecessors of `origin`, including those
-    /// that they opened for their Redis users. A predecessor is an earlier proxy process at the
-    /// same address that used the same credential to announce itself to the other proxies.
-    pub(super) fn note(
+    /// For a new session, returns all sessions of its predecessors: earlier processes that were
+    /// listed at the same address with the same key.
+    pub(super) fn register(
         &mut self,
         client: ClientId,
         origin: Origin,
@@ -54,16 +45,19 @@ impl FrontEnds {
         if self.by_session.contains_key(&client) {
             return Vec::new();
         }
-        let listed = self
+
+        let predecessors: Vec<_> = self
             .by_session
             .values()
-            .filter(|it| it.key == key && it.listing.is_some())
-            .map(|it| it.origin);
-        let earlier: Vec<_> = listed
-            .filter(|it| it.place == origin.place && it.started < origin.started)
+            .filter(|session| session.key == key && session.listing.is_some())
+            .map(|session| session.origin)
+            .filter(|other| other.place == origin.place && other.started < origin.started)
             .collect();
-        let has_ended =
-            |it: &Session| earlier.contains(&it.origin) && (it.key == key || it.listing.is_none());
+        let is_replaced = |session: &Session| {
+            predecessors.contains(&session.origin)
+                && (session.key == key || session.listing.is_none())
+        };
+
         self.by_session.insert(
             client,
             Session {
@@ -74,41 +68,35 @@ impl FrontEnds {
         );
         self.by_session
             .iter()
-            .filter(|(_, it)| has_ended(it))
+            .filter(|(_, session)| is_replaced(session))
             .map(|(client, _)| *client)
             .collect()
     }
 
-    /// Stores `listing`, in which a Redis proxy publishes its address and the hosts of its clients.
-    /// `client` is the proxy's session, and `index` is the current log index. Returns the listings
-    /// of up to `PEERS_MAX` other proxies with the same key, to which this proxy's clients can fail
-    /// over.
+    /// Stores a session's listing, and returns the peers that its clients can fail over to.
     pub(super) fn list(&mut self, client: ClientId, listing: &Listing, index: u64) -> Vec<Listing> {
         let Some(own) = self.by_session.get_mut(&client) else {
             return Vec::new();
         };
         if own.listing.as_ref() != Some(listing) {
-            (own.listing, self.changed_at) = (Some(listing.clone()), index);
+            own.listing = Some(listing.clone());
+            self.changed_at = index;
         }
-        let origin = own.origin;
-        let key = own.key;
-        let others = self
-            .by_session
+
+        let Session { origin, key, .. } = *own;
+        self.by_session
             .values()
-            .filter(|it| it.key == key && it.origin != origin);
-        others
-            .flat_map(|it| &it.listing)
-            .filter(|it| it.is_peer_of(listing))
+            .filter(|session| session.key == key && session.origin != origin)
+            .flat_map(|session| &session.listing)
+            .filter(|other| other.is_peer_of(listing))
             .take(PEERS_MAX)
             .cloned()
             .collect()
     }
 
     pub(super) fn remove(&mut self, client: ClientId, index: u64) {
-        if self
-            .by_session
-            .remove(&client)
-            .is_some_and(|session| session.listing.is_some())
+        if let Some(session) = self.by_session.remove(&client)
+            && session.listing.is_some()
         {
             self.changed_at = index;
         }
@@ -126,8 +114,8 @@ mod tests {
     #[test]
     fn another_key_neither_adds_nor_removes_a_front_end() {
         let mut front_ends = FrontEnds::default();
-        // The session of a user of the first front end.
-        front_ends.note(
+        // A user's session on the first front end.
+        front_ends.register(
             ClientId(9),
             Origin {
                 place: 100,
@@ -135,8 +123,9 @@ mod tests {
             },
             Some(8),
         );
+
         let mut start = |id, place, key| {
-            let ended = front_ends.note(ClientId(id), Origin { place, started: id }, Some(key));
+            let ended = front_ends.register(ClientId(id), Origin { place, started: id }, Some(key));
             let peers = front_ends.list(
                 ClientId(id),
                 &Listing {
@@ -147,6 +136,7 @@ mod tests {
             );
             (ended, Vec::from_iter(peers.iter().map(|peer| peer.port)))
         };
+
         assert_eq!(start(1, 100, 7), (vec![], vec![]));
         assert_eq!(start(2, 100, 8), (vec![], vec![]));
         assert_eq!(start(3, 200, 7), (vec![], vec![1]));

@@ -1,8 +1,7 @@
-//! An estimate of the longest value that a command may return.
+//! Estimates the largest value that a command may return.
 //!
-//! If the replies to a batch do not fit, the servers have to undo the batch from their checkpoint.
-//! So while long values are in use, commands that return values run one at a time. That costs a
-//! round trip per command, so the estimate falls again when no long value has occurred for a while.
+//! A batch whose replies don't fit has to be undone from the checkpoint, so commands run one at a
+//! time while large values are in use. That costs a round trip each, so the estimate decays.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,48 +9,42 @@ use crate::request::{LEN_MAX, Part};
 use crate::resp::Command;
 use crate::table::Kind;
 
-/// Number of commands after which the service recomputes its estimate of the longest Redis value.
-/// If the replies to a write request may be too long together, its commands run one at a time. Only
-/// commands that run this way are counted.
+/// Unbatched commands after which the estimate is recomputed.
 const PERIOD: usize = 1024;
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Lengths {
-    /// Estimated length of the longest value, in bytes: a power of two, or 0.
+    /// The estimate in bytes: a power of two, or 0.
     longest: usize,
-    /// Length in bytes of the longest argument or reply, rounded up to a power of two. It covers
-    /// only the commands since the estimate in `longest` was last recomputed.
+    /// The largest argument or reply in this period, rounded up to a power of two.
     recent: usize,
-    /// Number of Redis commands that have run alone, not in a batch, since the estimate of the
-    /// longest value was last recomputed.
+    /// Unbatched commands in this period.
     commands: usize,
 }
 
 impl Lengths {
-    /// Whether the replies to the Redis commands in `parts` may together exceed the maximum length
-    /// of a reply. The estimate assumes that a command returns at most one value.
+    /// Whether the replies may not fit together, assuming at most one value per command.
     pub(super) fn may_overflow(&self, parts: &[Part]) -> bool {
         let commands = parts.iter().flat_map(|part| part.job.commands());
         commands.filter(|command| returns_values(command)).count() * self.longest > LEN_MAX
     }
 
-    /// Whether an argument of the command is longer than the current estimate of the longest value
-    /// in Redis.
     pub(super) fn is_exceeded_by(&self, command: &Command) -> bool {
-        command.bytes.len() > self.longest && command.arguments().any(|it| it.len() > self.longest)
+        command.bytes.len() > self.longest
+            && command
+                .arguments()
+                .any(|argument| argument.len() > self.longest)
     }
 
-    /// Raises the estimate of the longest value that a Redis command may return, so that it covers
-    /// an argument or a reply of `len` bytes.
-    pub(super) fn note(&mut self, len: usize) {
+    /// Raises the estimate to cover `len` bytes.
+    pub(super) fn observe(&mut self, len: usize) {
         self.recent = self.recent.max(len.next_power_of_two());
         self.longest = self.longest.max(self.recent);
     }
 
-    /// Updates the estimate of the longest value with the reply length of a command that has run
-    /// alone, outside a batch.
-    pub(super) fn note_step(&mut self, reply_len: usize) {
-        self.note(reply_len);
+    /// Records the reply size of an unbatched command.
+    pub(super) fn observe_unbatched(&mut self, reply_len: usize) {
+        self.observe(reply_len);
         self.commands += 1;
         if self.commands == PERIOD {
             *self = Self {
@@ -96,11 +89,14 @@ mod tests {
             }]
         };
         let mut lengths = Lengths::default();
-        lengths.note(1 << 20);
+        lengths.observe(1 << 20);
         assert!(!lengths.may_overflow(&twenty("del")));
-        (1..2 * PERIOD).for_each(|_| lengths.note_step(5));
+
+        for _ in 1..2 * PERIOD {
+            lengths.observe_unbatched(5);
+        }
         assert!(lengths.may_overflow(&twenty("lpop")));
-        lengths.note_step(5);
+        lengths.observe_unbatched(5);
         assert!(!lengths.may_overflow(&twenty("lpop")));
     }
 }

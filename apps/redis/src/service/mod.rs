@@ -1,11 +1,9 @@
-//! The replicated service: a Redis server, and the client state that a server normally keeps with
-//! its connections.
+//! The replicated service: a Redis server, plus the state that it would keep per connection.
 //!
-//! A request is *plain* if the service can send all its commands before it has seen a reply. A
-//! plain request is one batch, and many batches are in flight. Other requests take several round
-//! trips: they block, wake a client, check watched keys or change settings. Only these requests
-//! change the state that decides whether a request is plain. So all replicas decide alike, however
-//! far they look ahead.
+//! A request is *plain* if all its commands can be sent before seeing any reply. It's a single
+//! batch, and many can be in flight. Other requests take several round trips, to block, wake a
+//! client, check watched keys or change settings. Only they change the state that decides what's
+//! plain, so all replicas agree however far they look ahead.
 
 mod changes;
 mod expiries;
@@ -41,53 +39,53 @@ use plan::Plan;
 use state::{State, StateV2};
 use turn::Turn;
 
-/// Magic bytes at the start of a snapshot. They are followed by the length of the [`State`], and
-/// the length of the file uploaded so far by an import. After that come the state, the uploaded
-/// file, and an RDB file with the Redis data.
+/// Starts a snapshot. Then come the lengths of the [`State`] and of an import's staged file, those
+/// two themselves, and the RDB file.
 const FORMAT: [u8; 8] = *b"redis/3\n";
-/// First bytes of a snapshot with a [`StateV2`].
+/// Starts a snapshot with a [`StateV2`].
 const FORMAT_V2: [u8; 8] = *b"redis/2\n";
 
 const MALFORMED: &str =
     "this service takes requests only from `hovercraft redis` of the same version";
 const STARTED: &str = "`Redis::start` comes before any other call";
 
-/// A replicated service that executes commands on a Redis server process. Call
-/// [`start`](Self::start) before passing the service to a node.
+/// A replicated service that executes commands on a Redis server process.
+///
+/// Call [`start`](Self::start) before passing it to a node.
 #[derive(Debug, Default)]
 pub struct Redis {
     server: Option<RefCell<Server>>,
-    /// The requests whose commands have been sent to the Redis server as one batch, and whose
-    /// replies are still pending. The oldest is first.
+    /// Plain requests that are awaiting their replies, oldest first.
     in_flight: RefCell<VecDeque<Plan>>,
     state: State,
-    /// Random id of this node. The proxies for Redis clients (front ends) use it to tell which
-    /// node's Redis server a set of counters comes from.
+    /// A random id, by which front ends tell whose counters they've read.
     node: u64,
 }
 
 impl Redis {
-    /// Starts the server process: `redis-server` or `valkey-server` from `PATH`.
+    /// Starts `redis-server` or `valkey-server` from `PATH`.
     ///
     /// # Errors
-    /// Why no server runs, and what to install.
+    /// Fails if the key can't be loaded or no suitable server starts. The message says what to do.
     pub fn start(&mut self, config: &ClusterConfig) -> Result<(), String> {
-        // While the log grows, glibc would extend the heap of a thread with a system call for each
-        // page. Each heap also keeps this much of its freed memory.
+        // Otherwise glibc grows a thread's heap with one system call per page as the log grows.
+        // Each heap also retains this much freed memory.
         #[cfg(target_env = "gnu")]
-        // SAFETY: the call only changes a setting of the allocator, under its lock.
+        // SAFETY: the call only changes an allocator setting, under its lock.
         unsafe {
             libc::mallopt(libc::M_TOP_PAD, 4 << 20)
         };
         self.node = RandomState::new().hash_one(0);
-        // With a secret seed, no client can construct keys that collide.
+
+        // A secret seed keeps clients from crafting colliding keys.
         let keys = config
             .key_source()
             .load()
             .map_err(|error| error.to_string())?;
         let key = keys.map(|keys| keys.digest_key()).unwrap_or_default();
-        let server = Server::start(r2p2::digest_of(&key, [u64::MAX; 3], b"redis hash tables").0);
-        self.server = Some(server.map_err(|error| error.to_string())?.into());
+        let seed = r2p2::digest_of(&key, [u64::MAX; 3], b"redis hash tables").0;
+        let server = Server::start(seed).map_err(|error| error.to_string())?;
+        self.server = Some(server.into());
         Ok(())
     }
 
@@ -96,14 +94,23 @@ impl Redis {
     }
 
     fn send(&self, context: &QueryContext, request: &Request) -> Plan {
-        let mut batch = Batch::new(
-            self.state.import.clock(turn::micros(context)),
-            context.seed(),
-            request.is_write,
-        );
+        let micros = self.state.import.clock(turn::micros(context));
+        let mut batch = Batch::new(micros, context.seed(), request.is_write);
         let plan = Plan::new(&request.parts, &self.state.scripts, &mut batch);
         self.server().borrow_mut().send(batch);
         plan
+    }
+
+    /// Buffers a piece of a large write, and applies the write once it's complete.
+    fn apply_piece(&mut self, piece: &[u8], context: &mut Context<'_>, reply: &mut Reply) {
+        match self.state.uploads.add(context.client(), piece) {
+            Ok(None) => {}
+            Ok(Some(whole)) if whole.first() == Some(&1) => {
+                self.apply(&whole.0.into(), context, reply);
+            }
+            Ok(Some(_)) => reply.refuse(MALFORMED),
+            Err(error) => reply.refuse(error),
+        }
     }
 
     fn turn<'a>(&'a mut self, context: &'a mut Context<'_>) -> Turn<'a> {
@@ -118,8 +125,8 @@ impl Redis {
 impl StateMachine for Redis {
     const IN_FLIGHT_MAX: usize = 64;
 
-    /// Classifies a request as a read or a write by its first byte. An unknown first byte counts as
-    /// a write, so that the rejection is cached like the reply to any write.
+    /// An unknown first byte counts as a write, so that its rejection is cached like any other
+    /// reply.
     fn classify(request: &[u8]) -> Class {
         if matches!(request, [0 | CHECK, ..]) {
             Class::Read
@@ -139,73 +146,75 @@ impl StateMachine for Redis {
         if class == Class::Write && self.state.import.is_running() {
             return false;
         }
-        let Some(request) = Request::parse(request, context.is_operator())
-            .filter(|request| self.state.is_plain(request))
-        else {
+        let Some(request) = Request::parse(request, context.is_operator()) else {
             return false;
         };
+        if !self.state.is_plain(&request) {
+            return false;
+        }
         let plan = self.send(context, &request);
         self.in_flight.get_mut().push_back(plan);
         if request.is_write {
-            self.state.note_scripts(&request.parts);
+            self.state.touch_scripts(&request.parts);
         }
         true
     }
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         if request.first() == Some(&STEP) {
-            return self.turn(context).import(request, reply);
+            self.turn(context).import(request, reply);
+            return;
         }
         if let [PIECE, piece @ ..] = &request[..] {
-            return match self.state.uploads.add(context.client(), piece) {
-                Ok(None) => (),
-                Ok(Some(whole)) if whole.first() == Some(&1) => {
-                    self.apply(&whole.0.into(), context, reply)
-                }
-                Ok(Some(_)) => reply.refuse(MALFORMED),
-                Err(error) => reply.refuse(error),
-            };
+            self.apply_piece(piece, context, reply);
+            return;
         }
         if self.in_flight.get_mut().is_empty() {
             self.begin(request, context, Class::Write);
         }
         let plan = self.in_flight.get_mut().pop_front();
+
         let is_operator = context.is_operator();
         let mut turn = self.turn(context);
-        turn.reply_room = reply
+        turn.reply_budget = reply
             .remaining()
             .saturating_sub(OVERHEAD_MAX)
             .min(BURST_MAX);
+
         if let Some(plan) = plan {
             turn.complete(&plan);
         } else if let Some(mut request) = Request::parse(request, is_operator) {
             turn.refuse_during_import(&mut request.parts);
             turn.execute(&request);
         } else {
-            return reply.refuse(MALFORMED);
+            reply.refuse(MALFORMED);
+            return;
         }
         reply.write(&turn.finish());
     }
 
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         if request.first() == Some(&CHECK) {
-            return self.state.import.check(context, request, reply);
+            self.state.import.check(context, request, reply);
+            return;
         }
+
         let begun = self.in_flight.borrow_mut().pop_front();
         let plan = begun.or_else(|| {
-            Request::parse(request, context.is_operator())
-                .map(|request| self.send(context, &request))
+            let request = Request::parse(request, context.is_operator())?;
+            Some(self.send(context, &request))
         });
         let Some(plan) = plan else {
-            return reply.refuse(MALFORMED);
+            reply.refuse(MALFORMED);
+            return;
         };
-        let room = reply.remaining().saturating_sub(OVERHEAD_MAX);
-        match self.server().borrow_mut().receive(room) {
+        let budget = reply.remaining().saturating_sub(OVERHEAD_MAX);
+        match self.server().borrow_mut().receive(budget) {
             Ok(replies) => plan.answer_reads(
                 self.state.status(context.index()),
                 self.node,
                 &replies,
-                room,
+                budget,
                 reply,
             ),
             Err(error) => reply.fail(&format!(
@@ -217,9 +226,9 @@ impl StateMachine for Redis {
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
         let mut turn = self.turn(context);
         if id == expiries::TIMER {
-            turn.expire()
+            turn.expire();
         } else {
-            turn.time_out(id)
+            turn.time_out(id);
         }
         turn.finish();
     }
@@ -253,44 +262,57 @@ impl StateMachine for Redis {
         })
     }
 
-    fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), BoxError> {
-        let (format, [state_len, _]) = read_head(from)?;
+    fn restore_from(&mut self, reader: &mut dyn Read) -> Result<(), BoxError> {
+        let header = Header::read(reader)?;
         let mut state = Vec::new();
-        from.take(state_len).read_to_end(&mut state)?;
-        self.state = if format == FORMAT {
+        reader.take(header.state_len).read_to_end(&mut state)?;
+        self.state = if header.format == FORMAT {
             decode(&state)?
         } else {
             decode::<StateV2>(&state)?.into()
         };
-        self.state.import.staged_mut().restore(from)?;
+        self.state.import.staged_mut().restore(reader)?;
+
         self.in_flight.get_mut().clear();
-        Ok(self
-            .server()
+        self.server()
             .borrow_mut()
-            .restore(from, self.state.setup())?)
+            .restore(reader, self.state.setup())?;
+        Ok(())
     }
 }
 
-/// Reads the header of a snapshot. Returns its format, and the lengths in bytes of the state and of
-/// the uploaded import file.
-fn read_head(from: &mut dyn Read) -> io::Result<([u8; 8], [u64; 2])> {
-    let mut head = [[0; 8]; 3];
-    from.read_exact(head.as_flattened_mut())?;
-    let [format @ (FORMAT | FORMAT_V2), lengths @ ..] = head else {
-        return Err(io::Error::other(
-            "the snapshot is of another service, or of another version of this program",
-        ));
-    };
-    Ok((format, lengths.map(u64::from_be_bytes)))
+/// The start of a snapshot.
+struct Header {
+    format: [u8; 8],
+    state_len: u64,
+    staged_len: u64,
 }
 
-/// Skips the start of a snapshot of this service, so that `from` is positioned at the embedded RDB
-/// file.
-pub(crate) fn skip_to_rdb(from: &mut dyn Read) -> io::Result<()> {
-    read_head(from)?
-        .1
-        .into_iter()
-        .try_for_each(|len| io::copy(&mut from.take(len), &mut io::sink()).map(drop))
+impl Header {
+    fn read(reader: &mut dyn Read) -> io::Result<Self> {
+        let mut fields = [[0; 8]; 3];
+        reader.read_exact(fields.as_flattened_mut())?;
+        let [format @ (FORMAT | FORMAT_V2), state_len, staged_len] = fields else {
+            return Err(io::Error::other(
+                "the snapshot was written by another service, or by another version of this one",
+            ));
+        };
+
+        Ok(Self {
+            format,
+            state_len: u64::from_be_bytes(state_len),
+            staged_len: u64::from_be_bytes(staged_len),
+        })
+    }
+}
+
+/// Advances `reader` from the start of a snapshot to its RDB file.
+pub(crate) fn skip_to_rdb(reader: &mut dyn Read) -> io::Result<()> {
+    let header = Header::read(reader)?;
+    for len in [header.state_len, header.staged_len] {
+        io::copy(&mut reader.take(len), &mut io::sink())?;
+    }
+    Ok(())
 }
 
 struct View {
@@ -299,19 +321,18 @@ struct View {
 }
 
 impl SnapshotView for View {
-    fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
+    fn write(self: Box<Self>, writer: &mut dyn Write) -> io::Result<()> {
         let state = encode(&self.state);
         let staged = self.state.import.staged();
-        to.write_all(
-            [
-                FORMAT,
-                (state.len() as u64).to_be_bytes(),
-                staged.len().to_be_bytes(),
-            ]
-            .as_flattened(),
-        )?;
-        to.write_all(&state)?;
-        io::copy(&mut staged.reader(), to)?;
-        self.dump?.copy(to)
+        let header = [
+            FORMAT,
+            (state.len() as u64).to_be_bytes(),
+            staged.len().to_be_bytes(),
+        ];
+
+        writer.write_all(header.as_flattened())?;
+        writer.write_all(&state)?;
+        io::copy(&mut staged.reader(), writer)?;
+        self.dump?.copy(writer)
     }
 }

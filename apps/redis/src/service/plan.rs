@@ -1,4 +1,4 @@
-//! Which replies of a batch belong to which connection.
+//! Maps a batch's replies to connections.
 
 use std::ops::Range;
 
@@ -12,8 +12,7 @@ use crate::resp::write;
 use crate::server::{Batch, Replies};
 use crate::table::Kind;
 
-/// Maximum number of increments to Redis `INFO` counters that one reply to a read can report. The
-/// limit makes them fit into [`OVERHEAD_MAX`].
+/// Limits the counter increments in a read's reply, so they fit in [`OVERHEAD_MAX`].
 const COUNTED_MAX: usize = 32;
 
 #[derive(Debug)]
@@ -28,9 +27,7 @@ pub(super) struct Span {
 }
 
 impl Plan {
-    /// Adds the commands of `parts` to `batch`, and records which replies belong to which
-    /// connection. Each part holds one connection's commands, and must need only one round trip to
-    /// the Redis server.
+    /// Adds `parts`, which must all be plain, to `batch`.
     pub(super) fn new(parts: &[Part], scripts: &Scripts, batch: &mut Batch) -> Self {
         let span = |part: &Part| {
             let commands = &scripts.hide_evicted(part.job.commands());
@@ -38,19 +35,21 @@ impl Plan {
                 Job::Transaction(..) => batch.transaction(part.mode, commands)..batch.len,
                 Job::Watch(keys) => {
                     batch.select(part.mode.db);
-                    keys.iter()
-                        .for_each(|key| _ = batch.push(&[b"exists", key]));
+                    for key in keys {
+                        batch.push(&[b"exists", key]);
+                    }
                     batch.mark();
                     batch.len - keys.len()..batch.len
                 }
                 _ => batch.commands(part.mode, commands),
             };
-            // Inside a write, these would be refused or return all keys.
+
+            // Inside a write, these would be rejected or return all keys.
             let needs_read = part
                 .job
                 .commands()
                 .iter()
-                .any(|it| it.kind == Kind::Process || it.name.ends_with("scan"));
+                .any(|command| command.kind == Kind::Process || command.name.ends_with("scan"));
             let may_reroute = part.mode.route == Route::Undecided && !needs_read;
             Span {
                 connection: part.connection,
@@ -62,73 +61,80 @@ impl Plan {
         Self(parts.iter().map(span).collect())
     }
 
-    /// Writes the results of read commands to `reply`, as many as fit into `room` bytes. If one of
-    /// the reads comes from the Redis proxy itself rather than from a client, also writes the
-    /// service's `status` and this node's number, `node`.
+    /// Writes as many results as fit in `budget` bytes. The front end's own reads also get `status`
+    /// and `node`.
     pub(super) fn answer_reads(
         self,
         status: Status,
         node: u64,
         replies: &Replies,
-        room: usize,
+        budget: usize,
         reply: &mut Reply,
     ) {
         reply.write(MAGIC);
         let mut emit =
             |notice: Notice, payload: &[u8]| notice.emit(payload, |bytes| reply.write(bytes));
         if self.0.iter().any(|span| span.connection == OWN) {
-            [Notice::Status(status), Notice::Node(node)]
-                .into_iter()
-                .for_each(|notice| emit(notice, b""));
+            emit(Notice::Status(status), b"");
+            emit(Notice::Node(node), b"");
         }
         for event in replies.events().take(COUNTED_MAX) {
             if let Event::Counted(name, count) = event {
                 emit(Notice::Counted(count), name);
             }
         }
+
         let mut used = 0;
-        let mut take = |len: usize| {
-            let fits = used == 0 || used + len <= room.min(BURST_MAX);
-            used += if fits { len } else { 0 };
+        let mut reserve = |len: usize| {
+            let fits = used == 0 || used + len <= budget.min(BURST_MAX);
+            if fits {
+                used += len;
+            }
             fits
         };
-        for Span {
-            connection,
-            replies: positions,
-            is_watch,
-            may_reroute,
-        } in self.0
-        {
+
+        for span in self.0 {
+            let connection = span.connection;
+            let positions = span.replies;
             let first = positions.start;
             let done = |answered| Notice::Done {
                 connection,
                 answered,
             };
-            match positions
-                .clone()
-                .next()
-                .map_or(Some(0), |first| replies.len_of(first))
-            {
-                _ if is_watch && take(positions.len()) => {
-                    let exist = positions.map(|at| replies.get(at) == b":1\r\n").collect();
+
+            if span.is_watch {
+                if reserve(positions.len()) {
+                    let exist = positions
+                        .map(|position| replies.get(position) == b":1\r\n")
+                        .collect();
                     emit(Notice::Watching(connection, status.index, exist), b"");
                     emit(done(1), write::OK);
+                } else {
+                    emit(done(0), b"");
                 }
-                _ if is_watch => emit(done(0), b""),
-                Some(len) if len > BURST_MAX && may_reroute => {
+                continue;
+            }
+
+            let first_len = if positions.is_empty() {
+                Some(0)
+            } else {
+                replies.len_of(first)
+            };
+            match first_len {
+                Some(len) if len > BURST_MAX && span.may_reroute => {
                     emit(Notice::Long(connection), b"");
                     emit(done(0), b"");
                 }
-                // Behind other replies, this one may only have lacked room.
-                None if replies.join(0..first).len() <= OVERHEAD_MAX && take(room) => {
+                // After other replies, this one may only have been crowded out.
+                None if replies.join(0..first).len() <= OVERHEAD_MAX && reserve(budget) => {
                     let error = format!(
-                        "ERR the reply is longer than {room} bytes; request less at a time"
+                        "ERR the reply is longer than {budget} bytes; request less at a time"
                     );
                     emit(done(1), &write::error(error));
                 }
                 _ => {
                     let answered = positions
-                        .take_while(|at| replies.len_of(*at).is_some_and(&mut take))
+                        .take_while(|position| replies.len_of(*position).is_some_and(&mut reserve))
                         .count();
                     emit(done(answered), replies.join(first..first + answered));
                 }

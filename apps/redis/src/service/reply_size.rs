@@ -1,13 +1,11 @@
-//! Finds out before a write whether its reply will fit. A write that removes data and cannot return
-//! it would lose that data.
+//! Predicts whether a write's reply will fit, since removed data that can't be returned is lost.
 
 use crate::resp::{Command, read};
 
-/// Returns read-only commands whose replies show how long the reply to `command` will be, if
-/// `command` removes or replaces data. There is one read for each key that `command` may use.
-/// Popping a single element needs no such check, because room for one element is always reserved.
+/// Returns one read per key whose reply is as large as that of a destructive `command`. Popping a
+/// single element needs none, because space for one is always reserved.
 pub(super) fn probes(command: &Command) -> Vec<Command> {
-    let number = |at| read::number(command.argument(at)).filter(|number| *number > 0);
+    let number = |index| read::number(command.argument(index)).filter(|number| *number > 0);
     let (keys, count, from_end) = match command.name {
         "getdel" | "getset" | "getex" => return vec![Command::of(&[b"get", command.argument(1)])],
         "set" if command.len() > 3 && command.has(3, "get") => {
@@ -16,7 +14,7 @@ pub(super) fn probes(command: &Command) -> Vec<Command> {
         "lpop" | "zpopmin" | "spop" => (1..2, number(2), false),
         "rpop" | "zpopmax" => (1..2, number(2), true),
         "lmpop" | "zmpop" | "blmpop" | "bzmpop" => {
-            let first = 2 + usize::from(command.name.starts_with('b'));
+            let first = if command.name.starts_with('b') { 3 } else { 2 };
             let end = first + number(first - 1).map_or(0, |keys| command.len().min(keys as usize));
             (
                 first..end,
@@ -29,14 +27,15 @@ pub(super) fn probes(command: &Command) -> Vec<Command> {
     let Some(count) = count.filter(|count| *count > 1) else {
         return Vec::new();
     };
-    let [start, stop] = if from_end {
+
+    let range = if from_end {
         [-count, -1]
     } else {
         [0, count - 1]
-    }
-    .map(|at| at.to_string().into_bytes());
+    };
+    let [start, stop] = range.map(|index| index.to_string().into_bytes());
     let probe = |key| match command.name {
-        // The same seed draws the same members.
+        // The same seed picks the same members.
         "spop" => Command::of(&[b"srandmember", key, command.argument(2)]),
         name if name.contains('z') => Command::of(&[b"zrange", key, &start, &stop, b"withscores"]),
         _ => Command::of(&[b"lrange", key, &start, &stop]),

@@ -1,5 +1,4 @@
-//! The Redis settings that clients may change. Changes go through the log, so all replicas have the
-//! same settings.
+//! The Redis settings that clients may change. Changes go through the log.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,21 +8,18 @@ use serde::{Deserialize, Serialize};
 use crate::resp::{Blob, Command};
 use crate::server::Batch;
 
-/// Redis parameters that clients may change, because they only affect encodings, notifications or
-/// diagnostics. Other parameters would have no effect, or could make a replica evict keys, write
-/// files or open connections.
+/// These only affect encodings, notifications or diagnostics. Other parameters would do nothing, or
+/// could make a replica evict keys, write files or open connections.
 const CHANGEABLE: &str = "
-    hash-max-listpack-entries hash-max-listpack-value hll-sparse-max-bytes list-compress-depth list-max-listpack-size
-    notify-keyspace-events set-max-intset-entries set-max-listpack-entries set-max-listpack-value
-    stream-node-max-bytes stream-node-max-entries zset-max-listpack-entries zset-max-listpack-value";
+    hash-max-listpack-entries hash-max-listpack-value hll-sparse-max-bytes list-compress-depth
+    list-max-listpack-size notify-keyspace-events set-max-intset-entries set-max-listpack-entries
+    set-max-listpack-value stream-node-max-bytes stream-node-max-entries zset-max-listpack-entries
+    zset-max-listpack-value";
 
-/// Redis configuration parameters that the front ends (the proxies to which clients connect)
-/// enforce themselves. They are not passed to the Redis servers on the nodes. Their values are
-/// numbers.
+/// Numeric parameters that front ends enforce, and that never reach a server.
 const LIMITS: [&str; 2] = ["maxmemory", "busy-reply-threshold"];
 
-/// Parameters with fixed values, as (name, value). Setting a parameter to its fixed value is
-/// accepted, because programs do that as a precaution.
+/// Parameters that may only be set to their fixed value, as applications do as a precaution.
 const FIXED: [(&str, &str); 5] = [
     ("appendonly", "no"),
     ("maxmemory-policy", "noeviction"),
@@ -32,13 +28,12 @@ const FIXED: [(&str, &str); 5] = [
     ("save", ""),
 ];
 
-/// The Redis settings that clients may change. Each value is stored under the name of its
-/// `CONFIG SET` parameter or of its `DEBUG` subcommand.
+/// Values by `CONFIG SET` parameter or `DEBUG` subcommand.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Settings(BTreeMap<String, Blob>);
 
 impl Settings {
-    /// Returns the changes that a command asks for, or the error for the client.
+    /// Parses the changes in a command. The error is a reply for the client.
     pub(super) fn requested(command: &Command) -> Result<Self, String> {
         if command.name != "config|set" {
             return Ok(Self(
@@ -48,13 +43,10 @@ impl Settings {
         if command.len() % 2 == 1 {
             return Err("ERR wrong number of arguments for 'config|set' command".into());
         }
+
         let mut changes = Self::default();
-        for (name, value) in command
-            .arguments()
-            .zip(command.arguments().skip(1))
-            .skip(2)
-            .step_by(2)
-        {
+        let pairs = command.arguments().zip(command.arguments().skip(1));
+        for (name, value) in pairs.skip(2).step_by(2) {
             let name = String::from_utf8_lossy(name).to_lowercase();
             let name = name
                 .replace("ziplist", "listpack")
@@ -64,16 +56,15 @@ impl Settings {
                     "ERR CONFIG SET failed (possibly related to argument '{name}') - argument \
                      must be a number"
                 ));
-            } else if CHANGEABLE
-                .split_whitespace()
-                .chain(LIMITS)
-                .any(|known| known == name)
-            {
+            }
+
+            let mut changeable = CHANGEABLE.split_whitespace().chain(LIMITS);
+            let is_fixed = |&(fixed_name, fixed_value): &(&str, &str)| {
+                fixed_name == name && fixed_value.as_bytes().eq_ignore_ascii_case(value)
+            };
+            if changeable.any(|known| known == name) {
                 changes.0.insert(name, value.into());
-            } else if !FIXED
-                .iter()
-                .any(|fixed| fixed.0 == name && fixed.1.as_bytes().eq_ignore_ascii_case(value))
-            {
+            } else if !FIXED.iter().any(is_fixed) {
                 let reason = match &*name {
                     "maxmemory-policy" => "the memory limit never evicts",
                     "appendonly" | "appendfsync" | "save" => {
@@ -89,34 +80,32 @@ impl Settings {
         Ok(changes)
     }
 
-    pub(super) fn adopt(&mut self, changes: Self) {
+    pub(super) fn merge(&mut self, changes: Self) {
         self.0.extend(changes.0);
     }
 
-    /// Appends to `batch` the commands that apply these settings to a Redis server, and returns
-    /// their positions in the batch. The `CONFIG SET` values share one command, so the server
-    /// accepts all of them or none.
+    /// Adds the commands that apply these settings to `batch`, and returns their positions. There's
+    /// a single `CONFIG SET`, so the server accepts all its values or none.
     pub(super) fn restore(&self, batch: &mut Batch) -> Range<usize> {
         let first = batch.len;
         let mut pairs = Vec::new();
-        for (name, value) in self
-            .0
-            .iter()
-            .filter(|(name, _)| !LIMITS.contains(&name.as_str()))
-        {
+        for (name, value) in &self.0 {
+            if LIMITS.contains(&name.as_str()) {
+                continue;
+            }
             match name.strip_prefix("debug|") {
                 Some(name) => _ = batch.push(&[b"debug", name.as_bytes(), value]),
                 None => pairs.extend([name.as_bytes(), value]),
             }
         }
+
         if !pairs.is_empty() {
             batch.push(&[&[&b"config"[..], b"set"], &pairs[..]].concat());
         }
         first..batch.len
     }
 
-    /// The values of the Redis settings in [`LIMITS`], `maxmemory` and `busy-reply-threshold`; 0
-    /// for one that is not set.
+    /// Returns the values of the [`LIMITS`], or 0 for one that's unset.
     pub(super) fn limits(&self) -> [u64; 2] {
         LIMITS.map(|name| {
             self.0
@@ -133,13 +122,12 @@ impl Settings {
     }
 }
 
-/// Parses a number that may have a unit of memory, such as `2gb`.
+/// Parses a number with an optional unit, such as `2gb`.
 fn amount(text: &[u8]) -> Option<u64> {
     let text = str::from_utf8(text).ok()?.to_ascii_lowercase();
-    let (digits, unit) = text.split_at(
-        text.find(|it: char| !it.is_ascii_digit())
-            .unwrap_or(text.len()),
-    );
+    let unit_start = text.find(|char: char| !char.is_ascii_digit());
+    let (digits, unit) = text.split_at(unit_start.unwrap_or(text.len()));
+
     let factor = match unit {
         "" | "b" => 1,
         "k" => 1000,

@@ -1,5 +1,4 @@
-//! The subscriptions of all connections. The module inside the Redis server knows only the number
-//! of subscribers for each name.
+//! All connections' subscriptions. The module only knows the subscriber count for each name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -11,8 +10,7 @@ use crate::event::{CHANNEL, PATTERN, SHARD};
 use crate::resp::{Blob, Command, write};
 use crate::server::Batch;
 
-/// Memory limit for all subscriptions, in bytes. Each subscription counts with the length of its
-/// name plus [`COST`].
+/// Memory limit for all subscriptions, each of which counts as its name plus [`COST`].
 const BYTES_MAX: usize = 64 << 20;
 const COST: usize = 128;
 
@@ -24,8 +22,7 @@ pub(super) struct Subscriptions {
 }
 
 impl Subscriptions {
-    /// Executes a Redis subscribe or unsubscribe command of the connection `owner`, and returns its
-    /// replies. The new numbers of subscribers are added to `batch`, for the Redis server.
+    /// Executes a subscription command and returns its replies. Adds the new counts to `batch`.
     pub(super) fn execute(
         &mut self,
         owner: Owner,
@@ -44,10 +41,14 @@ impl Subscriptions {
                 "ERR subscriptions exceed the limit of {BYTES_MAX} bytes; end some first"
             ));
         }
+
         let mut names: Vec<Blob> = command.arguments().skip(1).map(Blob::from).collect();
-        if let ([], Some(own)) = (&names[..], self.by_owner.get(&owner)) {
+        if names.is_empty()
+            && let Some(own) = self.by_owner.get(&owner)
+        {
             names.extend(own[usize::from(topic)].iter().cloned());
         }
+
         let confirm = |[channels, patterns, shards]: [usize; 3], name: Vec<u8>| {
             let count = write::integer(if topic == SHARD {
                 shards
@@ -66,6 +67,7 @@ impl Subscriptions {
         if names.is_empty() {
             return confirm(self.counts(owner), write::null(resp3));
         }
+
         let change = |name: &Blob| {
             self.set(owner, topic, name, subscribes, batch);
             confirm(self.counts(owner), write::bulk(name))
@@ -81,27 +83,29 @@ impl Subscriptions {
             .collect();
         for (owner, own) in ended {
             for (topic, names) in (0..).zip(own) {
-                names
-                    .iter()
-                    .for_each(|name| self.set(owner, topic, name, false, batch));
+                for name in &names {
+                    self.set(owner, topic, name, false, batch);
+                }
             }
         }
     }
 
     fn set(&mut self, owner: Owner, topic: u8, name: &Blob, subscribes: bool, batch: &mut Batch) {
-        let at = usize::from(topic);
+        let slot = usize::from(topic);
         let own = self.by_owner.entry(owner).or_default();
-        let owners = self.by_name[at].entry(name.clone()).or_default();
+        let owners = self.by_name[slot].entry(name.clone()).or_default();
+
         if subscribes && owners.insert(owner) {
-            own[at].insert(name.clone());
+            own[slot].insert(name.clone());
             self.bytes += name.len() + COST;
         } else if !subscribes && owners.remove(&owner) {
-            own[at].remove(name);
+            own[slot].remove(name);
             self.bytes -= name.len() + COST;
         }
+
         announce(topic, name, owners.len(), batch);
         if owners.is_empty() {
-            self.by_name[at].remove(name);
+            self.by_name[slot].remove(name);
         }
         if own.iter().all(BTreeSet::is_empty) {
             self.by_owner.remove(&owner);
@@ -114,7 +118,7 @@ impl Subscriptions {
             .map_or([0; 3], |own| own.each_ref().map(BTreeSet::len))
     }
 
-    /// Numbers of channels, patterns and shard channels that have subscribers.
+    /// Counts the names that have subscribers, by topic.
     pub(super) fn names(&self) -> [usize; 3] {
         self.by_name.each_ref().map(BTreeMap::len)
     }
@@ -130,9 +134,9 @@ impl Subscriptions {
 
     pub(super) fn restore(&self, batch: &mut Batch) {
         for (topic, names) in (0..).zip(&self.by_name) {
-            names
-                .iter()
-                .for_each(|(name, owners)| announce(topic, name, owners.len(), batch));
+            for (name, owners) in names {
+                announce(topic, name, owners.len(), batch);
+            }
         }
     }
 }

@@ -1,5 +1,4 @@
-//! `Turn`: the execution of one write or callback of the service. It makes the round trips to the
-//! Redis server, and collects the resulting notices for front ends.
+//! Executes one write or callback: makes its round trips to the server, and collects the notices.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -27,44 +26,42 @@ use crate::resp::{Command, Pipeline, read, write};
 use crate::server::{Batch, Replies, Server};
 use crate::table::Kind;
 
-/// Maximum length of a message to a front end in bytes. It fits the smallest `reply_max`.
+/// Fits in the smallest `reply_max`.
 const MESSAGE_LEN_MAX: usize = 60 << 10;
 
-/// The wall-clock time on which the replicas agree for this request, in microseconds since 1970.
+/// Returns the replicas' agreed wall-clock time, in microseconds since 1970.
 pub(super) fn micros(context: &QueryContext) -> u64 {
     context.wall_clock().as_nanos() / 1000
+}
+
+/// Converts a `PEXPIRETIME` reply to the moment the key is gone, after its last millisecond.
+fn expiry_micros(millis: i64) -> Option<u64> {
+    let millis = u64::try_from(millis).ok()?;
+    Some((millis + 1).saturating_mul(1000))
 }
 
 pub(super) struct Turn<'a> {
     server: &'a mut Server,
     state: &'a mut State,
     context: Context<'a>,
-    /// The reply to the current request, as built so far. It is a sequence of encoded `Notice`
-    /// records for the Redis proxy that sent the request.
+    /// The encoded notices for the reply.
     response: Vec<u8>,
     messages: BTreeMap<ClientId, Vec<u8>>,
-    /// Bytes of Pub/Sub messages that this write or callback has published to each front end.
+    /// Pub/Sub bytes sent to each front end.
     published: BTreeMap<ClientId, usize>,
     /// Subscribers that have missed a message.
     missed: BTreeSet<Owner>,
-    /// Bytes of output that still fit into the reply to the front end's request. Further output is
-    /// pushed to the front end in separate messages.
-    pub(super) reply_room: usize,
-    /// Bytes of output that the current write or callback may still produce.
-    room: usize,
-    /// Number of batches sent to the Redis server so far. It gives each batch a different random
-    /// seed.
+    /// Bytes left in the reply. Further output is sent as messages.
+    pub(super) reply_budget: usize,
+    /// Bytes of output left in total.
+    budget: usize,
+    /// Batches sent so far, which gives each a different seed.
     batches: u64,
-    /// Keys that have changed and on which clients wait in a blocking command such as `BLPOP`.
+    /// Changed keys that clients are blocked on.
     ready: VecDeque<Key>,
-    /// Whether the service is rechecking the Redis keys in `ready` although they have not changed.
-    /// Commands such as `BLPOP` are blocked on these keys.
-    ///
-    /// The service notifies a front end (a proxy for Redis clients) when new elements arrive for
-    /// its blocked commands. It rechecks the keys when that proxy answers, times out or ends its
-    /// session.
+    /// Whether the keys in `ready` are being rechecked after a wake-up, rather than having changed.
     is_revisiting: bool,
-    /// Keys whose time of expiry may have changed.
+    /// Keys whose expiry time may have changed.
     expiring: BTreeSet<Key>,
 }
 
@@ -73,29 +70,28 @@ impl<'a> Turn<'a> {
         state.micros = state.import.clock(micros(&context));
         let mut response = Vec::with_capacity(1000);
         response.extend_from_slice(MAGIC);
-        let (published, missed, messages, ready, expiring) = Default::default();
+
         Self {
             server,
             state,
             context,
             response,
-            messages,
-            published,
-            missed,
-            reply_room: 0,
-            room: 2 * LEN_MAX,
+            messages: BTreeMap::new(),
+            published: BTreeMap::new(),
+            missed: BTreeSet::new(),
+            reply_budget: 0,
+            budget: 2 * LEN_MAX,
             batches: 0,
-            ready,
+            ready: VecDeque::new(),
             is_revisiting: false,
-            expiring,
+            expiring: BTreeSet::new(),
         }
     }
 
-    /// Receives the Redis server's replies to the oldest batch of commands in flight. `plan` says
-    /// which of these replies go to which client connection.
+    /// Receives the replies to the oldest batch, and distributes them according to `plan`.
     pub(super) fn complete(&mut self, plan: &Plan) {
         let replies = self.receive();
-        self.count(&replies);
+        self.record_counters(&replies);
         for span in &plan.0 {
             let positions = replies.answered(span.replies.clone());
             let output = replies.join(positions.clone());
@@ -104,48 +100,47 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Publishes the notifications for keys that have expired.
+    /// Publishes notifications for expired keys.
     pub(super) fn expire(&mut self) {
         let due: Vec<_> =
             std::iter::from_fn(|| self.state.expiries.take_due(self.state.micros)).collect();
-        self.ask_each(b"hc.expired", due.iter().map(|(db, key)| (*db, &**key)));
+        self.call_each(b"hc.expired", due.iter().map(|(db, key)| (*db, &**key)));
     }
 
-    /// Ends the execution of this write or callback: sends the collected messages to the front
-    /// ends, and returns the encoded reply.
+    /// Sends the collected messages, and returns the encoded reply.
     pub(super) fn finish(mut self) -> Vec<u8> {
         self.track_expiries();
+
         for (client, bytes) in &self.messages {
             let last = (bytes.len() - 1) / MESSAGE_LEN_MAX;
-            for (at, piece) in bytes.chunks(MESSAGE_LEN_MAX).enumerate() {
-                let flags = if at == 0 { FIRST } else { 0 } | if at == last { LAST } else { 0 };
+            for (index, piece) in bytes.chunks(MESSAGE_LEN_MAX).enumerate() {
+                let mut flags = 0;
+                if index == 0 {
+                    flags |= FIRST;
+                }
+                if index == last {
+                    flags |= LAST;
+                }
                 self.context.send_bytes(*client, [&[flags], piece].concat());
             }
         }
+
         self.server.maintain(|| self.state.setup());
         self.response
     }
 
     fn track_expiries(&mut self) {
         let keys = std::mem::take(&mut self.expiring);
-        let times = self.ask_each(b"pexpiretime", keys.iter().map(|(db, key)| (*db, &**key)));
+        let times = self.call_each(b"pexpiretime", keys.iter().map(|(db, key)| (*db, &**key)));
         for (key, millis) in keys.into_iter().zip(times) {
-            // A key still exists during its last millisecond.
-            self.state.expiries.set(
-                key,
-                u64::try_from(millis)
-                    .ok()
-                    .map(|millis| (millis + 1).saturating_mul(1000)),
-            );
+            self.state.expiries.set(key, expiry_micros(millis));
         }
-        // The clock of a copy advances only with the steps of its importer.
-        if let Some(next) = self
-            .state
-            .expiries
-            .next()
-            .filter(|_| self.state.import.position().is_none())
+
+        // A copy's clock only advances with its importer's steps.
+        if let Some(next) = self.state.expiries.next()
+            && self.state.import.position().is_none()
         {
-            // The members may correct the time of day meanwhile.
+            // Cap the wait, because the cluster may correct its wall clock meanwhile.
             let wait = Duration::from_micros(next.saturating_sub(self.state.micros))
                 .min(Duration::from_secs(10));
             self.set_timer(expiries::TIMER, wait);
@@ -177,20 +172,22 @@ impl<'a> Turn<'a> {
     }
 
     fn receive(&mut self) -> Replies {
-        let replies = self.server.receive(self.room);
+        let replies = self.server.receive(self.budget);
         let replies = replies.unwrap_or_else(|error| {
             panic!("the Redis server ended twice during this entry: {error}")
         });
         if replies.is_cut() {
-            // One undo is enough for an entry.
-            self.room = 0;
+            // Allow only one undo per entry.
+            self.budget = 0;
         }
-        replies.events().for_each(|event| self.handle(event));
+
+        for event in replies.events() {
+            self.on_event(event);
+        }
         replies
     }
 
-    /// Lets `fill` write Redis commands into a new batch, and executes the batch on the Redis
-    /// server. Returns the result of `fill` and the server's replies.
+    /// Executes the batch that `fill` builds, and returns its result along with the replies.
     fn run<T>(&mut self, fill: impl FnOnce(&mut Batch) -> T) -> (T, Replies) {
         let mut batch = self.batch();
         let positions = fill(&mut batch);
@@ -198,17 +195,16 @@ impl<'a> Turn<'a> {
         (positions, self.receive())
     }
 
-    /// Executes one command, and returns its reply.
     fn ask(&mut self, db: u8, arguments: &[&[u8]]) -> Vec<u8> {
-        let (at, replies) = self.run(|batch| {
+        let (position, replies) = self.run(|batch| {
             batch.select(db);
             batch.push(arguments)
         });
-        replies.get(at).to_vec()
+        replies.get(position).to_vec()
     }
 
-    /// Executes the command `name` for each (database, key), and returns the integer replies.
-    fn ask_each<'k>(
+    /// Runs the command `name` on each (database, key), and returns the integer replies.
+    fn call_each<'k>(
         &mut self,
         name: &[u8],
         keys: impl ExactSizeIterator<Item = (u8, &'k [u8])>,
@@ -216,6 +212,7 @@ impl<'a> Turn<'a> {
         if keys.len() == 0 {
             return Vec::new();
         }
+
         let (positions, replies) = self.run(|batch| {
             let push = |(db, key)| {
                 batch.select(db);
@@ -225,22 +222,22 @@ impl<'a> Turn<'a> {
         });
         positions
             .into_iter()
-            .map(|at| read::header(replies.get(at)).map_or(-1, |(number, _)| number))
+            .map(|position| read::header(replies.get(position)).map_or(-1, |(number, _)| number))
             .collect()
     }
 
-    fn handle(&mut self, event: Event<'_>) {
+    fn on_event(&mut self, event: Event<'_>) {
         let state = &mut *self.state;
         let index = self.context.index();
         match event {
             Event::Changed { db, key } => {
                 state.changes.record(index, db, key);
-                if state.waiters.awaits(key)
-                    && self
-                        .ready
+                let is_repeat = || {
+                    self.ready
                         .back()
-                        .is_none_or(|last| (last.0, &*last.1) != (db, key))
-                {
+                        .is_some_and(|(last_db, last_key)| *last_db == db && **last_key == *key)
+                };
+                if state.waiters.awaits(key) && !is_repeat() {
                     self.ready.push_back((db, key.into()));
                 }
                 if state.settings.notifies_expiry() {
@@ -270,11 +267,8 @@ impl<'a> Turn<'a> {
                 name,
                 message,
             } => {
-                for owners in state
-                    .subscriptions
-                    .subscribers(topic, name)
-                    .chunk_by(|one, other| one.0 == other.0)
-                {
+                let subscribers = state.subscriptions.subscribers(topic, name);
+                for owners in subscribers.chunk_by(|one, other| one.client == other.client) {
                     self.publish(owners, message);
                 }
             }
@@ -283,9 +277,7 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Adds the counters that the Redis server has reported with `replies` to the service's `INFO`
-    /// totals.
-    fn count(&mut self, replies: &Replies) {
+    fn record_counters(&mut self, replies: &Replies) {
         for event in replies.events() {
             if let Event::Counted(name, count) = event {
                 self.state.totals.add(&String::from_utf8_lossy(name), count);
@@ -293,57 +285,57 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Sends a Pub/Sub message to the subscribed connections `owners`, which all belong to one
-    /// front end (the proxy to which Redis clients connect).
+    /// Sends a Pub/Sub message to `owners`, which must all belong to one front end.
     fn publish(&mut self, owners: &[Owner], message: &[u8]) {
-        let published = self.published.entry(owners[0].0).or_default();
+        let client = owners[0].client;
+        let published = self.published.entry(client).or_default();
         let len = message.len() + 4 * owners.len();
         if !message.is_empty() && *published + len <= PUBLISHED_MAX {
             *published += len;
-            return self.post(
-                owners[0].0,
-                &Notice::Published(owners.iter().map(|owner| owner.1).collect()),
-                message,
-            );
+            let connections = owners.iter().map(|owner| owner.connection).collect();
+            self.post(client, &Notice::Published(connections), message);
+            return;
         }
-        for &(client, connection) in owners {
-            if self.missed.insert((client, connection)) {
-                self.post(client, &Notice::Missed(connection), b"");
+
+        for &owner in owners {
+            if self.missed.insert(owner) {
+                self.post(client, &Notice::Missed(owner.connection), b"");
             }
         }
     }
 
     fn spend(&mut self, output: &[u8]) {
-        self.room = self.room.saturating_sub(output.len());
+        self.budget = self.budget.saturating_sub(output.len());
     }
 
     fn done(&mut self, connection: u64, answered: usize, output: &[u8]) {
-        let Some(left) = self.reply_room.checked_sub(output.len()) else {
-            return self.post_done((self.client(), connection), answered, output);
-        };
-        self.reply_room = left;
-        self.respond(
-            &Notice::Done {
+        let Some(left) = self.reply_budget.checked_sub(output.len()) else {
+            let owner = Owner {
+                client: self.client(),
                 connection,
-                answered,
-            },
-            output,
-        );
+            };
+            self.post_done(owner, answered, output);
+            return;
+        };
+
+        self.reply_budget = left;
+        let notice = Notice::Done {
+            connection,
+            answered,
+        };
+        self.respond(&notice, output);
     }
 
     fn respond(&mut self, notice: &Notice, payload: &[u8]) {
         notice.emit(payload, |bytes| self.response.extend_from_slice(bytes));
     }
 
-    fn post_done(&mut self, (client, connection): Owner, answered: usize, output: &[u8]) {
-        self.post(
-            client,
-            &Notice::Done {
-                connection,
-                answered,
-            },
-            output,
-        );
+    fn post_done(&mut self, owner: Owner, answered: usize, output: &[u8]) {
+        let notice = Notice::Done {
+            connection: owner.connection,
+            answered,
+        };
+        self.post(owner.client, &notice, output);
     }
 
     fn post(&mut self, client: ClientId, notice: &Notice, payload: &[u8]) {
@@ -352,35 +344,34 @@ impl<'a> Turn<'a> {
     }
 }
 
-/// Execution of writes that need several round trips to the Redis server.
+/// Writes that need several round trips.
 impl Turn<'_> {
-    /// Executes a request that needs several round trips to the Redis server. The request consists
-    /// of parts, each with the commands of one client connection. Consecutive parts that each need
-    /// only one round trip are sent to the server together.
+    /// Executes a request that isn't plain. Consecutive plain parts still share a batch.
     pub(super) fn execute(&mut self, request: &Request) {
-        request
-            .origin
-            .into_iter()
-            .for_each(|origin| self.introduce(origin));
+        if let Some(origin) = request.origin {
+            self.register_origin(origin);
+        }
         let mut parts = &request.parts[..];
         for argument in parts
             .iter()
             .flat_map(|part| part.job.commands())
             .flat_map(Command::arguments)
         {
-            self.state.lengths.note(argument.len());
+            self.state.lengths.observe(argument.len());
         }
         let step_max = if self.state.lengths.may_overflow(parts) {
             0
         } else {
             usize::MAX
         };
+
         while let Some(first) = parts.first() {
             if self.is_full() && !first.job.commands().is_empty() {
                 self.done(first.connection, 0, b"");
                 parts = &parts[1..];
                 continue;
             }
+
             let plain = parts
                 .iter()
                 .take(step_max)
@@ -392,7 +383,7 @@ impl Turn<'_> {
             } else {
                 let mut batch = self.batch();
                 let plan = Plan::new(&parts[..plain], &self.state.scripts, &mut batch);
-                self.state.note_scripts(&parts[..plain]);
+                self.state.touch_scripts(&parts[..plain]);
                 self.send(batch);
                 self.complete(&plan);
             }
@@ -400,26 +391,23 @@ impl Turn<'_> {
         }
     }
 
-    /// Whether this write has produced so much output that the reply to another Redis command may
-    /// not fit. The proxy that has sent the commands then resends those that were not executed.
+    /// Whether another command's reply might not fit. The front end resends what we skip.
     fn is_full(&self) -> bool {
-        self.room < LEN_MAX + LEN_MAX / 2
+        self.budget < LEN_MAX + LEN_MAX / 2
     }
 
-    /// Executes the job of one connection, which may need several round trips to the Redis server.
-    /// At most `step_max` commands share a batch; with 0, each command runs alone.
-    fn execute_part(
-        &mut self,
-        &Part {
+    /// Executes one connection's job, with up to `step_max` commands per batch. 0 disables
+    /// batching.
+    fn execute_part(&mut self, part: &Part, step_max: usize) {
+        let &Part {
+            connection, mode, ..
+        } = part;
+        let owner = Owner {
+            client: self.client(),
             connection,
-            mode,
-            ref job,
-            ..
-        }: &Part,
-        step_max: usize,
-    ) {
-        let owner = (self.client(), connection);
-        let output = match (job, job.commands()) {
+        };
+
+        let output = match (&part.job, part.job.commands()) {
             (Job::Transaction(commands, watched), _) => self.transact(mode, commands, watched),
             (
                 &Job::Unblock {
@@ -427,19 +415,30 @@ impl Turn<'_> {
                     with_error,
                 },
                 _,
-            ) => self.unblock((owner.0, connection), with_error),
+            ) => self.unblock(
+                Owner {
+                    connection,
+                    ..owner
+                },
+                with_error,
+            ),
             (Job::Leave, _) => {
                 self.leave(owner..=owner);
-                return self.post_done(owner, 1, b"+RESET\r\n");
+                self.post_done(owner, 1, b"+RESET\r\n");
+                return;
             }
             (Job::Collect, _) => {
-                let keys = self.state.wake_ups.take(owner.0);
+                let keys = self.state.wake_ups.remove(owner.client);
                 self.revisit(keys);
                 Vec::new()
             }
-            (Job::Report(report, listing), _) => return self.report(connection, report, listing),
+            (Job::Report(report, listing), _) => {
+                self.report(connection, report, listing);
+                return;
+            }
             (_, [command]) if command.kind == Kind::Subscription => {
-                return self.subscribe(owner, mode, command);
+                self.subscribe(owner, mode, command);
+                return;
             }
             (_, [command]) if command.kind == Kind::Setting => self.configure(command),
             (_, [command]) if command.kind == Kind::Blocking => {
@@ -448,7 +447,10 @@ impl Turn<'_> {
                     None => return,
                 }
             }
-            (_, commands) => return self.execute_commands(connection, mode, commands, step_max),
+            (_, commands) => {
+                self.execute_commands(connection, mode, commands, step_max);
+                return;
+            }
         };
         self.spend(&output);
         self.done(connection, 1, &output);
@@ -457,70 +459,79 @@ impl Turn<'_> {
     fn execute_commands(&mut self, connection: u64, mode: Mode, all: &[Command], step_max: usize) {
         let mut commands = all;
         let mut output = Vec::new();
-        while let Some(first) = commands.first().filter(|_| !self.is_full()) {
+        while let Some(first) = commands.first()
+            && !self.is_full()
+        {
             let plain = commands
                 .iter()
                 .take(step_max)
                 .take_while(|command| self.state.is_plain_command(command))
                 .count();
-            let mut now = &commands[..plain.max(1)];
+            let mut step = &commands[..plain.max(1)];
+
             let refusal = self
-                .load_scripts(now)
+                .load_scripts(step)
                 .or_else(|| self.refuse_long_reply(mode, first));
-            output.extend(refusal.unwrap_or_else(|| {
-                let visible = self.state.scripts.hide_evicted(now);
+            if let Some(refusal) = refusal {
+                output.extend(refusal);
+            } else {
+                let visible = self.state.scripts.hide_evicted(step);
                 let (positions, replies) = self.run(|batch| batch.commands(mode, &visible));
                 let positions = replies.answered(positions);
-                now = &now[..positions.len()];
-                let output = replies.join(positions);
-                self.count(&replies);
-                self.spend(output);
+                step = &step[..positions.len()];
+
+                let step_output = replies.join(positions);
+                self.record_counters(&replies);
+                self.spend(step_output);
                 if step_max == 0 {
-                    self.state.lengths.note_step(output.len());
+                    self.state.lengths.observe_unbatched(step_output.len());
                 }
-                output.to_vec()
-            }));
-            self.track_scripts(now);
+                output.extend_from_slice(step_output);
+            }
+
+            self.track_scripts(step);
             self.wake();
-            commands = &commands[now.len()..];
+            commands = &commands[step.len()..];
         }
         self.done(connection, all.len() - commands.len(), &output);
     }
 
-    /// Returns an error for the client if the command would remove or replace data, and its reply
-    /// would not fit.
+    /// Returns an error reply if `command` would remove data that doesn't fit in its reply.
     fn refuse_long_reply(&mut self, mode: Mode, command: &Command) -> Option<Vec<u8>> {
         let probes = reply_size::probes(command);
         if probes.is_empty() {
             return None;
         }
+
         let (positions, replies) = self.run(|batch| batch.commands(mode, &probes));
-        // The command gets the seed of its probes.
+        // Run the command with the same seed as its probes.
         self.batches -= 1;
+
         let fits = positions
             .into_iter()
-            .all(|at| replies.len_of(at).is_some_and(|len| len <= LEN_MAX));
-        (!fits).then(|| {
-            write::error(format!(
-                "ERR not executed: the reply would be longer than {LEN_MAX} bytes; request less \
-                 at a time"
-            ))
-        })
+            .all(|position| replies.len_of(position).is_some_and(|len| len <= LEN_MAX));
+        if fits {
+            return None;
+        }
+        Some(write::error(format!(
+            "ERR not executed: the reply would be longer than {LEN_MAX} bytes; request less \
+                         at a time"
+        )))
     }
 
     fn transact(&mut self, mode: Mode, commands: &[Command], watched: &[Watched]) -> Vec<u8> {
-        let exist = self.ask_each(
+        let exist = self.call_each(
             b"exists",
             watched.iter().map(|watched| (watched.db, &*watched.key)),
         );
-        if watched
+        let existence_changed = watched
             .iter()
             .zip(exist)
-            .any(|(watched, count)| watched.existed != (count == 1))
-            || self.state.changes.affect(watched)
-        {
+            .any(|(watched, count)| watched.existed != (count == 1));
+        if existence_changed || self.state.changes.affect(watched) {
             return write::null_array(mode.resp3);
         }
+
         if let Some(error) = commands
             .iter()
             .find_map(|command| self.refuse_long_reply(mode, command))
@@ -530,18 +541,18 @@ impl Turn<'_> {
         if let Some(error) = self.load_scripts(commands) {
             return error;
         }
+
         let visible = self.state.scripts.hide_evicted(commands);
-        let (at, replies) = self.run(|batch| batch.transaction(mode, &visible));
-        self.count(&replies);
-        if replies.get(at).starts_with(b"*") {
+        let (exec, replies) = self.run(|batch| batch.transaction(mode, &visible));
+        self.record_counters(&replies);
+        if replies.get(exec).starts_with(b"*") {
             self.track_scripts(commands);
         }
-        replies.get(at).to_vec()
+        replies.get(exec).to_vec()
     }
 
-    /// Adds the new Lua scripts in `commands` to the [cache](super::scripts) before they run. If
-    /// loading one crashes the Redis server, stops and returns the error for the client, because
-    /// each crash costs a recovery.
+    /// Adds any new scripts to the [cache](super::scripts). Stops at the first that crashes the
+    /// server and returns its error, because every crash costs a recovery.
     fn load_scripts(&mut self, commands: &[Command]) -> Option<Vec<u8>> {
         if self.state.scripts.purge() {
             let mut batch = self.batch();
@@ -550,13 +561,15 @@ impl Turn<'_> {
             self.send(batch);
             self.receive();
         }
+
         for command in commands {
-            self.state.scripts.note_use(command);
+            self.state.scripts.touch(command);
             if let Some(script) = self.state.scripts.missing(command) {
-                // The text is a client's, and can crash the compiler.
+                // The script comes from a client, and can crash the compiler.
                 let load = [Command::of(&[b"script", b"load", script])];
-                let (at, replies) = self.run(|batch| batch.commands(Mode::default(), &load).start);
-                match replies.get(at) {
+                let (position, replies) =
+                    self.run(|batch| batch.commands(Mode::default(), &load).start);
+                match replies.get(position) {
                     [b'$', ..] => self.state.scripts.add(command),
                     error if replies.is_cut() => return Some(error.to_vec()),
                     _ => {}
@@ -566,14 +579,13 @@ impl Turn<'_> {
         None
     }
 
-    /// Updates the replicated script cache if the executed `commands` contain a `SCRIPT FLUSH`.
-    /// Repeats the last such flush on the Redis server, clears the cache, and reloads the scripts
-    /// of the commands after that flush.
+    /// If `commands` flushed the scripts, repeats the last flush, clears our cache, and reloads the
+    /// scripts that came after it.
     fn track_scripts(&mut self, commands: &[Command]) {
-        for (at, command) in commands.iter().enumerate().rev() {
+        for (index, command) in commands.iter().enumerate().rev() {
             if command.name == "script|flush" && self.repeat(command) == write::OK {
                 self.state.scripts = Scripts::default();
-                self.load_scripts(&commands[at..]);
+                self.load_scripts(&commands[index..]);
                 return;
             }
         }
@@ -588,93 +600,96 @@ impl Turn<'_> {
             self.state.totals.reset(self.context.index());
             return self.repeat(command);
         }
-        Settings::requested(command).map_or_else(write::error, |changes| {
-            let (mut positions, replies) = self.run(|batch| changes.restore(batch));
-            let reply = positions
-                .next()
-                .map_or(write::OK, |at| replies.get(at))
-                .to_vec();
-            let has_notified = self.state.settings.notifies_expiry();
-            if reply == write::OK {
-                self.state.settings.adopt(changes);
-                self.respond(
-                    &Notice::Status(self.state.status(self.context.index())),
-                    b"",
-                );
+
+        let changes = match Settings::requested(command) {
+            Ok(changes) => changes,
+            Err(error) => return write::error(error),
+        };
+        let (mut positions, replies) = self.run(|batch| changes.restore(batch));
+        let reply = positions
+            .next()
+            .map_or(write::OK, |position| replies.get(position))
+            .to_vec();
+
+        let was_notifying = self.state.settings.notifies_expiry();
+        if reply == write::OK {
+            self.state.settings.merge(changes);
+            let status = self.state.status(self.context.index());
+            self.respond(&Notice::Status(status), b"");
+        }
+
+        if !self.state.settings.notifies_expiry() {
+            self.state.expiries = Expiries::default();
+            self.expiring.clear();
+        } else if !was_notifying {
+            for db in 0..DATABASES {
+                self.find_expiries(db);
             }
-            if !self.state.settings.notifies_expiry() {
-                (self.state.expiries, self.expiring) = Default::default();
-            } else if !has_notified {
-                (0..DATABASES).for_each(|db| self.find_expiries(db));
-            }
-            reply
-        })
+        }
+        reply
     }
 
-    /// Handles a statistics `report` from a front end, a proxy that accepts Redis clients. Adds the
-    /// statistics to the service's totals, and replies with those totals and the list of the other
-    /// front ends.
+    /// Merges a front end's report, and replies with its peers and the totals.
     fn report(&mut self, connection: u64, report: &Report, listing: &Listing) {
         let peers = self
             .state
             .front_ends
             .list(self.client(), listing, self.context.index());
-        self.respond(
-            &Notice::Peers(peers, self.state.front_ends.changed_at()),
-            b"",
-        );
-        self.state.totals.take(report);
+        let changed_at = self.state.front_ends.changed_at();
+        self.respond(&Notice::Peers(peers, changed_at), b"");
+
+        self.state.totals.merge(report);
         let mut totals = self.state.totals.counts().clone();
-        // The time of the servers is that of the source during an import.
+        // Not `state.micros`, which follows the source during an import.
         let now = micros(&self.context);
-        totals.add(
-            "uptime_in_seconds",
-            now.saturating_sub(*self.state.began.get_or_insert(now)) / 1_000_000,
-        );
+        let began = *self.state.began.get_or_insert(now);
+        totals.add("uptime_in_seconds", now.saturating_sub(began) / 1_000_000);
         let names = ["pubsub_channels", "pubsub_patterns", "pubsubshard_channels"];
-        names
-            .iter()
-            .zip(self.state.subscriptions.names())
-            .for_each(|(name, count)| totals.add(name, count as u64));
+        for (name, count) in names.iter().zip(self.state.subscriptions.names()) {
+            totals.add(name, count as u64);
+        }
         self.respond(&Notice::Totals(totals), b"");
-        self.respond(
-            &Notice::Done {
-                connection,
-                answered: 1,
-            },
-            write::OK,
-        );
+
+        let done = Notice::Done {
+            connection,
+            answered: 1,
+        };
+        self.respond(&done, write::OK);
     }
 
-    /// Registers `origin` as the Redis proxy (front end) that sent the current request. Ends the
-    /// sessions of any earlier proxies with the same address and client key.
-    fn introduce(&mut self, origin: Origin) {
+    /// Records which front end sent this request, and ends the sessions of its predecessors.
+    fn register_origin(&mut self, origin: Origin) {
         let Some(client) = self.context.client() else {
             return;
         };
-        for earlier in self
-            .state
-            .front_ends
-            .note(client, origin, self.context.client_key())
-        {
-            // If that process still runs, its clients have to notice.
+
+        let key = self.context.client_key();
+        for earlier in self.state.front_ends.register(client, origin, key) {
+            // If that process is still running, its clients need to find out.
             self.post(earlier, &Notice::Replaced, b"");
             self.end_session(earlier);
         }
     }
 
-    /// Forgets all connections of a session.
     pub(super) fn end_session(&mut self, client: ClientId) {
         self.state.front_ends.remove(client, self.context.index());
         self.state.import.session_closed(client);
-        self.leave((client, 0)..=(client, u64::MAX));
-        let keys = self.state.wake_ups.take(client);
+        let first = Owner {
+            client,
+            connection: 0,
+        };
+        let last = Owner {
+            client,
+            connection: u64::MAX,
+        };
+        self.leave(first..=last);
+
+        let keys = self.state.wake_ups.remove(client);
         self.revisit(keys);
     }
 
-    /// Executes a Pub/Sub command that subscribes or unsubscribes the connection `owner`. The
-    /// confirmation is pushed like a published message instead of being returned as a reply, so it
-    /// stays in order with the channel's messages.
+    /// Executes a subscription command. The confirmation is sent as a message, to keep it in order
+    /// with published ones.
     fn subscribe(&mut self, owner: Owner, mode: Mode, command: &Command) {
         let mut batch = self.batch();
         let output = self
@@ -683,21 +698,23 @@ impl Turn<'_> {
             .execute(owner, command, mode.resp3, &mut batch);
         self.send(batch);
         self.receive();
+
+        let counts = self.state.subscriptions.counts(owner);
         self.post(
-            owner.0,
-            &Notice::Subscribed(owner.1, self.state.subscriptions.counts(owner)),
+            owner.client,
+            &Notice::Subscribed(owner.connection, counts),
             b"",
         );
         self.post_done(owner, 1, &output);
     }
 
-    /// Ends the blocked commands, subscriptions and incomplete uploads of the connections in
-    /// `owners`.
+    /// Cancels the blocked commands, subscriptions and uploads of `owners`.
     fn leave(&mut self, owners: RangeInclusive<Owner>) {
         self.state.uploads.remove(&owners);
         for id in self.state.waiters.of(owners.clone()) {
             self.release(id, None);
         }
+
         let mut batch = self.batch();
         self.state.subscriptions.remove(owners, &mut batch);
         self.send(batch);
@@ -705,36 +722,29 @@ impl Turn<'_> {
     }
 }
 
-/// Id of the timer that resumes serving blocked connections after a log entry has run out of room
-/// for their replies.
+/// Timer that resumes serving blocked connections after an entry has spent its budget.
 const RESUME: u64 = u64::MAX;
-/// Delay before the service resumes answering blocked commands such as `BLPOP`, after one log entry
-/// has reached its limit on such replies. The delay gives the proxies for Redis clients time to
-/// consume those replies.
+/// Gives front ends time to consume the replies so far.
 const RESUME_AFTER: Duration = Duration::from_millis(50);
-/// Id of the timer that limits how long new elements of a Redis key stay reserved for blocked
-/// commands such as `BLPOP`. It fires if the proxy that serves those commands has not fetched the
-/// elements in time. Other blocked connections may then take them.
+/// Timer that lets other connections take the elements that a front end hasn't collected in time.
 const OVERDUE: u64 = u64::MAX - 1;
 
-/// Methods for blocking commands such as `BLPOP`. The Redis server runs such a command in a
-/// transaction, where it returns null instead of waiting. When one of its keys changes, the service
-/// runs it again.
+/// Blocking commands. They run inside a transaction, where they return null instead of waiting, and
+/// run again when one of their keys changes.
 ///
-/// A command that removes an element runs only while the service handles a request from the proxy
-/// that holds the client's connection. That request proves that the proxy is still alive. See
-/// [`wake_ups`](super::wake_ups).
+/// One that removes an element only runs during a request from its own front end, which proves that
+/// it's alive. See [`wake_ups`](super::wake_ups).
 impl Turn<'_> {
-    /// Executes a blocking command such as `BLPOP`. Returns its reply, or `None` if the command now
-    /// blocks.
+    /// Returns the command's reply, or `None` if it blocks.
     fn block(&mut self, owner: Owner, mode: Mode, command: &Command) -> Option<Vec<u8>> {
         let reply = self.attempt(mode, command);
-        let waiter = read::is_null(&reply)
-            .then(|| Waiter::new(owner, mode, command.detached()))
-            .flatten();
-        let Some((mut waiter, timeout)) = waiter else {
+        if !read::is_null(&reply) {
+            return Some(reply);
+        }
+        let Some((mut waiter, timeout)) = Waiter::new(owner, mode, command.detached()) else {
             return Some(reply);
         };
+
         if command.name == "xread" {
             waiter.command = self.with_last_ids(&waiter);
         }
@@ -743,26 +753,26 @@ impl Turn<'_> {
                 "ERR blocked commands exceed the limit of {BYTES_MAX} bytes; try later"
             )));
         };
+
         if !timeout.is_zero() {
             self.set_timer(id, timeout);
         }
-        self.post(owner.0, &Notice::Blocked(owner.1), b"");
+        self.post(owner.client, &Notice::Blocked(owner.connection), b"");
         None
     }
 
     fn attempt(&mut self, mode: Mode, command: &Command) -> Vec<u8> {
-        self.refuse_long_reply(mode, command).unwrap_or_else(|| {
-            let (at, replies) =
-                self.run(|batch| batch.transaction(mode, std::slice::from_ref(command)));
-            replies
-                .get(at)
-                .strip_prefix(b"*1\r\n")
-                .unwrap_or(replies.get(at))
-                .to_vec()
-        })
+        if let Some(refusal) = self.refuse_long_reply(mode, command) {
+            return refusal;
+        }
+
+        let (exec, replies) =
+            self.run(|batch| batch.transaction(mode, std::slice::from_ref(command)));
+        let reply = replies.get(exec);
+        reply.strip_prefix(b"*1\r\n").unwrap_or(reply).to_vec()
     }
 
-    /// Replaces each `$` of an `XREAD` by the last id that its stream has now.
+    /// Resolves each `$` in an `XREAD` to its stream's current last id.
     fn with_last_ids(&mut self, waiter: &Waiter) -> Command {
         let mut arguments: Vec<_> = waiter.command.arguments().map(<[u8]>::to_vec).collect();
         for (key, id) in waiter
@@ -781,8 +791,7 @@ impl Turn<'_> {
         Command::of(&arguments.iter().map(Vec::as_slice).collect::<Vec<_>>())
     }
 
-    /// Serves the connections that are blocked on changed keys, the oldest first. Serving them may
-    /// change further keys.
+    /// Serves the connections blocked on changed keys, oldest first. That may change further keys.
     fn wake(&mut self) {
         while let Some((db, key)) = self.ready.pop_front() {
             let mut last = 0;
@@ -790,48 +799,48 @@ impl Turn<'_> {
             while let Some((id, waiter)) = self.state.waiters.next(db, &key, last) {
                 if self.is_full() {
                     self.ready.clear();
-                    return self.set_timer(RESUME, RESUME_AFTER);
+                    self.set_timer(RESUME, RESUME_AFTER);
+                    return;
                 }
+                last = id;
                 if self.state.import.forbids(&waiter.command) {
-                    last = id;
                     continue;
                 }
+
                 let waiter = waiter.clone();
-                last = id;
-                if known_type.get_or_insert_with(|| self.ask(db, &[b"type", &key]))
-                    == waiter.wanted_type()
-                {
-                    let front_end = waiter.owner.0;
-                    let name = waiter.command.name;
-                    if front_end != self.client() && name != "xread" {
-                        // The type of a stream does not show whether a group has new entries. So
-                        // all front ends are woken together, and only once for each change.
-                        let is_stream = name == "xreadgroup";
-                        let is_due = !(is_stream && self.is_revisiting);
-                        let has_turn = is_due && self.wake_up(front_end, (db, key.clone()));
-                        if has_turn && !is_stream {
-                            break;
-                        }
-                        continue;
+                let name = waiter.command.name;
+                let is_group = name == "xreadgroup";
+                let key_type = known_type.get_or_insert_with(|| self.ask(db, &[b"type", &key]));
+                if key_type != waiter.wanted_type() {
+                    if is_group {
+                        let error = write::error("UNBLOCKED the stream key no longer exists");
+                        self.release(id, Some(error));
                     }
-                    let reply = self.attempt(waiter.mode, &waiter.for_key(&key));
-                    if !read::is_null(&reply) {
-                        known_type = None;
-                        self.release(id, Some(reply));
+                    continue;
+                }
+
+                let front_end = waiter.owner.client;
+                if front_end != self.client() && name != "xread" {
+                    // A stream's type doesn't say whether a group has new entries, so we wake all
+                    // front ends together, but only once per change.
+                    let is_due = !(is_group && self.is_revisiting);
+                    let has_turn = is_due && self.wake_up(front_end, (db, key.clone()));
+                    if has_turn && !is_group {
+                        break;
                     }
-                } else if waiter.command.name == "xreadgroup" {
-                    self.release(
-                        id,
-                        Some(write::error("UNBLOCKED the stream key no longer exists")),
-                    );
+                    continue;
+                }
+
+                let reply = self.attempt(waiter.mode, &waiter.for_key(&key));
+                if !read::is_null(&reply) {
+                    known_type = None;
+                    self.release(id, Some(reply));
                 }
             }
         }
     }
 
-    /// Notifies `front_end`, a process that holds Redis client connections, that `key` has elements
-    /// for its blocked clients. Returns whether these clients still have priority over clients that
-    /// blocked later.
+    /// Tells `front_end` that `key` has elements for it. Returns whether it's still its turn.
     fn wake_up(&mut self, front_end: ClientId, key: Key) -> bool {
         if self.state.wake_ups.add(front_end, key, self.context.now()) {
             self.post(front_end, &Notice::WakeUp, b"");
@@ -840,9 +849,8 @@ impl Turn<'_> {
         self.state.wake_ups.has_turn(front_end, self.context.now())
     }
 
-    /// Retries the blocking commands, such as `BLPOP`, that wait on `keys`. The service has earlier
-    /// notified a Redis proxy (front end) of new elements in these keys. This is called once that
-    /// proxy has answered, timed out or ended its session.
+    /// Retries the commands blocked on `keys`, once a wake-up is answered, overdue or its session
+    /// ends.
     fn revisit(&mut self, keys: BTreeSet<Key>) {
         self.ready.extend(keys);
         self.is_revisiting = true;
@@ -859,37 +867,41 @@ impl Turn<'_> {
     }
 
     pub(super) fn time_out(&mut self, id: u64) {
-        if id == OVERDUE {
-            self.revisit(
-                self.state
+        match id {
+            OVERDUE => {
+                let keys = self
+                    .state
                     .wake_ups
                     .overdue(self.context.now())
                     .cloned()
-                    .collect(),
-            );
-        } else if id == RESUME {
-            self.ready.extend(self.state.waiters.keys());
-            self.wake();
-        } else {
-            self.release(id, None);
+                    .collect();
+                self.revisit(keys);
+            }
+            RESUME => {
+                self.ready.extend(self.state.waiters.keys());
+                self.wake();
+            }
+            _ => self.release(id, None),
         }
     }
 
-    /// Executes Redis's `CLIENT UNBLOCK`: ends the blocked commands of the connection `owner`, with
-    /// an error if `with_error` is set. Returns their number as a RESP integer.
+    /// Executes `CLIENT UNBLOCK`, and returns its reply.
     fn unblock(&mut self, owner: Owner, with_error: bool) -> Vec<u8> {
         let ids = self.state.waiters.of(owner..=owner);
         for id in &ids {
-            self.release(
-                *id,
-                with_error.then(|| write::error("UNBLOCKED client unblocked via CLIENT UNBLOCK")),
-            );
+            let reply = if with_error {
+                Some(write::error(
+                    "UNBLOCKED client unblocked via CLIENT UNBLOCK",
+                ))
+            } else {
+                None
+            };
+            self.release(*id, reply);
         }
         write::integer(ids.len())
     }
 
-    /// Ends the blocked command `id` with `reply`. With `None`, the client gets the null reply of a
-    /// timeout.
+    /// Unblocks command `id` with `reply`, or with a timeout's null reply.
     fn release(&mut self, id: u64, reply: Option<Vec<u8>>) {
         self.context.cancel_timer(id);
         if let Some(waiter) = self.state.waiters.remove(id) {
@@ -908,30 +920,28 @@ const HAS_COPY: &str =
     "the cluster has the data of an unfinished `import --follow`; `import --abort` discards it";
 const OUT_OF_ORDER: &str = "a part of the import is missing; run it again";
 
-/// The reason why a step of an import has failed.
+/// Why an import step failed.
 enum Stop {
-    /// This step of a data import was refused for the given reason, and has had no effect.
+    /// The step had no effect.
     Refused(&'static str),
-    /// The data imported into the cluster has diverged from the Redis server that it is being
-    /// copied from. The string gives the reason.
+    /// The copy has diverged from the source.
     Broken(String),
 }
 
-/// The steps of an import, during which clients cannot write. [`import`](super::import) explains
-/// the design.
+/// Import steps. See [`import`](super::import) for the design.
 impl Turn<'_> {
-    /// Executes one step of an import of Redis data, and writes the reply. Only an operator may
-    /// send such a request.
     pub(super) fn import(mut self, request: &[u8], reply: &mut Reply) {
         if !self.context.is_operator() {
-            return reply.refuse(NOT_OPERATOR);
+            reply.refuse(NOT_OPERATOR);
+            return;
         }
         let Ok((_, token, step)) = decode::<(u8, u64, Step)>(request) else {
-            return reply.refuse(MALFORMED);
+            reply.refuse(MALFORMED);
+            return;
         };
         match self.step(token, step) {
             Ok(()) => {
-                self.reply_room = BURST_MAX;
+                self.reply_budget = BURST_MAX;
                 self.done(0, 1, &encode(&self.state.import.position()));
                 reply.write(&self.finish());
             }
@@ -953,13 +963,15 @@ impl Turn<'_> {
         ) {
             import.admit(token, client).map_err(Stop::Refused)?;
         }
+
         match step {
             Step::Resume if !import.has_begun_with(token) => return Err(Stop::Refused(REPLACED)),
             Step::Begin { .. } | Step::Resume => {
                 let has_copy = import.position().is_some();
                 if has_copy && matches!(step, Step::Begin { follows: false }) {
                     return Err(Stop::Refused(HAS_COPY));
-                } else if !has_copy && self.has_data() {
+                }
+                if !has_copy && self.has_data() {
                     return Err(Stop::Refused(HAS_DATA));
                 }
                 self.state.import.begin(token, client);
@@ -999,13 +1011,12 @@ impl Turn<'_> {
         Ok(())
     }
 
-    /// Executes commands as a read batch. In a write batch, the Redis module would replace commands
-    /// such as `RANDOMKEY` with deterministic versions that read all keys. The caller must use only
-    /// results that are equal on all replicas.
+    /// Runs a read batch, to avoid the module's deterministic commands, which read all keys. The
+    /// caller may only use results that are the same on all replicas.
     fn inspect<T>(&mut self, fill: impl FnOnce(&mut Batch) -> T) -> (T, Replies) {
         let mut batch = Batch::new(self.state.micros, 0, false);
         let positions = fill(&mut batch);
-        // The number of these batches differs between replicas, so it must not change later seeds.
+        // Replicas run different numbers of these, so they mustn't affect later seeds.
         self.server.send(batch);
         (positions, self.receive())
     }
@@ -1013,7 +1024,7 @@ impl Turn<'_> {
     fn has_data(&mut self) -> bool {
         let ((functions, keys), replies) = self.inspect(|batch| {
             let functions = batch.push(&[b"function", b"list"]);
-            // `DBSIZE` would count the expired keys that this server has not removed yet.
+            // `DBSIZE` would count expired keys that this server hasn't evicted yet.
             let any_key = |db| {
                 batch.select(db);
                 batch.push(&[b"randomkey"])
@@ -1021,7 +1032,9 @@ impl Turn<'_> {
             (functions, (0..DATABASES).map(any_key).collect::<Vec<_>>())
         });
         replies.get(functions) != b"*0\r\n"
-            || keys.into_iter().any(|at| !read::is_null(replies.get(at)))
+            || keys
+                .into_iter()
+                .any(|position| !read::is_null(replies.get(position)))
     }
 
     fn load(&mut self, position: Option<Position>) {
@@ -1029,67 +1042,73 @@ impl Turn<'_> {
         self.advance_clock(0);
         if let Err(error) = self.server.restore(&mut file.reader(), self.state.setup()) {
             stop_node(&format!(
-                "it cannot load the imported file, which has passed its trial: {error}"
+                "it cannot load the imported file, which passed its test load: {error}"
             ));
         }
+
         self.state.changes.forget(self.context.index());
         self.state.expiries = Expiries::default();
         if self.state.settings.notifies_expiry() {
-            (0..DATABASES).for_each(|db| self.find_expiries(db));
+            for db in 0..DATABASES {
+                self.find_expiries(db);
+            }
         }
         self.wake_all();
     }
 
-    /// Scans all keys of the Redis database `db`, and records their expiry times in the service's
-    /// state.
+    /// Scans a database, and records the expiry time of every key.
     fn find_expiries(&mut self, db: u8) {
-        // A page may have long keys, and replicas must not drop different pages.
-        let room = std::mem::replace(&mut self.room, usize::MAX);
+        // A page may have large keys, and replicas mustn't drop different pages.
+        let budget = std::mem::replace(&mut self.budget, usize::MAX);
         let mut cursor = b"0".to_vec();
         loop {
-            let (at, page) = self.inspect(|batch| {
+            let (position, page) = self.inspect(|batch| {
                 batch.select(db);
                 batch.push(&[b"scan", &cursor, b"count", b"1000"])
             });
-            let (next, keys) = read::header(page.get(at))
+            let (next, keys) = read::header(page.get(position))
                 .and_then(|(_, rest)| read::string(rest))
                 .unzip();
             let keys: Vec<_> = read::strings(keys.unwrap_or_default()).collect();
+
             let (positions, times) = self.inspect(|batch| {
                 batch.select(db);
                 keys.iter()
                     .map(|key| batch.push(&[b"pexpiretime", key]))
                     .collect::<Vec<_>>()
             });
-            for (key, at) in keys.into_iter().zip(positions) {
-                let millis =
-                    read::header(times.get(at)).and_then(|(millis, _)| u64::try_from(millis).ok());
-                // A key still exists during its last millisecond.
-                self.state.expiries.set(
-                    (db, key.into()),
-                    millis.map(|millis| (millis + 1).saturating_mul(1000)),
-                );
+            for (key, position) in keys.into_iter().zip(positions) {
+                let expiry =
+                    read::header(times.get(position)).and_then(|(millis, _)| expiry_micros(millis));
+                self.state.expiries.set((db, key.into()), expiry);
             }
+
             match next {
                 None | Some(b"0") => break,
                 Some(next) => cursor = next.to_vec(),
             }
         }
-        self.room = room;
+        self.budget = budget;
     }
 
-    /// Executes write commands from the replication stream of the Redis being imported. The error
-    /// names the first command that has failed.
-    fn replicate(&mut self, mut commands: &[Replicated]) -> Result<(), String> {
-        // The source has executed these writes, so none may be undone for the length of its reply.
-        let room = std::mem::replace(&mut self.room, usize::MAX);
-        let mut result = Ok(());
-        while let (Some(first), Ok(())) = (commands.first(), &result) {
+    /// Executes writes from the replication stream. The error names the first that failed.
+    fn replicate(&mut self, commands: &[Replicated]) -> Result<(), String> {
+        // The source has already executed these, so we can't undo one over the size of its reply.
+        let budget = std::mem::replace(&mut self.budget, usize::MAX);
+        let result = self.replicate_batches(commands);
+        self.budget = budget;
+        result
+    }
+
+    /// Starts a new batch whenever a command needs the clock to advance.
+    fn replicate_batches(&mut self, mut commands: &[Replicated]) -> Result<(), String> {
+        while let Some(first) = commands.first() {
             self.advance_clock(first.micros());
             let count = 1 + commands[1..]
                 .iter()
-                .take_while(|it| it.micros() <= self.state.micros)
+                .take_while(|command| command.micros() <= self.state.micros)
                 .count();
+
             let (positions, replies) = self.run(|batch| {
                 let push = |command: &Replicated| {
                     batch.select(command.db());
@@ -1097,29 +1116,22 @@ impl Turn<'_> {
                 };
                 commands[..count].iter().map(push).collect::<Vec<_>>()
             });
-            result = commands
-                .iter()
-                .zip(positions)
-                .try_for_each(|(command, at)| match replies.get(at) {
-                    [b'-', error @ ..] => {
-                        let name = command.arguments()[0].escape_ascii();
-                        let error = String::from_utf8_lossy(error);
-                        Err(format!(
-                            "`{name}` of the source has failed in the cluster: {:.200}",
-                            error.trim_end()
-                        ))
-                    }
-                    _ => Ok(()),
-                });
+            for (command, position) in commands.iter().zip(positions) {
+                if let [b'-', error @ ..] = replies.get(position) {
+                    let name = command.arguments()[0].escape_ascii();
+                    let error = String::from_utf8_lossy(error);
+                    return Err(format!(
+                        "`{name}` of the source has failed in the cluster: {:.200}",
+                        error.trim_end()
+                    ));
+                }
+            }
             commands = &commands[count..];
         }
-        self.room = room;
-        result
+        Ok(())
     }
 
-    /// Updates the time that the next Redis commands see. During an import from a running Redis,
-    /// the imported data has its own clock. That clock first advances to `source_micros`, the time
-    /// on the source server.
+    /// Advances a copy's clock to `source_micros`, and refreshes the time that commands see.
     fn advance_clock(&mut self, source_micros: u64) {
         self.state.import.advance(source_micros);
         self.state.micros = self.state.import.clock(micros(&self.context));
@@ -1133,17 +1145,14 @@ impl Turn<'_> {
 
     fn discard_import(&mut self) {
         self.run(|batch| {
-            [
-                batch.push(&[b"flushall"]),
-                batch.push(&[b"function", b"flush"]),
-            ]
+            batch.push(&[b"flushall"]);
+            batch.push(&[b"function", b"flush"]);
         });
         self.state.import.end();
     }
 
-    /// Enforces read-only mode during an import. A part (one connection's commands) gets errors and
-    /// is removed if it begins with a forbidden write, or is a transaction that contains one. Other
-    /// parts are cut before such a write, and the front end sends their remaining commands again.
+    /// Enforces read-only mode. Rejects transactions that write and parts that start with a write,
+    /// and truncates other parts before their first one, so the front end resends the rest.
     pub(super) fn refuse_during_import(&mut self, parts: &mut Vec<Part>) {
         parts.retain_mut(|part| {
             let commands = part.job.commands();
@@ -1151,6 +1160,7 @@ impl Turn<'_> {
             let Some(allowed) = commands.iter().position(|command| import.forbids(command)) else {
                 return true;
             };
+
             if matches!(part.job, Job::Transaction(..)) {
                 let error = write::error(format!(
                     "EXECABORT Transaction discarded because of: {READ_ONLY}"

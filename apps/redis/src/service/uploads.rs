@@ -1,4 +1,4 @@
-//! Long writes whose last [`Piece`] has not come yet.
+//! Large writes whose last [`Piece`] hasn't arrived yet.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -11,47 +11,46 @@ use super::waiters::Owner;
 use crate::request::{LEN_MAX, PIECE_LEN, Piece};
 use crate::resp::Blob;
 
-/// Memory limit in bytes for all long writes whose pieces are still arriving.
+/// Memory limit for all incomplete uploads.
 const BYTES_MAX: usize = 16 * LEN_MAX;
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Uploads(BTreeMap<Owner, Blob>);
 
 impl Uploads {
-    /// Adds one encoded piece of a long write that a client uploads in several pieces. Returns the
-    /// whole request once its last piece has arrived.
+    /// Adds an encoded piece, and returns the whole request once it's complete.
     pub(super) fn add(
         &mut self,
         client: Option<ClientId>,
         piece: &[u8],
     ) -> Result<Option<Blob>, &'static str> {
         const BROKEN: &str = "a piece of the request is missing; send it again";
+
         let Piece {
             connection,
             offset,
             bytes,
         } = decode(piece).map_err(|_| BROKEN)?;
-        let owner = (client.ok_or(BROKEN)?, connection);
-        let mut request = self
-            .0
-            .remove(&owner)
-            .filter(|_| offset > 0)
-            .unwrap_or_default();
+        let owner = Owner {
+            client: client.ok_or(BROKEN)?,
+            connection,
+        };
+
+        let mut request = match self.0.remove(&owner) {
+            Some(request) if offset > 0 => request,
+            _ => Blob::default(),
+        };
         if request.len() != offset || offset + bytes.len() > LEN_MAX {
             return Err(BROKEN);
         }
+
         request.0.extend_from_slice(&bytes);
         if bytes.len() < PIECE_LEN {
             return Ok(Some(request));
         }
-        if self
-            .0
-            .values()
-            .chain([&request])
-            .map(|upload| upload.len())
-            .sum::<usize>()
-            > BYTES_MAX
-        {
+
+        let others: usize = self.0.values().map(|upload| upload.len()).sum();
+        if others + request.len() > BYTES_MAX {
             return Err("too many long commands arrive at once; try later");
         }
         self.0.insert(owner, request);

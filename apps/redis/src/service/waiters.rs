@@ -11,15 +11,18 @@ use crate::request::Mode;
 use crate::resp::{Blob, Command, read};
 use crate::table::is_keyword;
 
-/// Memory limit for all blocked commands, in bytes. Each command counts with its length, plus
-/// [`COST`] for each key.
+/// Memory limit for all blocked commands, each of which counts as its size plus [`COST`] per key.
 pub(super) const BYTES_MAX: usize = 64 << 20;
 const COST: usize = 256;
 
-/// The session of a front end, and one of its connections.
-pub(super) type Owner = (ClientId, u64);
+/// A connection, qualified by its front end's session.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Owner {
+    pub(super) client: ClientId,
+    pub(super) connection: u64,
+}
 
-/// A blocking command, such as `BLPOP`, that has found no element and waits for one.
+/// A blocked command, such as `BLPOP`.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub(super) struct Waiter {
     pub(super) owner: Owner,
@@ -30,43 +33,49 @@ pub(super) struct Waiter {
 }
 
 impl Waiter {
-    /// Creates a waiter for a command that the Redis server has accepted. Also returns the
-    /// command's timeout, where zero means no timeout. Returns `None` if the command does not
-    /// block.
+    /// Returns the waiter and timeout (zero for none) for a command that the server has accepted,
+    /// or `None` if it doesn't block.
     pub(super) fn new(owner: Owner, mode: Mode, command: Command) -> Option<(Self, Duration)> {
         let arguments: Vec<_> = command.arguments().collect();
         let last = arguments.len() - 1;
-        let seconds = |at: usize| {
-            let millis = str::from_utf8(arguments[at]).ok()?.parse::<f64>().ok()? * 1000.0;
+        let seconds = |index: usize| {
+            let millis = str::from_utf8(arguments[index]).ok()?.parse::<f64>().ok()? * 1000.0;
             Some(millis.ceil() as i64)
         };
+
         let (keys, millis) = match command.name {
             "blmove" | "brpoplpush" => (1..2, seconds(last)?),
             "blmpop" | "bzmpop" => (3..3 + read::number(arguments[2])? as usize, seconds(1)?),
             "xread" | "xreadgroup" => {
-                let mut at = 1;
+                let mut index = 1;
                 let mut millis = None;
-                while !is_keyword(arguments.get(at)?, "streams") {
-                    if is_keyword(arguments[at], "block") {
-                        millis = read::number(arguments.get(at + 1)?);
+                while !is_keyword(arguments.get(index)?, "streams") {
+                    let option = arguments[index];
+                    if is_keyword(option, "block") {
+                        millis = read::number(arguments.get(index + 1)?);
                     }
-                    at += 2 + usize::from(is_keyword(arguments[at], "group"))
-                        - usize::from(is_keyword(arguments[at], "noack"));
+                    index += if is_keyword(option, "group") {
+                        3
+                    } else if is_keyword(option, "noack") {
+                        1
+                    } else {
+                        2
+                    };
                 }
-                (at + 1..at + 1 + (last - at) / 2, millis?)
+                (index + 1..index + 1 + (last - index) / 2, millis?)
             }
             _ => (1..last, seconds(last)?),
         };
+
         // More than 30 years would overflow log time.
-        Some((
-            Self {
-                owner,
-                mode,
-                command,
-                keys,
-            },
-            Duration::from_millis(millis.clamp(0, 1 << 40) as u64),
-        ))
+        let timeout = Duration::from_millis(millis.clamp(0, 1 << 40) as u64);
+        let waiter = Self {
+            owner,
+            mode,
+            command,
+            keys,
+        };
+        Some((waiter, timeout))
     }
 
     pub(super) fn keys(&self) -> impl Iterator<Item = &[u8]> {
@@ -76,8 +85,7 @@ impl Waiter {
             .skip(self.keys.start)
     }
 
-    /// The Redis data type that this blocked command waits for: stream, sorted set or list. It is
-    /// encoded as a reply to the command `TYPE`.
+    /// Returns the `TYPE` reply for a key that could serve this command.
     pub(super) fn wanted_type(&self) -> &'static [u8] {
         match self.command.name.as_bytes() {
             [b'x', ..] => b"+stream\r\n",
@@ -86,14 +94,15 @@ impl Waiter {
         }
     }
 
-    /// Returns a copy of this waiter's blocking command, such as `BLPOP`, that names only `key`
-    /// instead of all its keys.
+    /// Returns the command with `key` as its only key.
     pub(super) fn for_key(&self, key: &[u8]) -> Command {
         let all: Vec<_> = self.command.arguments().collect();
         let mut rest = &all[self.keys.end..];
         if self.command.name.starts_with('x') {
-            rest = &rest[self.keys().position(|own| own == key).unwrap_or(0)..][..1];
+            let stream = self.keys().position(|own| own == key).unwrap_or(0);
+            rest = &rest[stream..][..1];
         }
+
         let mut arguments = [&all[..self.keys.start], &[key], rest].concat();
         if self.command.name.ends_with("mpop") {
             arguments[2] = b"1";
@@ -106,25 +115,24 @@ impl Waiter {
     }
 }
 
-/// The blocked commands, by id. Ids count up from 1 in the order of arrival, and also identify the
-/// commands' timeout timers.
+/// Ids count up from 1 in order of arrival, and double as the ids of the timeout timers.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Waiters {
     by_id: BTreeMap<u64, Waiter>,
     by_owner: BTreeMap<Owner, u64>,
-    /// For each key, the commands that are blocked on it, as (database, waiter id).
+    /// The (database, id) of each command blocked on a key.
     by_key: BTreeMap<Blob, BTreeSet<(u8, u64)>>,
     last_id: u64,
     bytes: usize,
 }
 
 impl Waiters {
-    /// Adds a blocked command, and returns its id. Returns `None` if the memory limit is reached,
-    /// or if its connection is already blocked.
+    /// Returns the new id, or `None` if we're at the memory limit or the connection is blocked.
     pub(super) fn insert(&mut self, waiter: Waiter) -> Option<u64> {
         if self.bytes + waiter.cost() > BYTES_MAX || self.by_owner.contains_key(&waiter.owner) {
             return None;
         }
+
         self.bytes += waiter.cost();
         self.last_id += 1;
         for key in waiter.keys() {
@@ -142,11 +150,11 @@ impl Waiters {
         let waiter = self.by_id.remove(&id)?;
         self.bytes -= waiter.cost();
         self.by_owner.remove(&waiter.owner);
+
         for key in waiter.keys() {
-            if self
-                .by_key
-                .get_mut(key)
-                .is_some_and(|ids| ids.remove(&(waiter.mode.db, id)) && ids.is_empty())
+            if let Some(ids) = self.by_key.get_mut(key)
+                && ids.remove(&(waiter.mode.db, id))
+                && ids.is_empty()
             {
                 self.by_key.remove(key);
             }
@@ -158,12 +166,12 @@ impl Waiters {
         self.by_id.is_empty()
     }
 
-    /// Whether a connection waits for this key in any database.
+    /// Whether anything is blocked on `key`, in any database.
     pub(super) fn awaits(&self, key: &[u8]) -> bool {
         self.by_key.contains_key(key)
     }
 
-    /// Returns the oldest command blocked on `key` whose id is greater than `after`, with its id.
+    /// Returns the oldest waiter on `key` with an id above `after`.
     pub(super) fn next(&self, db: u8, key: &[u8], after: u64) -> Option<(u64, &Waiter)> {
         let &(_, id) = self
             .by_key
@@ -177,7 +185,7 @@ impl Waiters {
         self.by_owner.range(owners).map(|(_, id)| *id).collect()
     }
 
-    /// All awaited keys with their databases.
+    /// Returns every awaited (database, key).
     pub(super) fn keys(&self) -> BTreeSet<(u8, Blob)> {
         self.by_key
             .iter()

@@ -1,12 +1,11 @@
-//! Front ends that were notified of elements for their blocked clients, and have not answered yet.
+//! Unanswered wake-ups.
 //!
-//! The service cannot know whether a front end is alive, except for the front end whose request it
-//! is executing. So it gives elements only to the blocked clients of that front end. Any other
-//! front end gets a *wake-up*, and then collects the elements with its own request. A dead front
-//! end never collects them, so no element is lost.
+//! The only front end known to be alive is the one whose request is executing, so only its blocked
+//! clients are given elements. Any other gets a *wake-up*, and collects them with its own request.
+//! A dead one never does, so no element is lost.
 //!
-//! To keep the order of blocked clients, a woken front end has priority (its *turn*) for
-//! [`TIMEOUT`]. After that, clients that blocked later overtake it until it answers.
+//! To keep blocked clients in order, a woken front end has priority (its *turn*) for [`TIMEOUT`].
+//! After that, later clients overtake it until it answers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,61 +15,52 @@ use serde::{Deserialize, Serialize};
 
 use super::expiries::Key;
 
-/// Time that a front end (a Redis proxy) has to collect elements for its blocked clients, after the
-/// service has notified it. Until then, clients that blocked later cannot take those elements.
 const TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The unanswered wake-up notices, by the session of the Redis proxy that was notified. A notice
-/// tells a proxy that elements are available for its blocked clients to pop.
-///
-/// Each value holds a deadline, in nanoseconds of the cluster's replicated clock, and the Redis
-/// keys that have elements. Until the deadline, the proxy's blocked clients keep priority over
-/// clients that blocked later.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
-pub(super) struct WakeUps(BTreeMap<ClientId, (u64, BTreeSet<Key>)>);
+struct WakeUp {
+    /// The end of the front end's turn, in nanoseconds of log time.
+    turn_end: u64,
+    keys: BTreeSet<Key>,
+}
+
+#[derive(Serialize, Deserialize, Clone, Default, Debug)]
+pub(super) struct WakeUps(BTreeMap<ClientId, WakeUp>);
 
 impl WakeUps {
-    /// Notes that the Redis key `key` now has elements for which a blocking command, such as
-    /// `BLPOP`, waits. `client` is the front end, the proxy process that holds that command's
-    /// connection. Returns whether the caller must send that process a wake-up message.
+    /// Records that `key` has elements for `client`. Returns whether to send it a wake-up.
     pub(super) fn add(&mut self, client: ClientId, key: Key, now: Instant) -> bool {
-        let (_, keys) = self
-            .0
-            .entry(client)
-            .or_insert(((now + TIMEOUT).as_nanos(), BTreeSet::new()));
-        keys.insert(key) && keys.len() == 1
+        let wake_up = self.0.entry(client).or_insert(WakeUp {
+            turn_end: (now + TIMEOUT).as_nanos(),
+            keys: BTreeSet::new(),
+        });
+        wake_up.keys.insert(key) && wake_up.keys.len() == 1
     }
 
-    /// Returns whether the front end (Redis proxy) `client` still has priority to collect new
-    /// elements for its blocked commands, such as `BLPOP`. It gets this priority for a limited time
-    /// when it is notified of the elements. Meanwhile, connections that blocked later have to wait.
     pub(super) fn has_turn(&self, client: ClientId, now: Instant) -> bool {
         self.0
             .get(&client)
-            .is_some_and(|(end, _)| now.as_nanos() < *end)
+            .is_some_and(|wake_up| now.as_nanos() < wake_up.turn_end)
     }
 
-    /// Removes the pending notification that told the front end `client` of new elements for its
-    /// blocked commands, such as `BLPOP`. Returns the Redis keys of that notification.
-    pub(super) fn take(&mut self, client: ClientId) -> BTreeSet<Key> {
-        self.0.remove(&client).unwrap_or_default().1
+    /// Removes a front end's wake-up, and returns its keys.
+    pub(super) fn remove(&mut self, client: ClientId) -> BTreeSet<Key> {
+        self.0.remove(&client).unwrap_or_default().keys
     }
 
-    /// Returns the Redis keys whose wake-up notice has gone unanswered for `TIMEOUT`. Such a notice
-    /// tells a Redis proxy that its clients that are blocked on the key can proceed.
+    /// Returns the keys of the front ends whose turn is over.
     pub(super) fn overdue(&self, now: Instant) -> impl Iterator<Item = &Key> {
         self.0
             .values()
-            .filter(move |(end, _)| *end <= now.as_nanos())
-            .flat_map(|(_, keys)| keys)
+            .filter(move |wake_up| wake_up.turn_end <= now.as_nanos())
+            .flat_map(|wake_up| &wake_up.keys)
     }
 
-    /// Returns the next time after `now` at which an unanswered wake-up times out. A wake-up tells
-    /// a front end that elements are available for its blocked clients.
+    /// Returns when the next turn ends.
     pub(super) fn next_end(&self, now: Instant) -> Option<Instant> {
         self.0
             .values()
-            .map(|(end, _)| Instant::from_nanos(*end))
+            .map(|wake_up| Instant::from_nanos(wake_up.turn_end))
             .filter(|end| *end > now)
             .min()
     }

@@ -321,7 +321,7 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     assert!(
         redis(&cluster, &["import", &password])
             .bad(1)
-            .contains("no RDB file")
+            .contains("not an RDB file")
     );
     let mut importer = start(&cluster);
     catch_up(&mut source, &mut client);

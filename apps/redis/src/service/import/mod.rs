@@ -1,19 +1,18 @@
 //! The replicated state of an import. A `Turn` executes its steps.
 //!
 //! # Atomicity
-//! The RDB file travels through the log into a [`Staged`] file on every node. One entry then makes
-//! every server load it. Clients cannot write from the first step to the last.
+//! The RDB file goes through the log into a [`Staged`] file on every node, and a single entry then
+//! makes every server load it. Clients can't write until the import ends.
 //!
 //! # Files that Redis rejects
-//! A node cannot tell a damaged file from a lack of memory: its server ends in both cases. So no
-//! write depends on that. The importer first asks one node to load the file on trial, in a read,
-//! and continues only if that succeeds. A node that fails afterwards has a local problem, and
-//! stops.
+//! A corrupt file and a lack of memory both just kill the server, so no write may depend on whether
+//! loading works. The importer first has one node test-load the file in a read. A node that fails
+//! after that has a local problem, and stops.
 //!
 //! # The clock of a copy
-//! A source may prolong a key just before it expires, and the cluster learns that a moment later.
-//! The key must still exist then. So the servers of a copy follow the source's clock as far as the
-//! stream has arrived, for reads too. That clock stands still while no importer runs.
+//! The source may extend a key's lifetime just before it expires, and the key must still exist when
+//! that reaches us. A copy therefore runs on the source's clock as of the stream position, even for
+//! reads. That clock stops while no importer is running.
 
 mod staged;
 mod stream;
@@ -34,31 +33,38 @@ pub(super) const REPLACED: &str = "this import has ended: another `hovercraft re
                                    taken its place or ended it, or the cluster has not heard this \
                                    importer for too long";
 
-/// Earliest time that the Redis server's clock shows during an import, in microseconds since 1970.
-/// The server loads its data at this time, so that no Redis key counts as expired.
+/// The copy's earliest time in microseconds since 1970, at which no key has expired.
 const EARLIEST: u64 = 1_000_000;
+
+#[derive(Serialize, Deserialize, Clone, Copy, Debug)]
+struct Importer {
+    token: u64,
+    /// The session that it last used.
+    client: Option<ClientId>,
+}
+
+/// How far a copy of a running Redis has got.
+#[derive(Serialize, Deserialize, Clone, Debug)]
+struct Replica {
+    position: Position,
+    stream: Stream,
+}
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Import {
-    /// The token that identifies the running importer (the client that copies data from another
-    /// Redis), and the session that it last used. `None` if no import is running.
-    importer: Option<(u64, Option<ClientId>)>,
-    /// The token that identifies the importer that last began an import of Redis data. It outlasts
-    /// the importer's session.
+    importer: Option<Importer>,
+    /// The token of the latest `Begin`, which outlives the importer's session.
     last_token: Option<u64>,
     staged: Staged,
-    /// The position in the source's replication stream, and the stream's parser state. `Some` while
-    /// the data is a copy of a running Redis.
-    copy: Option<(Position, Stream)>,
+    copy: Option<Replica>,
 }
 
 impl Import {
-    /// Whether an import runs, so that clients cannot write.
     pub(super) fn is_running(&self) -> bool {
         self.importer.is_some()
     }
 
-    /// Whether a running import forbids this client command, because the command may change data.
+    /// Whether a running import forbids `command` because it may change data.
     pub(super) fn forbids(&self, command: &Command) -> bool {
         const CHANGE_NO_DATA: &str = "config|resetstat eval_ro pfcount publish script|flush \
                                       script|load slowlog|reset spublish touch xread";
@@ -70,29 +76,25 @@ impl Import {
             && !CHANGE_NO_DATA.split(' ').any(|name| name == command.name)
     }
 
-    /// The position that the data has reached in the replication stream of the source Redis. `None`
-    /// unless the data is a copy of such a source.
+    /// Returns the stream position, if the data is a copy of a running Redis.
     pub(super) fn position(&self) -> Option<&Position> {
-        self.copy.as_ref().map(|(position, _)| position)
+        self.copy.as_ref().map(|copy| &copy.position)
     }
 
-    /// Returns the time for the Redis servers, in microseconds since 1970. This is normally
-    /// `agreed`, the cluster's time. While an import replicates an external Redis server, it is
-    /// that server's time, but never later than `agreed`.
+    /// Returns the time for the server, in microseconds since 1970: the cluster's `agreed` time, or
+    /// a copy's own clock if that's earlier.
     pub(super) fn clock(&self, agreed: u64) -> u64 {
         self.position()
             .map_or(agreed, |position| position.micros.max(EARLIEST).min(agreed))
     }
 
-    /// Advances the clock of the imported copy to `micros`, a time on the clock of the source
-    /// Redis.
+    /// Advances a copy's clock to the source's time `micros`.
     pub(super) fn advance(&mut self, micros: u64) {
-        if let Some((position, _)) = &mut self.copy {
+        if let Some(Replica { position, .. }) = &mut self.copy {
             position.micros = position.micros.max(micros);
         }
     }
 
-    /// The part of the RDB file that has arrived.
     pub(super) fn staged(&self) -> &Staged {
         &self.staged
     }
@@ -101,64 +103,61 @@ impl Import {
         &mut self.staged
     }
 
-    /// Begins an import of Redis data, or lets another importer take over the running one. From now
-    /// on, only requests that carry `token` may upload, check, load or stream data. `client` is the
-    /// importer's session, if it has one.
+    /// Starts or takes over an import, which from now on only accepts `token`.
     pub(super) fn begin(&mut self, token: u64, client: Option<ClientId>) {
-        (self.importer, self.staged) = (Some((token, client)), Staged::default());
+        self.importer = Some(Importer { token, client });
+        self.staged = Staged::default();
         self.last_token = Some(token);
     }
 
-    /// Whether the importer with `token` was the last to begin an import, and neither
-    /// `Step::Finish`, `Step::Abort` nor a failed step has ended that import.
+    /// Whether `token` began the latest import, and that hasn't finished, been aborted or failed.
     pub(super) fn has_begun_with(&self, token: u64) -> bool {
         self.last_token == Some(token)
     }
 
-    /// Checks that `token` belongs to the current importer, and records `client` as the importer's
-    /// session.
+    /// Checks that `token` is the current importer's, and records its session.
     pub(super) fn admit(
         &mut self,
         token: u64,
         client: Option<ClientId>,
     ) -> Result<(), &'static str> {
-        self.importer
-            .as_mut()
-            .filter(|(own, _)| *own == token)
-            .ok_or(REPLACED)?
-            .1 = client;
-        Ok(())
+        match &mut self.importer {
+            Some(importer) if importer.token == token => {
+                importer.client = client;
+                Ok(())
+            }
+            _ => Err(REPLACED),
+        }
     }
 
-    /// Removes and returns the uploaded RDB file, so that the caller can load it. With a
-    /// `position`, the import continues from that position in the replication stream of the source
-    /// Redis. With `None`, the import ends.
+    /// Hands over the file for loading. The import continues from `position`, or ends without one.
     pub(super) fn load(&mut self, position: Option<Position>) -> Staged {
-        self.copy = position.map(|position| (position, Stream::default()));
-        self.importer.take_if(|_| self.copy.is_none());
+        self.copy = position.map(|position| Replica {
+            position,
+            stream: Stream::default(),
+        });
+        if self.copy.is_none() {
+            self.importer = None;
+        }
         std::mem::take(&mut self.staged)
     }
 
-    /// Whether `len` bytes of the replication stream that end at `end` begin exactly at the
-    /// position that the cluster has reached.
+    /// Whether `len` bytes that stop at `end` start exactly at the current position.
     pub(super) fn is_next(&self, len: usize, end: &Position) -> bool {
         self.position()
             .is_some_and(|position| position.offset.checked_add(len as u64) == Some(end.offset))
     }
 
-    /// Adds the [next](Self::is_next) bytes of the replication stream from the Redis that is being
-    /// imported, and returns the commands that they complete. `agreed` is the cluster's time in
-    /// microseconds since 1970.
+    /// Adds the [next](Self::is_next) bytes of the stream, and returns the commands they complete.
     ///
-    /// The stored stream position advances to `end`, but keeps its old timestamp, because these
-    /// commands are earlier than the timestamp in `end`.
+    /// The position advances to `end` but keeps its time, because these commands predate `end`'s.
     pub(super) fn feed(
         &mut self,
         bytes: &[u8],
         end: &Position,
         agreed: u64,
     ) -> Result<Vec<Replicated>, String> {
-        let Some((position, stream)) = &mut self.copy else {
+        let Some(Replica { position, stream }) = &mut self.copy else {
             return Ok(Vec::new());
         };
         *position = Position {
@@ -172,33 +171,45 @@ impl Import {
         *self = Self::default();
     }
 
-    /// Handles the end of the session of `client`: if that client was importing Redis data,
-    /// discards its upload and ends the import.
+    /// If `client` was importing, discards its upload and ends the import.
     ///
-    /// A cluster that already holds a copy of the source Redis keeps the import open, and stays
-    /// read-only. A write would make the copy differ from the source, and the import could then not
-    /// be resumed.
+    /// A copy stays read-only instead, because a write would make it diverge from the source and
+    /// prevent resuming.
     pub(super) fn session_closed(&mut self, client: ClientId) {
-        if self.importer.is_some_and(|(_, own)| own == Some(client)) {
-            self.staged = Staged::default();
-            self.importer.take_if(|_| self.copy.is_none());
+        if self
+            .importer
+            .is_none_or(|importer| importer.client != Some(client))
+        {
+            return;
+        }
+
+        self.staged = Staged::default();
+        if self.copy.is_none() {
+            self.importer = None;
         }
     }
 
-    /// Answers a request that begins with [`CHECK`]: loads the uploaded RDB file on this node as a
-    /// test, and replies with its number of keys.
+    /// Answers a [`CHECK`] by test-loading the uploaded file on this node.
     pub(super) fn check(&self, context: &QueryContext, request: &[u8], reply: &mut Reply) {
-        match decode::<(u8, u64)>(request) {
-            _ if !context.is_operator() => reply.refuse(NOT_OPERATOR),
-            Ok((CHECK, token)) if self.importer.is_some_and(|(own, _)| own == token) => {
-                match self.staged.try_out() {
-                    Ok(keys) => reply.write(&encode(keys)),
-                    Err(why) => reply.fail(&format!(
-                        "the file does not load on the node that has tried it: {why}"
-                    )),
-                }
-            }
-            _ => reply.refuse(REPLACED),
+        if !context.is_operator() {
+            reply.refuse(NOT_OPERATOR);
+            return;
+        }
+
+        let is_current = |token| {
+            self.importer
+                .is_some_and(|importer| importer.token == token)
+        };
+        if !matches!(decode::<(u8, u64)>(request), Ok((CHECK, token)) if is_current(token)) {
+            reply.refuse(REPLACED);
+            return;
+        }
+
+        match self.staged.test_load() {
+            Ok(keys) => reply.write(&encode(keys)),
+            Err(why) => reply.fail(&format!(
+                "the file does not load on the node that has tried it: {why}"
+            )),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! [`Stream`]: turns the replication stream of a source into commands for the servers.
+//! Turns a source's replication stream into commands for the servers.
 //!
-//! A server takes these commands from an ordinary client, and not from a master. So a few of them
-//! need another form. Commands that change no data never reach a server.
+//! Our servers see an ordinary client rather than a master, so a few commands need rewriting. Those
+//! that change no data are dropped.
 
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -10,15 +10,15 @@ use crate::request::DATABASES;
 use crate::resp::{Blob, Parser, read, write};
 use crate::table::{Kind, Spec, is_keyword};
 
-/// Maximum length of a command or a transaction in bytes, as with `client-query-buffer-limit`.
+/// Size limit for a command or transaction, like `client-query-buffer-limit`.
 const HELD_MAX: usize = 1 << 30;
-/// Overhead in bytes that is counted for each command of a transaction, in addition to its length.
+/// Overhead in bytes charged for each command in a transaction.
 const COST: usize = 64;
 
-/// Writes that Redis propagates from version 7.4 on, and that the table of commands lacks.
+/// Writes that Redis 7.4 and later propagate, but that aren't in the command table.
 const NEWER: &str = "delex hgetdel hgetex hpersist hpexpireat hsetex msetex xackdel xdelex";
 
-/// A write command from the replication stream of the source Redis.
+/// A write from the replication stream.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub(in crate::service) struct Replicated {
     db: u8,
@@ -35,30 +35,33 @@ impl Replicated {
         read::strings(&self.command).collect()
     }
 
-    /// Returns a lower bound on the source Redis server's clock when it executed this command, in
-    /// microseconds since 1970. Returns 0 if the command reveals no time.
+    /// Returns a lower bound on when the source ran it, in microseconds since 1970, or 0 if
+    /// unknown.
     pub(in crate::service) fn micros(&self) -> u64 {
         self.micros
     }
 }
 
-/// Parser state of a replication stream: the input that cannot be executed yet, such as an open
-/// transaction.
+#[derive(Serialize, Deserialize, Clone, Default, Debug)]
+struct Transaction {
+    commands: Vec<Replicated>,
+    /// Size in bytes, including [`COST`].
+    cost: usize,
+}
+
+/// Holds the input that can't be executed yet.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(in crate::service) struct Stream {
     db: u8,
-    /// The bytes of a command that has not arrived completely.
+    /// The start of a partial command.
     incomplete: Blob,
     parser: Parser,
-    /// The commands queued since `MULTI`, and their size in bytes including a fixed overhead for
-    /// each. `None` outside a transaction.
-    transaction: Option<(Vec<Replicated>, usize)>,
+    transaction: Option<Transaction>,
 }
 
 impl Stream {
-    /// Adds bytes of the replication stream, and returns the commands that are now complete. The
-    /// commands of a transaction are returned together. `agreed` is the cluster's time in
-    /// microseconds since 1970, which turns relative expiry times into absolute ones.
+    /// Adds input and returns the completed commands, never splitting a transaction. Relative
+    /// expiry times are resolved against `agreed`, in microseconds since 1970.
     pub(super) fn feed(&mut self, bytes: &[u8], agreed: u64) -> Result<Vec<Replicated>, String> {
         self.feed_within(bytes, agreed, HELD_MAX)
     }
@@ -69,9 +72,10 @@ impl Stream {
         agreed: u64,
         held_max: usize,
     ) -> Result<Vec<Replicated>, String> {
-        // These conversions do not copy, so a long value costs time in proportion to its length.
+        // These conversions don't copy, which keeps the cost of a large value linear.
         let mut input = BytesMut::from(Bytes::from(std::mem::take(&mut self.incomplete).0));
         input.extend_from_slice(bytes);
+
         let mut complete = Vec::new();
         let malformed =
             |error| format!("the source has sent a malformed or too long command: {error}");
@@ -93,7 +97,9 @@ impl Stream {
                     })?;
                 }
                 ("multi", _) => _ = self.transaction.get_or_insert_default(),
-                ("exec", _) => complete.extend(self.transaction.take().unwrap_or_default().0),
+                ("exec", _) => {
+                    complete.extend(self.transaction.take().unwrap_or_default().commands)
+                }
                 _ if changes_data(&name, &arguments) => {
                     let command = Blob(adapt(&name, &arguments, agreed / 1000));
                     let write = Replicated {
@@ -101,17 +107,18 @@ impl Stream {
                         command,
                         micros: delivered_at(&name, &arguments),
                     };
-                    let Some((queued, cost)) = &mut self.transaction else {
+                    let Some(transaction) = &mut self.transaction else {
                         complete.push(write);
                         continue;
                     };
-                    *cost += write.command.len() + COST;
-                    if *cost > held_max {
+
+                    transaction.cost += write.command.len() + COST;
+                    if transaction.cost > held_max {
                         return Err(format!(
                             "a transaction of the source is longer than {held_max} bytes"
                         ));
                     }
-                    queued.push(write);
+                    transaction.commands.push(write);
                 }
                 _ => {
                     return Err(format!(
@@ -121,7 +128,8 @@ impl Stream {
                 }
             }
         }
-        // An empty rest must not keep the memory of a long command.
+
+        // Don't let the remainder pin a large command's buffer.
         self.incomplete = if complete.is_empty() {
             Blob(input.into())
         } else {
@@ -131,8 +139,7 @@ impl Stream {
     }
 }
 
-/// Whether a command from the replication stream is an ordinary write of data. The source Redis
-/// must not control the cluster's servers in other ways.
+/// Whether this is an ordinary write. The source mustn't control our servers in any other way.
 fn changes_data(name: &str, arguments: &[&[u8]]) -> bool {
     match Spec::find(arguments[0], arguments.get(1).copied()) {
         Some(spec) => {
@@ -143,11 +150,10 @@ fn changes_data(name: &str, arguments: &[&[u8]]) -> bool {
     }
 }
 
-/// Encodes a command from the replication stream of the Redis being imported. It is rewritten to
-/// have the effect that it would have on a Redis replica at `now`, in milliseconds since 1970.
+/// Encodes a command so that it has the effect it would have on a replica at `now`, in milliseconds
+/// since 1970.
 fn adapt(name: &str, arguments: &[&[u8]], now: u64) -> Vec<u8> {
-    // Before version 7, a source sends times of expiry as durations. By the late clock of the copy
-    // they would end earlier than at the source.
+    // Before Redis 7, expiry times are relative, and the copy's lagging clock would shorten them.
     let after = |duration: &[u8], unit: i64| match read::number(duration) {
         Some(duration) => duration
             .saturating_mul(unit)
@@ -158,17 +164,11 @@ fn adapt(name: &str, arguments: &[&[u8]], now: u64) -> Vec<u8> {
     };
     let unit = if name.starts_with('p') { 1 } else { 1000 };
     let find = |from: usize, keyword| {
-        (from..arguments.len()).find(|at| is_keyword(arguments[*at], keyword))
+        (from..arguments.len()).find(|index| is_keyword(arguments[*index], keyword))
     };
-    let replace = |at: usize, count: usize, by: &[&[u8]]| {
-        write::array(
-            &[
-                &arguments[..at],
-                by,
-                arguments.get(at + count..).unwrap_or_default(),
-            ]
-            .concat(),
-        )
+    let replace = |index: usize, count: usize, replacement: &[&[u8]]| {
+        let rest = arguments.get(index + count..).unwrap_or_default();
+        write::array(&[&arguments[..index], replacement, rest].concat())
     };
     match (name, arguments) {
         ("expire" | "pexpire", &[_, key, duration]) => {
@@ -181,8 +181,8 @@ fn adapt(name: &str, arguments: &[&[u8]], now: u64) -> Vec<u8> {
             .into_iter()
             .find_map(|(word, unit)| Some((find(3, word)?, unit)))
         {
-            Some((at, unit)) if at + 1 < arguments.len() => {
-                replace(at, 2, &[b"pxat", &after(arguments[at + 1], unit)])
+            Some((index, unit)) if index + 1 < arguments.len() => {
+                replace(index, 2, &[b"pxat", &after(arguments[index + 1], unit)])
             }
             _ => write::array(arguments),
         },
@@ -191,37 +191,41 @@ fn adapt(name: &str, arguments: &[&[u8]], now: u64) -> Vec<u8> {
         {
             replace(2, 2, &[&after(duration, 1), value, b"absttl"])
         }
-        // The source has made the trimming exact, and only a master may combine that with `LIMIT`.
-        ("xadd" | "xtrim", _) => limit_option(arguments)
-            .map_or_else(|| write::array(arguments), |at| replace(at, 2, &[])),
+        // The source has made the trim exact, and only a master may combine that with `LIMIT`.
+        ("xadd" | "xtrim", _) => match limit_option(arguments) {
+            Some(index) => replace(index, 2, &[]),
+            None => write::array(arguments),
+        },
         _ => write::array(arguments),
     }
 }
 
-/// The position of `LIMIT` among the options of `XADD` or `XTRIM`.
+/// Finds `LIMIT` among the options of `XADD` or `XTRIM`.
 fn limit_option(arguments: &[&[u8]]) -> Option<usize> {
-    // The options end at the id of `XADD`, the first word with a digit that is no threshold.
-    let mut at = 2;
-    while !is_keyword(arguments.get(at)?, "limit") {
-        if is_keyword(arguments[at], "maxlen") || is_keyword(arguments[at], "minid") {
-            at += 1 + usize::from(matches!(*arguments.get(at + 1)?, b"=" | b"~"));
-        } else if !arguments[at].iter().all(u8::is_ascii_alphabetic) {
+    // Options end at `XADD`'s id, the first non-alphabetic word that isn't a threshold.
+    let mut index = 2;
+    while !is_keyword(arguments.get(index)?, "limit") {
+        if is_keyword(arguments[index], "maxlen") || is_keyword(arguments[index], "minid") {
+            let has_operator = matches!(*arguments.get(index + 1)?, b"=" | b"~");
+            index += if has_operator { 2 } else { 1 };
+        } else if !arguments[index].iter().all(u8::is_ascii_alphabetic) {
             return None;
         }
-        at += 1;
+        index += 1;
     }
-    Some(at)
+    Some(index)
 }
 
-/// Returns the `TIME` argument of an `XCLAIM` command in microseconds since 1970; 0 if it is absent
-/// or `name` is another command. A Redis server whose clock is behind that delivery time would
-/// store its own time instead.
+/// Returns the `TIME` of an `XCLAIM` in microseconds since 1970, or 0. A server whose clock is
+/// behind it would store its own time instead.
 fn delivered_at(name: &str, arguments: &[&[u8]]) -> u64 {
-    let mut options = arguments
+    if name != "xclaim" {
+        return 0;
+    }
+
+    let millis = arguments
         .windows(2)
         .skip(5)
-        .take_while(|_| name == "xclaim");
-    let millis = options
         .find(|pair| is_keyword(pair[0], "time"))
         .and_then(|pair| read::number(pair[1]));
     millis
@@ -244,8 +248,13 @@ mod tests {
     }
 
     fn show(commands: Vec<Replicated>) -> String {
-        let show =
-            |it: &Replicated| format!("{}: {}", it.db, it.arguments().join(&b' ').escape_ascii());
+        let show = |write: &Replicated| {
+            format!(
+                "{}: {}",
+                write.db,
+                write.arguments().join(&b' ').escape_ascii()
+            )
+        };
         commands.iter().map(show).collect::<Vec<_>>().join(", ")
     }
 
