@@ -1,4 +1,4 @@
-//! `hovercraft kv`: command-line client of a key-value cluster.
+//! `hovercraft kv`: a command-line client for the key-value store.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -17,13 +17,13 @@ use hovercraft_core::applier::MESSAGE_BYTES_MAX;
 use hovercraft_kv::{Change, CodecError, Request, Response};
 use serde_json::{Value, json};
 
-/// Read, write and watch keys of a key-value cluster: get, set, del, cas, incr, scan, watch, quota.
+/// Read, write and watch keys in a key-value cluster.
 ///
-/// Keys and values are bytes, taken exactly as typed. The value `-` is read from standard input.
-/// With --hex, keys and values are written and printed as hexadecimal digits.
+/// Keys and values are raw bytes, exactly as typed. A value of `-` is read from standard input.
+/// With --hex, keys and values are read and printed in hexadecimal.
 ///
-/// Every command is executed at most once, even if it has to be retransmitted. If there is no reply
-/// in time, the outcome is unknown, and the command says so.
+/// Every command is executed at most once, even if it's retransmitted. If no reply arrives in time,
+/// the command reports that the outcome is unknown.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Exit codes: 0 success, 1 the key has no value, or the command failed or has an \
@@ -39,10 +39,10 @@ use serde_json::{Value, json};
 pub(crate) struct Args {
     #[command(flatten)]
     client: ClientArgs,
-    /// Read and print keys and values as hexadecimal digits.
+    /// Read and print keys and values in hexadecimal.
     #[arg(long, global = true)]
     hex: bool,
-    /// Print the result as one JSON object; bytes that are not text appear as {"hex": "00ff"}.
+    /// Print the result as a JSON object; binary data appears as {"hex": "00ff"}.
     #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]
@@ -63,7 +63,7 @@ enum KvCommand {
         /// The value; `-` reads it from standard input.
         #[arg(allow_hyphen_values = true)]
         value: OsString,
-        /// Delete the value after this time in seconds, unless it is replaced before.
+        /// Delete the value after this many seconds, unless it's replaced first.
         #[arg(long, value_name = "SECONDS", value_parser = parse_ttl)]
         ttl: Option<Duration>,
     },
@@ -72,8 +72,7 @@ enum KvCommand {
         /// The key.
         key: OsString,
     },
-    /// Replace a value if it equals the expected one (compare and swap); exit code 1 if it does
-    /// not.
+    /// Compare and swap a value; exit code 1 if it isn't the expected one.
     Cas {
         /// The key.
         key: OsString,
@@ -87,7 +86,7 @@ enum KvCommand {
         #[arg(long)]
         absent: bool,
     },
-    /// Add to a decimal number and print the sum; a key without a value counts as 0.
+    /// Add to a decimal number and print the sum; a missing key counts as 0.
     Incr {
         /// The key.
         key: OsString,
@@ -100,40 +99,46 @@ enum KvCommand {
         /// Only keys with this prefix.
         #[arg(long, conflicts_with_all = ["from", "to"])]
         prefix: Option<OsString>,
-        /// First key of the range [default: the first of all].
+        /// Start of the range, inclusive [default: the first key].
         #[arg(long)]
         from: Option<OsString>,
-        /// End of the range: the first key that is not printed [default: no end].
+        /// End of the range, exclusive [default: unbounded].
         #[arg(long)]
         to: Option<OsString>,
-        /// Maximum number of pairs, at least 1.
-        #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..))]
+        /// Maximum number of keys to print, at least 1.
+        #[arg(
+            long,
+            value_name = "N",
+            default_value_t = 1000,
+            value_parser = clap::value_parser!(u64).range(1..)
+        )]
         limit: u64,
     },
-    /// Print every later change of keys once, until Ctrl-C.
+    /// Print changes to keys as they happen, until Ctrl-C.
     ///
-    /// Each line has a word (set, del or expired), the key, and the new value after `set`. Changes
-    /// are printed in the order in which the cluster has executed them. Exit code 1 if some are
-    /// missing, because this process has had no contact with the cluster for a minute, or because
-    /// it did not keep up.
+    /// Each line shows the kind of change (set, del or expired), the key and, for `set`, the new
+    /// value. Every change is printed once, in execution order. Exits with code 1 if changes were
+    /// missed because this process fell behind or lost contact with the cluster for a minute.
     Watch {
         /// Only keys with this prefix [default: all keys].
         #[arg(default_value = "")]
         prefix: OsString,
     },
-    /// Print how many bytes the store has, and its quota; with an argument, set the quota first.
+    /// Print the store's size and quota; with an argument, set the quota first.
     ///
-    /// Above the quota, all writes except deletes are refused. See
+    /// Above the quota, all writes except deletes are rejected. See
     /// `hovercraft cluster quota --help`.
     Quota {
-        /// The new quota in mebibytes. Setting it needs an operator's key.
+        /// The new quota in MiB. Requires an operator key.
         #[arg(value_name = "MIB")]
         mebibytes: Option<u32>,
     },
 }
 
-/// Time without contact after which the cluster forgets a watch.
+/// The cluster drops a watch after this long without contact.
 const WATCH_EXPIRY: Duration = Duration::from_secs(60);
+
+const RESCAN: &str = "Read the current values with `hovercraft kv scan`, then restart the watch.";
 
 fn parse_ttl(text: &str) -> Result<Duration, String> {
     let seconds = text
@@ -152,7 +157,8 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
         json,
         command,
     } = args;
-    // Invalid arguments are reported before the cluster is contacted.
+
+    // Report invalid arguments before contacting the cluster.
     let mut request = command.into_request(hex)?;
     if let Request::Quota { bytes } = &mut request
         && let Some(bytes) = bytes.take()
@@ -160,21 +166,24 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
         set_quota(&client, bytes)?;
     }
     Request::decode(&request.encode()).map_err(too_long)?;
+
     let format = OutputFormat { hex, json };
     let is_watch = matches!(request, Request::Watch { .. });
     let connection = client.connect_with(|options| {
         options.service = Some(hovercraft_bundled::KV.to_owned());
-        options.session_expiry = is_watch.then_some(WATCH_EXPIRY);
+        options.session_expiry = if is_watch { Some(WATCH_EXPIRY) } else { None };
     })?;
     let mut store = Store { connection, format };
+
     if is_watch {
         return store.watch(&request).map_err(Failure::ending_stream);
     }
     if let Request::Scan { start, end, limit } = request {
         return store.scan(start, end, limit);
     }
-    let response = store.ask(&request)?;
-    store.format.tell_result(response)
+
+    let response = store.call(&request)?;
+    store.format.print_response(response)
 }
 
 impl KvCommand {
@@ -193,6 +202,7 @@ impl KvCommand {
                 bytes(text)
             }
         };
+
         Ok(match self {
             Self::Get { key } => Request::Get { key: bytes(key)? },
             Self::Set {
@@ -219,15 +229,15 @@ impl KvCommand {
                 new,
                 absent,
             } => {
-                let (expect, new) = match (absent, expected, new) {
-                    (true, Some(new), None) => (None, new),
-                    (false, Some(expected), Some(new)) => (Some(bytes(expected)?), new),
-                    (true, _, _) => {
+                let (expect, new) = match (expected, new) {
+                    (Some(new), None) if absent => (None, new),
+                    _ if absent => {
                         return Err(Failure::usage(
                             "with --absent, cas takes two arguments: KEY NEW",
                         ));
                     }
-                    (false, _, _) => {
+                    (Some(expected), Some(new)) => (Some(bytes(expected)?), new),
+                    _ => {
                         return Err(Failure::usage(
                             "cas takes three arguments: KEY EXPECTED NEW",
                         ));
@@ -275,7 +285,7 @@ impl KvCommand {
     }
 }
 
-/// The first key after all keys with this prefix. `None` if there is no such key.
+/// The smallest key greater than every key that starts with `prefix`, if there is one.
 fn after_prefix(prefix: &[u8]) -> Option<Bytes> {
     let last = prefix.iter().rposition(|&byte| byte != 0xff)?;
     let mut end = prefix[..=last].to_vec();
@@ -283,7 +293,6 @@ fn after_prefix(prefix: &[u8]) -> Option<Bytes> {
     Some(end.into())
 }
 
-/// Output format.
 #[derive(Clone, Copy)]
 struct OutputFormat {
     hex: bool,
@@ -291,39 +300,44 @@ struct OutputFormat {
 }
 
 impl OutputFormat {
-    /// Bytes as text: unchanged if they are printable, else escaped; hexadecimal digits with --hex.
+    /// Formats `bytes` for the terminal, escaping them unless they're printable.
     fn text(self, bytes: &[u8]) -> String {
+        if self.hex {
+            return to_hex(bytes);
+        }
+
         match std::str::from_utf8(bytes) {
-            _ if self.hex => to_hex(bytes),
             Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),
             _ => bytes.escape_ascii().to_string(),
         }
     }
 
-    /// Bytes as JSON: a string if they are text or with --hex, else `{"hex": "00ff"}`.
+    /// Formats `bytes` as a JSON string, or as `{"hex": "00ff"}` if they aren't UTF-8.
     fn value(self, bytes: &[u8]) -> Value {
+        if self.hex {
+            return to_hex(bytes).into();
+        }
+
         match std::str::from_utf8(bytes) {
-            _ if self.hex => to_hex(bytes).into(),
             Ok(text) => text.into(),
             Err(_) => json!({ "hex": to_hex(bytes) }),
         }
     }
 
-    /// Prints the result of a command, and returns its exit code.
-    fn tell_result(self, response: Response) -> Result<ExitCode, Failure> {
+    fn print_response(self, response: Response) -> Result<ExitCode, Failure> {
         match response {
-            Response::Stored => self.done("ok", json!({ "stored": true })),
-            Response::Swapped => self.done("ok", json!({ "swapped": true })),
-            Response::Number(sum) => self.done(&sum.to_string(), json!({ "value": sum })),
+            Response::Stored => self.print_success("ok", json!({ "stored": true })),
+            Response::Swapped => self.print_success("ok", json!({ "swapped": true })),
+            Response::Number(sum) => self.print_success(&sum.to_string(), json!({ "value": sum })),
             Response::Usage { used, quota } => {
-                self.done(
+                self.print_success(
                     &format!("{used} of {quota} bytes"),
                     json!({ "used": used, "quota": quota }),
                 );
             }
-            Response::Deleted(true) => self.done("ok", json!({ "deleted": true })),
+            Response::Deleted(true) => self.print_success("ok", json!({ "deleted": true })),
             Response::Deleted(false) => {
-                return Ok(self.not_done("the key has no value", json!({ "deleted": false })));
+                return Ok(self.print_failure("the key has no value", json!({ "deleted": false })));
             }
             Response::Mismatch(found) => {
                 let why = match &found {
@@ -331,15 +345,15 @@ impl OutputFormat {
                     None => "not swapped: the key has no value".to_owned(),
                 };
                 let found = found.map(|found| self.value(&found));
-                return Ok(self.not_done(&why, json!({ "swapped": false, "found": found })));
+                return Ok(self.print_failure(&why, json!({ "swapped": false, "found": found })));
             }
             Response::Value(None) => {
-                return Ok(self.not_done("the key has no value", json!({ "value": null })));
+                return Ok(self.print_failure("the key has no value", json!({ "value": null })));
             }
             Response::Value(Some(value)) if self.json || self.hex => {
-                self.done(&self.text(&value), json!({ "value": self.value(&value) }));
+                self.print_success(&self.text(&value), json!({ "value": self.value(&value) }));
             }
-            // Unchanged, so that the output can be redirected into a file.
+            // Print the raw bytes, so that the output can be redirected to a file.
             Response::Value(Some(value)) => say_value(&value),
             _ => return Err(unexpected_reply()),
         }
@@ -347,27 +361,27 @@ impl OutputFormat {
     }
 
     fn print_change(self, change: Change) {
-        let (what, key, value) = match change {
+        let (kind, key, value) = match change {
             Change::Set { key, value } => ("set", key, Some(value)),
             Change::Deleted(key) => ("del", key, None),
             Change::Expired(key) => ("expired", key, None),
         };
         if self.json {
             let value = value.map(|value| self.value(&value));
-            say(json!({ "change": what, "key": self.value(&key), "value": value }));
+            say(json!({ "change": kind, "key": self.value(&key), "value": value }));
         } else {
             let value = value
                 .map(|value| format!("\t{}", self.text(&value)))
                 .unwrap_or_default();
-            say(format_args!("{what}\t{}{value}", self.text(&key)));
+            say(format_args!("{kind}\t{}{value}", self.text(&key)));
         }
     }
 
-    fn done(self, line: &str, value: Value) {
+    fn print_success(self, line: &str, value: Value) {
         if self.json { say(value) } else { say(line) }
     }
 
-    fn not_done(self, why: &str, value: Value) -> ExitCode {
+    fn print_failure(self, why: &str, value: Value) -> ExitCode {
         if self.json {
             say(value);
         }
@@ -376,86 +390,74 @@ impl OutputFormat {
     }
 }
 
-/// A connection to the store, with the output format.
 struct Store {
     connection: Connection,
     format: OutputFormat,
 }
 
 impl Store {
-    fn ask(&mut self, request: &Request) -> Result<Response, Failure> {
+    fn call(&mut self, request: &Request) -> Result<Response, Failure> {
         let class = if request.is_read() {
             Class::Read
         } else {
             Class::Write
         };
-        match Response::decode(&self.connection.call_as(class, &request.encode())?) {
+        let reply = self.connection.call_as(class, &request.encode())?;
+
+        match Response::decode(&reply) {
             Ok(Response::Error(why)) => Err(Failure::new(why).means("Nothing was changed.")),
             Ok(response) => Ok(response),
             Err(_) => Err(unexpected_reply()),
         }
     }
 
-    /// Prints every change of the watched keys.
     fn watch(&mut self, request: &Request) -> Result<ExitCode, Failure> {
-        const SCAN: &str =
-            "Read the present values with `hovercraft kv scan`, and watch the keys again.";
-        let Response::Watching = self.ask(request)? else {
+        let Response::Watching = self.call(request)? else {
             return Err(unexpected_reply());
         };
         tell("watching; stop with Ctrl-C");
+
         while !has_stdout_failed() {
             match self.connection.next_event(WATCH_EXPIRY)? {
                 Some(Event::Message { body, .. }) => {
-                    self.format
-                        .print_change(Change::decode(&body).map_err(|_| unexpected_reply())?);
+                    let change = Change::decode(&body).map_err(|_| unexpected_reply())?;
+                    self.format.print_change(change);
                 }
                 Some(Event::Unreadable { .. }) => return Err(unexpected_reply()),
-                Some(Event::Missed { count }) => {
-                    return Err(
-                        Failure::new(format!("changes are missing (at least {count})"))
-                            .means(format!(
-                                "The cluster no longer had them. It keeps the newest {} MiB of \
-                                 the changes that its watchers have not confirmed, and no change \
-                                 that is longer than `limits.reply_max`.",
-                                MESSAGE_BYTES_MAX >> 20
-                            ))
-                            .todo(SCAN),
-                    );
-                }
-                Some(Event::ContactLost { silence }) => {
-                    return Err(Failure::new(format!(
-                        "the watch has lost the cluster: {}",
-                        self.connection.last_error()
-                    ))
-                    .means(format!(
-                        "No node has confirmed it for {} s, so changes may be missing.",
-                        silence.as_secs()
-                    ))
-                    .todo(SCAN));
-                }
-                Some(Event::SessionEnded) => {
-                    if let LastError::Key(refusal) = self.connection.last_error() {
-                        return Err(Failure::new(refusal)
-                            .means("The watch has ended, and later changes are missing."));
-                    }
-                    return Err(Failure::new(
-                        "the cluster has ended the watch, and later changes are missing",
-                    )
-                    .means(format!(
-                        "The session of this process has ended. That happens if the cluster \
-                         cannot reach it for {WATCH_EXPIRY:?}, has too many clients, or was \
-                         restored or recovered."
-                    ))
-                    .todo(SCAN));
-                }
+                Some(Event::Missed { count }) => return Err(missed_changes(count)),
+                Some(Event::ContactLost { silence }) => return Err(self.contact_lost(silence)),
+                Some(Event::SessionEnded) => return Err(self.session_ended()),
                 Some(_) | None => {}
             }
         }
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Prints the pairs page by page, because the size of a reply is limited.
+    fn contact_lost(&self, silence: Duration) -> Failure {
+        let error = self.connection.last_error();
+        Failure::new(format!("the watch has lost the cluster: {error}"))
+            .means(format!(
+                "No node has confirmed it for {} s, so changes may be missing.",
+                silence.as_secs()
+            ))
+            .todo(RESCAN)
+    }
+
+    fn session_ended(&self) -> Failure {
+        if let LastError::Key(refusal) = self.connection.last_error() {
+            return Failure::new(refusal)
+                .means("The watch has ended, and later changes are missing.");
+        }
+
+        Failure::new("the cluster has ended the watch, and later changes are missing")
+            .means(format!(
+                "The session has ended. That happens if the cluster cannot reach this process for \
+                 {WATCH_EXPIRY:?}, has too many clients, or was restored or recovered."
+            ))
+            .todo(RESCAN)
+    }
+
+    /// Fetches the range page by page, because replies are limited in size.
     fn scan(
         &mut self,
         mut start: Bytes,
@@ -464,18 +466,19 @@ impl Store {
     ) -> Result<ExitCode, Failure> {
         let format = self.format;
         let mut pairs = Vec::new();
-        let mut left = limit;
+        let mut remaining = limit;
         let mut more = true;
-        while more && left > 0 {
+        while more && remaining > 0 {
             let request = Request::Scan {
                 start: start.clone(),
                 end: end.clone(),
-                limit: left,
+                limit: remaining,
             };
-            let Response::Page(page) = self.ask(&request)? else {
+            let Response::Page(page) = self.call(&request)? else {
                 return Err(unexpected_reply());
             };
-            left = left.saturating_sub(page.pairs.len() as u64);
+            remaining = remaining.saturating_sub(page.pairs.len() as u64);
+
             for (key, value) in page.pairs {
                 if format.json {
                     pairs.push(json!([format.value(&key), format.value(&value)]));
@@ -490,19 +493,29 @@ impl Store {
             more = page.next.is_some();
             start = page.next.unwrap_or_default();
         }
+
         if format.json {
             say(json!({ "pairs": pairs, "more": more }));
         } else if more {
             let next = format.text(&start);
             tell(format_args!(
-                "stopped after {limit} pairs: continue with --from {next}, or raise --limit"
+                "stopped after {limit} keys: continue with --from {next}, or raise --limit"
             ));
         }
         Ok(ExitCode::SUCCESS)
     }
 }
 
-/// Reports a key or value that the store would refuse; nothing is sent.
+fn missed_changes(count: u64) -> Failure {
+    Failure::new(format!("changes are missing (at least {count})"))
+        .means(format!(
+            "The cluster has discarded them. It keeps only the latest {} MiB of unacknowledged \
+             changes, and none larger than `limits.reply_max`.",
+            MESSAGE_BYTES_MAX >> 20
+        ))
+        .todo(RESCAN)
+}
+
 fn too_long(error: CodecError) -> Failure {
     Failure::new(error)
         .means("The command was not sent.")
@@ -510,9 +523,9 @@ fn too_long(error: CodecError) -> Failure {
 }
 
 fn unexpected_reply() -> Failure {
-    Failure::new("the reply is not one of a key-value store")
-        .means("The cluster runs another service, or another version of this program.")
-        .todo("Check the column `service` of `hovercraft status`; start the cluster with --app kv.")
+    Failure::new("the reply is not from a key-value store")
+        .means("The cluster runs a different service, or a different version of this one.")
+        .todo("Check the `service` column of `hovercraft status`; start the cluster with --app kv.")
 }
 
 fn read_value(hex: bool) -> Result<Bytes, Failure> {

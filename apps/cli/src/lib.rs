@@ -1,8 +1,8 @@
-//! The `hovercraft` binary: the commands that every program has, the [bundled
-//! services](hovercraft_bundled), and the `kv`, `lock`, `redis` and `new` commands.
+//! The `hovercraft` binary: the standard commands, the [bundled services](hovercraft_bundled), and
+//! the `kv`, `lock`, `redis` and `new` commands.
 //!
-//! The `release` profile does not optimise this crate. Code that runs for each request belongs
-//! elsewhere, and so does the instantiation of such code if it is generic.
+//! The `release` profile doesn't optimize this crate, so per-request code must be defined and
+//! instantiated elsewhere.
 
 mod kv;
 mod lock;
@@ -23,12 +23,12 @@ Replicated, linearizable, fault-tolerant services over UDP
 Start with `hovercraft demo`: it runs three nodes on this machine, kills the leader under load, \
                      and checks that nothing was lost.";
 
-/// Runs the command that the arguments of this process name.
+/// Runs the command given on the command line.
 pub fn main() -> ExitCode {
     program("hovercraft").run()
 }
 
-/// Returns all services and commands of the `hovercraft` binary, as a program called `name`.
+/// Builds a [`Program`] called `name` with all of the binary's services and commands.
 pub fn program(name: &str) -> Program {
     let program = hovercraft_bundled::add_to(Program::new(name))
         .about(ABOUT)
@@ -48,14 +48,14 @@ pub fn program(name: &str) -> Program {
     with_redis(program)
 }
 
-/// Adds the `redis` command. On systems where it cannot run, adds a stub that reports the reason.
+/// Adds the `redis` command, or a stub that explains why it's unavailable.
 fn with_redis(program: Program) -> Program {
     #[cfg(target_os = "linux")]
     if hovercraft_platform::has_linux() {
         return program.command("redis", redis::run);
     }
 
-    /// Serve Redis clients; only on Linux.
+    /// Serve Redis clients (Linux only).
     #[derive(clap::Args)]
     struct Ignored {
         #[arg(hide = true, allow_hyphen_values = true)]

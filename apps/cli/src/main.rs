@@ -1,4 +1,4 @@
-//! The `hovercraft` program.
+//! The `hovercraft` binary.
 
 use std::process::ExitCode;
 

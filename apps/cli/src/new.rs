@@ -1,4 +1,4 @@
-//! `hovercraft new`: creates a small project as a starting point for the user's own service.
+//! `hovercraft new`: creates a starter project.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,23 +8,23 @@ use hovercraft::command::{Failure, say};
 use hovercraft_config::trusted;
 use hovercraft_template::{FILES, MAIN};
 
-/// Create a project with a replicated service of your own.
+/// Create a project for your own replicated service.
 ///
-/// The project has a service with typed requests, its tests, and a program with all commands that
-/// `hovercraft` has. It depends on the version of HovercRaft that this program has.
+/// The project contains a service with typed requests, its tests, and a binary with the standard
+/// `hovercraft` commands. It depends on this version of HovercRaft.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Examples:\n  hovercraft new book\n  hovercraft new book --from-path \
                   ../hovercraft"
 )]
 pub(super) struct Args {
-    /// Name of the project and of its program: lower-case letters, digits, `-` and `_`.
+    /// Name of the project and its binary: lowercase letters, digits, `-` and `_`.
     #[arg(value_parser = parse_name)]
     name: String,
-    /// Directory of the project [default: a new one with its name].
+    /// Directory to create the project in [default: NAME].
     #[arg(long, value_name = "DIRECTORY")]
     path: Option<PathBuf>,
-    /// Depend on this checkout of HovercRaft, and not on the package from the registry.
+    /// Depend on this checkout of HovercRaft instead of the published crate.
     #[arg(long, value_name = "DIRECTORY")]
     from_path: Option<PathBuf>,
 }
@@ -32,8 +32,8 @@ pub(super) struct Args {
 pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
     let dependency = dependency(args.from_path.as_deref())?;
     let path = args.path.unwrap_or_else(|| args.name.clone().into());
-    let cannot = |what: &Path, error: std::io::Error| {
-        Failure::new(format!("cannot write {}: {error}", what.display()))
+    let write_failed = |path: &Path, error: std::io::Error| {
+        Failure::new(format!("cannot write {}: {error}", path.display()))
     };
     if fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(
@@ -41,27 +41,26 @@ pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
                 .todo("Choose another name, or another directory with --path DIRECTORY."),
         );
     }
+
     for (name, text) in FILES {
         let file = path.join(name);
         let directory = file.parent().unwrap_or(&path);
-        trusted::create_directory(directory).map_err(|error| cannot(directory, error))?;
+        trusted::create_directory(directory).map_err(|error| write_failed(directory, error))?;
         trusted::write(&file, fill(text, &args.name, &dependency))
-            .map_err(|error| cannot(&file, error))?;
+            .map_err(|error| write_failed(&file, error))?;
     }
-    say(format_args!(
-        "{}",
-        next_steps(&path, args.from_path.as_deref())
-    ));
+
+    say(next_steps(&path, args.from_path.as_deref()));
     Ok(ExitCode::SUCCESS)
 }
 
-/// Says how to run the new project at `path`, which depends on `checkout` or on the registry.
 fn next_steps(path: &Path, checkout: Option<&Path>) -> String {
     let path = path.display();
     let commands = format!("  cd {path}\n  cargo run -- up");
     if checkout.is_some() {
         return format!("created {path}; start with:\n\n{commands}");
     }
+
     format!(
         "created {path}\n\nHovercRaft is not published yet, so Cargo cannot download it, and the \
          project does not build as it is.\nCreate it with --from-path CHECKOUT instead, or change \
@@ -70,35 +69,35 @@ fn next_steps(path: &Path, checkout: Option<&Path>) -> String {
     )
 }
 
-/// The value of the dependency `hovercraft` in the manifest: a version, or a path in `checkout`.
+/// The TOML value of the `hovercraft` dependency: a version, or a path into `checkout`.
 fn dependency(checkout: Option<&Path>) -> Result<String, Failure> {
     let Some(checkout) = checkout else {
         return Ok(concat!('"', env!("CARGO_PKG_VERSION"), '"').to_owned());
     };
+
     let path = checkout.join("framework/hovercraft");
     let found = path
         .canonicalize()
         .ok()
         .filter(|path| path.join("Cargo.toml").is_file());
     let found = found.as_deref().and_then(Path::to_str).ok_or_else(|| {
-        Failure::usage(format!("there is no HovercRaft at {}", path.display()))
-            .todo("Give --from-path the root directory of a checkout.")
+        Failure::usage(format!("HovercRaft was not found at {}", path.display()))
+            .todo("Pass the root directory of a checkout to --from-path.")
     })?;
+
     Ok(format!(
         "{{ path = \"{}\" }}",
         found.replace('\\', "\\\\").replace('"', "\\\"")
     ))
 }
 
-/// Returns the template `text` with its placeholders filled in: `name` for the project's name, and
-/// `dependency` for the Cargo dependency on HovercRaft.
 fn fill(text: &str, name: &str, dependency: &str) -> String {
     text.replace("book", name)
         .replace("Book", &type_name(name))
         .replace("{hovercraft}", dependency)
 }
 
-/// Name of the service's type: `order-book` becomes `OrderBook`.
+/// Turns `order-book` into `OrderBook`.
 fn type_name(name: &str) -> String {
     let words = name.split(['-', '_']).map(|word| {
         let (first, rest) = word.split_at_checked(1).unwrap_or(("", ""));
@@ -107,7 +106,7 @@ fn type_name(name: &str) -> String {
     words.collect()
 }
 
-/// Packages with these names would hide crates of the Rust toolchain.
+/// Package names that would shadow the toolchain's crates.
 const RESERVED: [&str; 5] = ["alloc", "core", "proc-macro", "std", "test"];
 
 fn parse_name(text: &str) -> Result<String, String> {
@@ -120,15 +119,13 @@ fn parse_name(text: &str) -> Result<String, String> {
             "expected a lower-case letter, then lower-case letters, digits, `-` or `_`".to_owned(),
         );
     }
+
     let type_name = type_name(text);
     let is_taken = MAIN
         .split(|c: char| !c.is_ascii_alphanumeric())
         .any(|word| word == type_name && word != "Book");
     if is_taken || RESERVED.contains(&text.replace('_', "-").as_str()) {
-        return Err(
-            "the project uses this name for something else; choose one such as my-service"
-                .to_owned(),
-        );
+        return Err("this name is reserved; choose another, such as my-service".to_owned());
     }
     Ok(text.to_owned())
 }

@@ -1,8 +1,8 @@
-//! `hovercraft demo` as a separate program, for the first command of the README.
+//! `hovercraft demo` as a standalone binary, for the README's first command.
 //!
-//! It has only the basic commands and the key-value store, so it builds much faster than the whole
-//! program. It does not use the crate `hovercraft`, because this workspace builds that crate with
-//! all its features.
+//! It builds much faster than the full binary because it has only the basic commands and the
+//! key-value store. It avoids the `hovercraft` crate, which this workspace builds with all
+//! features.
 
 #![forbid(unsafe_code)]
 
@@ -15,7 +15,8 @@ use hovercraft_kv::checked::Load;
 fn main() -> ExitCode {
     let mut kv = AnyApp::new("kv", |_| Ok(Kv::default()));
     kv.checked = Some(Box::new(|in_flight| Box::new(Load::new(in_flight))));
-    // Options alone are those of `demo`.
+
+    // Default to the `demo` command.
     let mut arguments: Vec<_> = std::env::args_os().collect();
     if arguments
         .get(1)
@@ -23,12 +24,10 @@ fn main() -> ExitCode {
     {
         arguments.insert(1, "demo".into());
     }
-    hovercraft_commands::run(
-        "hovercraft",
-        Catalog {
-            apps: vec![kv],
-            ..Catalog::default()
-        },
-        arguments,
-    )
+
+    let catalog = Catalog {
+        apps: vec![kv],
+        ..Catalog::default()
+    };
+    hovercraft_commands::run("hovercraft", catalog, arguments)
 }

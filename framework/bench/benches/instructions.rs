@@ -1,14 +1,15 @@
-//! `cargo bench -p hovercraft-bench --bench instructions` counts the instructions and allocations
-//! of the hot pieces, and of each role for a write in a full bundle. Other programs cannot disturb
-//! these figures. They are compared with `framework/bench/instructions.toml`: more than 5 % above
-//! is a failure. With another compiler than the recorded one the limit is 25 %, because that
-//! compiler may generate more instructions for the same code.
+//! Counts the instructions and allocations of the hot paths, and of each role for a write in a full
+//! bundle. Unlike timings, these are unaffected by other processes.
 //!
-//! `-- --write` replaces the file. A commit that raises a figure says why. Every piece runs twice
-//! under callgrind with different numbers of repetitions; the difference excludes the setup.
-//! Without valgrind, the program prints that it is skipped and does nothing.
+//! `cargo bench -p hovercraft-bench --bench
+//! instructions` fails if a count is more than 5% above `framework/bench/instructions.toml`, or 25%
+//! with a different compiler.
+//!
+//! `-- --write` updates that file; a commit that raises a count should say why. Each piece runs
+//! twice under callgrind with different repetition counts, so that the setup cancels out. The
+//! benchmark is skipped without valgrind.
 
-#![allow(missing_docs, reason = "a program")]
+#![allow(missing_docs, reason = "a binary")]
 
 mod shared;
 
@@ -23,17 +24,20 @@ use serde::{Deserialize, Serialize};
 use shared::group::ROLE_AT_WORK;
 use shared::{BUNDLED, LOADS, PIECES};
 
-/// Repetitions of the first run, and additional repetitions of the second.
-const FIRST: u64 = 20;
-const MORE: u64 = 100;
-/// Maximum relative increase with the recorded compiler, and with another one.
+const BASE_REPETITIONS: u64 = 20;
+const EXTRA_REPETITIONS: u64 = 100;
 const TOLERANCE: f64 = 0.05;
 const TOLERANCE_OTHER_COMPILER: f64 = 0.25;
-/// The roles in a load, each with its number of processes.
+/// Each role in a load, and how many processes play it.
 const ROLES: [(&str, usize); 3] = [("leader", 1), ("follower", 2), ("client", 1)];
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/instructions.toml");
+const FILE_HEADER: &str = "\
+# Written by `cargo bench -p hovercraft-bench --bench instructions -- --write`. \
+Instructions are for one
+# repetition or bundled write, and allocations for 100. A commit that raises a figure says why.
+";
 
-/// Number of allocations, by the [role](ROLE_AT_WORK) that has made them.
+/// Indexed by [`ROLE_AT_WORK`].
 static ALLOCATIONS: [AtomicU64; 4] = [const { AtomicU64::new(0) }; 4];
 
 #[global_allocator]
@@ -48,7 +52,7 @@ impl Counting {
     }
 }
 
-// SAFETY: each method passes its arguments on to the allocator of the system.
+// SAFETY: every method forwards to the system allocator.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         Self::count();
@@ -68,9 +72,9 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// Recorded results, as stored in `instructions.toml`.
+/// The contents of `instructions.toml`.
 #[derive(Default, Serialize, Deserialize)]
-struct Written {
+struct Recorded {
     /// Output of `rustc --version`.
     compiler: String,
     /// Instructions per repetition of a piece, or per write of a load.
@@ -80,110 +84,119 @@ struct Written {
     allocations: BTreeMap<String, u64>,
 }
 
+struct Counts {
+    instructions: u64,
+    allocations: u64,
+}
+
 fn main() -> Result<ExitCode, Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().collect();
     if let Some(at) = arguments.iter().position(|argument| argument == "--piece") {
-        let (Some(name), Some(count)) = (arguments.get(at + 1), arguments.get(at + 2)) else {
+        let [name, count, ..] = &arguments[at + 1..] else {
             return Err("usage: --piece NAME COUNT".into());
         };
         return repeat(name, count.parse()?);
     }
-    if Command::new("valgrind")
+
+    let valgrind = Command::new("valgrind")
         .arg("--version")
         .stdout(Stdio::null())
-        .status()
-        .is_err()
-    {
+        .status();
+    if valgrind.is_err() {
         println!("skipped: valgrind is not installed (apt-get install valgrind)");
         return Ok(ExitCode::SUCCESS);
     }
-    let known: Written = match std::fs::read_to_string(FILE) {
+
+    let baseline: Recorded = match std::fs::read_to_string(FILE) {
         Ok(text) => toml::from_str(&text)?,
-        Err(_) => Written::default(),
+        Err(_) => Recorded::default(),
     };
-    let compiler = compiler()?;
-    let tolerance = if compiler == known.compiler {
+    let mut current = Recorded {
+        compiler: compiler()?,
+        ..Recorded::default()
+    };
+    let tolerance = if current.compiler == baseline.compiler {
         TOLERANCE
     } else {
         TOLERANCE_OTHER_COMPILER
     };
-    let mut written = Written {
-        compiler,
-        ..Written::default()
-    };
-    let mut worse = Vec::new();
-    println!(
-        "{:<26} {:>32} {:>32}",
-        "", "instructions", "allocations in 100"
-    );
-    println!(
-        "{:<26}{}",
-        "",
-        format!(" {:>11} {:>11} {:>8}", "now", "recorded", "change").repeat(2)
-    );
-    let pieces = PIECES.iter().map(|piece| (piece.name, None, 1));
-    let loads = LOADS
-        .iter()
-        .flat_map(|load| ROLES.map(|(role, count)| (load.name, Some(role), count * BUNDLED)));
-    for (piece, role, each) in pieces.chain(loads) {
-        let name = role.map_or(piece.to_owned(), |role| format!("{piece}_{role}"));
-        let long = count(piece, role, FIRST + MORE)?;
-        let short = count(piece, role, FIRST)?;
-        let divisor = MORE * each as u64;
-        print!("{name:<26}");
-        for (now, recorded, found) in [
-            (
-                (long.0 - short.0) / divisor,
-                &known.instructions,
-                &mut written.instructions,
-            ),
-            (
-                100 * (long.1 - short.1) / divisor,
-                &known.allocations,
-                &mut written.allocations,
-            ),
-        ] {
-            let then = recorded.get(&name).copied();
-            let change = then.map_or(0.0, |then| (now as f64 - then as f64) / then.max(1) as f64);
-            print!(
-                " {now:>11} {:>11} {:>+6.1} %",
-                then.unwrap_or(0),
-                change * 100.0
-            );
-            worse.extend((change > tolerance).then(|| name.clone()));
-            found.insert(name.clone(), now);
-        }
-        println!();
-    }
-    worse.dedup();
+    let regressions = measure_all(&baseline, &mut current, tolerance)?;
+
     if arguments.iter().any(|argument| argument == "--write") {
-        let note = "# Written by `cargo bench -p hovercraft-bench --bench instructions -- \
-                    --write`. Instructions are for one
-# repetition or bundled write, and allocations for 100. A commit that raises a figure says why.
-";
-        std::fs::write(FILE, format!("{note}{}", toml::to_string(&written)?))?;
+        std::fs::write(FILE, format!("{FILE_HEADER}{}", toml::to_string(&current)?))?;
         println!("results written to {}", Path::new(FILE).display());
-    } else if !worse.is_empty() {
+    } else if !regressions.is_empty() {
         println!(
             "more than {:.0} % above the recorded counts: {} (-- --write records the new ones)",
             tolerance * 100.0,
-            worse.join(", ")
+            regressions.join(", ")
         );
         return Ok(ExitCode::FAILURE);
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Version of the `rustc` on the path, which is normally the one that cargo has just used.
-fn compiler() -> Result<String, Box<dyn Error>> {
-    Ok(
-        String::from_utf8(Command::new("rustc").arg("--version").output()?.stdout)?
-            .trim()
-            .to_owned(),
-    )
+/// Fills in `current`, printing a row per piece. Returns the pieces that regressed.
+fn measure_all(
+    baseline: &Recorded,
+    current: &mut Recorded,
+    tolerance: f64,
+) -> Result<Vec<String>, Box<dyn Error>> {
+    println!(
+        "{:<26} {:>32} {:>32}",
+        "", "instructions", "allocations in 100"
+    );
+    let columns = format!(" {:>11} {:>11} {:>8}", "now", "recorded", "change");
+    println!("{:<26}{}", "", columns.repeat(2));
+
+    let pieces = PIECES.iter().map(|piece| (piece.name, None, 1));
+    let loads = LOADS
+        .iter()
+        .flat_map(|load| ROLES.map(|(role, count)| (load.name, Some(role), count * BUNDLED)));
+    let mut regressions = Vec::new();
+    for (piece, role, per_repetition) in pieces.chain(loads) {
+        let name = role.map_or(piece.to_owned(), |role| format!("{piece}_{role}"));
+        let long = count(piece, role, BASE_REPETITIONS + EXTRA_REPETITIONS)?;
+        let short = count(piece, role, BASE_REPETITIONS)?;
+        let divisor = EXTRA_REPETITIONS * per_repetition as u64;
+        let instructions = (long.instructions - short.instructions) / divisor;
+        let allocations = 100 * (long.allocations - short.allocations) / divisor;
+
+        print!("{name:<26}");
+        let instruction_change = print_change(instructions, baseline.instructions.get(&name));
+        let allocation_change = print_change(allocations, baseline.allocations.get(&name));
+        println!();
+
+        current.instructions.insert(name.clone(), instructions);
+        current.allocations.insert(name.clone(), allocations);
+        if instruction_change > tolerance || allocation_change > tolerance {
+            regressions.push(name);
+        }
+    }
+    Ok(regressions)
 }
 
-/// Repeats a piece, and prints the allocations. This is the part that runs under callgrind.
+/// Prints a count next to its recorded value, and returns the relative change.
+fn print_change(count: u64, recorded: Option<&u64>) -> f64 {
+    let change = match recorded {
+        Some(&recorded) => (count as f64 - recorded as f64) / recorded.max(1) as f64,
+        None => 0.0,
+    };
+    print!(
+        " {count:>11} {:>11} {:>+6.1} %",
+        recorded.unwrap_or(&0),
+        change * 100.0
+    );
+    change
+}
+
+/// The version of the `rustc` on the path, which is normally the one cargo just used.
+fn compiler() -> Result<String, Box<dyn Error>> {
+    let output = Command::new("rustc").arg("--version").output()?;
+    Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+}
+
+/// Runs under callgrind: repeats a piece and prints the allocation counts.
 fn repeat(name: &str, count: u64) -> Result<ExitCode, Box<dyn Error>> {
     let piece = PIECES
         .iter()
@@ -194,37 +207,38 @@ fn repeat(name: &str, count: u64) -> Result<ExitCode, Box<dyn Error>> {
     for _ in 0..count {
         operation();
     }
-    println!(
-        "{}",
-        serde_json::to_string(
-            &ALLOCATIONS
-                .each_ref()
-                .map(|count| count.load(Ordering::Relaxed))
-        )?
-    );
+
+    let allocations = ALLOCATIONS
+        .each_ref()
+        .map(|count| count.load(Ordering::Relaxed));
+    println!("{}", serde_json::to_string(&allocations)?);
     Ok(ExitCode::SUCCESS)
 }
 
-/// Instructions and allocations of a whole run, including the setup. With a `role`, only its own
-/// count.
-fn count(name: &str, role: Option<&str>, repetitions: u64) -> Result<(u64, u64), Box<dyn Error>> {
+/// Counts a whole run, including the setup, optionally for one `role` only.
+fn count(name: &str, role: Option<&str>, repetitions: u64) -> Result<Counts, Box<dyn Error>> {
     let output = Command::new("valgrind")
         .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
         .args(role.map(|role| format!("--toggle-collect=*::as_{role}")))
         .arg(std::env::current_exe()?)
         .args(["--piece", name, &repetitions.to_string()])
         .output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    let collected = said
+
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let collected = stderr
         .lines()
         .find_map(|line| line.split_once("Collected : ")?.1.trim().parse().ok());
     let instructions = collected
         .filter(|collected| *collected > 0 && output.status.success())
-        .ok_or_else(|| format!("callgrind reported no instructions for {name}:\n{said}"))?;
+        .ok_or_else(|| format!("callgrind reported no instructions for {name}:\n{stderr}"))?;
+
     let allocations: [u64; 4] = serde_json::from_slice(&output.stdout)?;
     let own = ROLES
         .iter()
         .position(|(name, _)| Some(*name) == role)
         .map(|at| allocations[at + 1]);
-    Ok((instructions, own.unwrap_or(allocations.iter().sum())))
+    Ok(Counts {
+        instructions,
+        allocations: own.unwrap_or(allocations.iter().sum()),
+    })
 }

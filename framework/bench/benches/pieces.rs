@@ -1,7 +1,7 @@
-//! `cargo bench -p hovercraft-bench --bench pieces` measures time and allocations of the hot
-//! pieces. An argument selects pieces by name.
+//! Measures the time and allocations of the hot paths. Run
+//! `cargo bench -p hovercraft-bench --bench pieces`, optionally with a name to filter by.
 
-#![allow(missing_docs, reason = "a program")]
+#![allow(missing_docs, reason = "a binary")]
 
 mod shared;
 
@@ -10,7 +10,6 @@ use std::fmt;
 use divan::{AllocProfiler, Bencher};
 use shared::{LOADS, PIECES, Piece};
 
-/// Counts allocations.
 #[global_allocator]
 static ALLOCATOR: AllocProfiler = AllocProfiler::system();
 

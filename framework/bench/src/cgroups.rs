@@ -1,20 +1,20 @@
-//! Limits on the processor time and the memory of processes, by cgroups v1 or v2.
+//! CPU and memory limits using cgroups v1 or v2.
 //!
-//! A cgroup outlives a program that is killed. So its name contains the id of the program that
-//! created it, and the next run removes it.
+//! A cgroup outlives a creator that is killed, so its name includes the creator's pid and the next
+//! run cleans it up.
 
 use std::fs;
 use std::path::PathBuf;
 
 use hovercraft_commands::output::Failure;
 
-/// Scheduling period of the CPU quota, in µs. A process that has used up its quota stalls until the
-/// next period. The default of 100 ms would make followers suspect their leader.
+/// A process that exhausts its CPU quota stalls until the next period, so the default of 100 ms
+/// would make followers suspect their leader.
 const PERIOD_US: u32 = 10_000;
-/// Prefix of each cgroup's name. The process ids of this program and of the limited process follow.
+/// Cgroups are named `<PREFIX><our pid>-<limited pid>`.
 const PREFIX: &str = "hovercraft-bench-";
 
-/// The hierarchy of cgroups that has the controller of a resource.
+/// The cgroup hierarchy that controls a resource.
 #[derive(PartialEq, Eq, Debug)]
 pub struct Controller {
     root: PathBuf,
@@ -25,7 +25,7 @@ pub struct Controller {
 /// A resource that a cgroup can limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Resource {
-    /// Processor time.
+    /// CPU time.
     Cpu,
     /// Memory, including the page cache.
     Memory,
@@ -37,7 +37,7 @@ enum Version {
     Two,
 }
 
-/// A cgroup, which is removed when dropped. Its process must have ended by then.
+/// A cgroup that is removed on drop. Its process must have exited by then.
 #[derive(Debug)]
 pub struct Cgroup {
     path: PathBuf,
@@ -49,10 +49,10 @@ impl Controller {
     pub fn find(resource: Resource) -> Result<Self, Failure> {
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
         let mut found = Self::among(&mounts, resource)
-            .ok_or_else(|| resource.unusable("no hierarchy of cgroups is mounted"))?;
-        // Version 1 permits cgroups inside that of this program, so its memory limit stays in
-        // force.
-        if (resource, found.version) == (Resource::Memory, Version::One) {
+            .ok_or_else(|| resource.unusable("no cgroup hierarchy is mounted"))?;
+
+        // v1 lets us nest inside our own cgroup, so that its memory limit still applies.
+        if resource == Resource::Memory && found.version == Version::One {
             let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
             let own = own
                 .lines()
@@ -62,22 +62,25 @@ impl Controller {
         Ok(found)
     }
 
-    /// Finds the cgroup hierarchy with the controller for `resource` in `mounts`, the text of
-    /// `/proc/self/mounts`. Tries v1 first: if v1 has the controller, v2 cannot have it.
+    /// Searches `/proc/self/mounts`. v1 comes first, because a controller bound to it is
+    /// unavailable in v2.
     fn among(mounts: &str, resource: Resource) -> Option<Self> {
         let find = |version| {
             mounts.lines().find_map(|line| {
                 let [_, root, kind, options, ..] = line.split(' ').collect::<Vec<_>>()[..] else {
                     return None;
                 };
-                let fits = match version {
+                let has_controller = match version {
                     Version::One => {
                         kind == "cgroup"
                             && options.split(',').any(|option| option == resource.name())
                     }
                     Version::Two => kind == "cgroup2",
                 };
-                fits.then(|| Self {
+                if !has_controller {
+                    return None;
+                }
+                Some(Self {
                     root: root.into(),
                     version,
                     resource,
@@ -87,7 +90,7 @@ impl Controller {
         find(Version::One).or_else(|| find(Version::Two))
     }
 
-    /// Removes the cgroups of programs that were killed. The kernel keeps a cgroup that is in use.
+    /// Removes cgroups left behind by killed runs. The kernel refuses to remove any still in use.
     pub fn remove_orphans(&self) {
         for entry in fs::read_dir(&self.root).into_iter().flatten().flatten() {
             let creator = entry.file_name().to_str().and_then(creator);
@@ -97,25 +100,23 @@ impl Controller {
         }
     }
 
-    /// Limits all threads of the process `pid` together to `percent` of a core.
+    /// Limits process `pid`, across all its threads, to `percent` of a core.
     pub(super) fn limit_cpu(&self, pid: u32, percent: u32) -> Result<Cgroup, Failure> {
         self.create(pid, self.version.settings(percent))
     }
 
-    /// Limits the memory of the process `pid`, including its page cache, to `bytes`. With `None`
-    /// the cgroup only counts the memory.
+    /// Limits the memory of process `pid`, including its page cache. With `None`, only measures it.
     pub fn limit_memory(&self, pid: u32, bytes: Option<u64>) -> Result<Cgroup, Failure> {
         let (limit, swap) = match self.version {
             Version::One => ("memory.limit_in_bytes", "memory.swappiness"),
             Version::Two => ("memory.max", "memory.swap.max"),
         };
         let cgroup = self.create(pid, bytes.map(|bytes| (limit, bytes.to_string())))?;
-        // A kernel without swap lacks this file.
+        // The file doesn't exist on kernels without swap.
         _ = cgroup.set(swap, "0");
         Ok(cgroup)
     }
 
-    /// Creates a cgroup with these settings, and moves the process `pid` into it.
     fn create(
         &self,
         pid: u32,
@@ -128,10 +129,11 @@ impl Controller {
         fs::create_dir_all(&path).map_err(|error| {
             resource.unusable(format!("cannot create {}: {error}", path.display()))
         })?;
+
         let cgroup = Cgroup { path, resource };
-        settings
-            .into_iter()
-            .try_for_each(|(name, value)| cgroup.set(name, &value))?;
+        for (name, value) in settings {
+            cgroup.set(name, &value)?;
+        }
         cgroup.add(pid)?;
         Ok(cgroup)
     }
@@ -143,15 +145,11 @@ impl Cgroup {
         self.set("cgroup.procs", &pid.to_string())
     }
 
-    /// Highest memory usage so far in bytes, including the page cache. `None` with version 2 before
-    /// Linux 5.19.
+    /// Peak usage in bytes, including the page cache. `None` with cgroups v2 before Linux 5.19.
     pub fn peak_memory(&self) -> Option<u64> {
         let read = |name| {
-            fs::read_to_string(self.path.join(name))
-                .ok()?
-                .trim()
-                .parse()
-                .ok()
+            let text = fs::read_to_string(self.path.join(name)).ok()?;
+            text.trim().parse().ok()
         };
         read("memory.max_usage_in_bytes").or_else(|| read("memory.peak"))
     }
@@ -166,7 +164,6 @@ impl Cgroup {
 }
 
 impl Resource {
-    /// Name of the resource's controller.
     const fn name(self) -> &'static str {
         match self {
             Self::Cpu => "cpu",
@@ -178,7 +175,7 @@ impl Resource {
         let name = self.name();
         let (what, instead) = match self {
             Self::Cpu => (
-                "processor time",
+                "CPU time",
                 "limit only the links: --cpu none --link 100mbit",
             ),
             Self::Memory => ("memory", "measure without a limit: --memory-mib 0"),
@@ -186,7 +183,7 @@ impl Resource {
         Failure::new(format!("cannot limit the {what} of the nodes: {why}"))
             .means(format!(
                 "That needs writable cgroups with the {name} controller, which most containers \
-                 lack. With cgroups v2, the file cgroup.subtree_control of the root must list \
+                 don't provide. With cgroups v2, the root's cgroup.subtree_control must list \
                  `{name}`."
             ))
             .todo(format!("Run this outside the container, or {instead}."))
@@ -194,7 +191,7 @@ impl Resource {
 }
 
 impl Version {
-    /// Names and contents of the files that limit a cgroup to `percent` of a core.
+    /// The control files and values that limit a cgroup to `percent` of a core.
     fn settings(self, percent: u32) -> Vec<(&'static str, String)> {
         let quota_us = percent * PERIOD_US / 100;
         match self {
@@ -213,7 +210,7 @@ impl Drop for Cgroup {
     }
 }
 
-/// Id of the program that created the cgroup with this name. `None` for cgroups of other programs.
+/// The pid in a cgroup's name, or `None` if the cgroup isn't one of ours.
 fn creator(name: &str) -> Option<u32> {
     name.strip_prefix(PREFIX)?.split_once('-')?.0.parse().ok()
 }
@@ -265,15 +262,16 @@ mod tests {
             format!("{PREFIX}{}-7", std::process::id()),
             "other-1-7".into(),
         ];
-        names.iter().for_each(|name| {
-            fs::create_dir_all(root.join(name)).expect("the directory is writable")
-        });
+        for name in &names {
+            fs::create_dir_all(root.join(name)).expect("the directory is writable");
+        }
         Controller {
             root: root.clone(),
             version: Version::Two,
             resource: Resource::Cpu,
         }
         .remove_orphans();
+
         let left = names.map(|name| root.join(name).exists());
         fs::remove_dir_all(&root).expect("the directory is writable");
         assert_eq!(left, [false, true, true]);

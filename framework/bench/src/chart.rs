@@ -1,4 +1,4 @@
-//! Charts in SVG format.
+//! SVG charts.
 
 use std::io;
 
@@ -6,7 +6,7 @@ use plotters::coord::CoordTranslate;
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
-/// One line of a chart.
+/// A line in a chart.
 #[derive(Clone, Debug)]
 pub struct Line {
     /// Name in the legend.
@@ -26,13 +26,13 @@ pub struct Labels<'a> {
     pub y: &'a str,
 }
 
-/// Reason why a chart could not be drawn.
+/// An error while drawing a chart.
 #[derive(Debug, thiserror::Error)]
 pub enum ChartError {
-    /// The data contain no point to draw.
+    /// There are no points to draw.
     #[error("the chart has no data to draw")]
     Empty,
-    /// The drawing library reported an error.
+    /// The drawing library failed.
     #[error("the chart cannot be drawn: {0}")]
     Drawing(#[from] DrawingAreaErrorKind<io::Error>),
 }
@@ -40,11 +40,11 @@ pub enum ChartError {
 type Drawn = Result<(), DrawingAreaErrorKind<io::Error>>;
 
 const SIZE: (u32, u32) = (860, 520);
-/// Width reserved for the name of a group of bars, in pixels.
+/// Pixels reserved for each group's name in [`bars`].
 const NAME_WIDTH: u32 = 115;
-/// Width reserved for the names of horizontal bars, in pixels.
+/// Pixels reserved for the names in [`horizontal_bars`].
 const ROW_NAME_WIDTH: u32 = 400;
-/// Height of a group of horizontal bars, in pixels.
+/// Pixels per group in [`horizontal_bars`].
 const ROW_HEIGHT: u32 = 24;
 const COLOURS: [RGBColor; 8] = [
     RGBColor(31, 119, 180),
@@ -57,35 +57,36 @@ const COLOURS: [RGBColor; 8] = [
     RGBColor(127, 127, 127),
 ];
 
-/// Draws lines over a linear x axis and a logarithmic y axis. `slo` adds a horizontal line that
-/// marks the latency objective.
+/// Draws lines with a logarithmic y axis, and a horizontal line at the latency objective `slo`.
 ///
 /// # Errors
-/// If there are no positive values, or if drawing fails.
+/// Fails if there are no positive values, or if drawing fails.
 pub fn lines(labels: Labels<'_>, lines: &[Line], slo: Option<f64>) -> Result<String, ChartError> {
-    let all = || lines.iter().flat_map(|line| line.points.iter().copied());
-    let x = all().map(|(x, _)| x).fold(0.0, f64::max);
-    let values: Vec<f64> = all()
+    let points = || lines.iter().flat_map(|line| line.points.iter().copied());
+    let x_max = points().map(|(x, _)| x).fold(0.0, f64::max);
+    let values: Vec<f64> = points()
         .map(|(_, y)| y)
         .chain(slo)
         .filter(|y| *y > 0.0)
         .collect();
-    if x <= 0.0 || values.is_empty() || all().next().is_none() {
+    if x_max <= 0.0 || values.is_empty() || points().next().is_none() {
         return Err(ChartError::Empty);
     }
-    let (low, high) = values.iter().fold((f64::MAX, 0.0_f64), |(low, high), &y| {
-        (low.min(y), high.max(y))
-    });
-    let width = x * 1.05;
-    let y = low / 1.5..high * 1.5;
+
+    let low = values.iter().copied().fold(f64::MAX, f64::min);
+    let high = values.iter().copied().fold(0.0, f64::max);
+    let width = x_max * 1.05;
+    let y_range = low / 1.5..high * 1.5;
+
     render(labels, SIZE, |frame| {
-        let mut chart = frame.build_cartesian_2d(0.0..width, y.log_scale())?;
+        let mut chart = frame.build_cartesian_2d(0.0..width, y_range.log_scale())?;
         chart
             .configure_mesh()
             .x_desc(labels.x)
             .y_desc(labels.y)
             .light_line_style(WHITE)
             .draw()?;
+
         for (line, colour) in lines.iter().zip(COLOURS.iter().cycle()) {
             chart
                 .draw_series(LineSeries::new(
@@ -102,6 +103,7 @@ pub fn lines(labels: Labels<'_>, lines: &[Line], slo: Option<f64>) -> Result<Str
                     .map(|&point| Circle::new(point, 3, colour.filled())),
             )?;
         }
+
         if let Some(slo) = slo {
             chart
                 .draw_series(LineSeries::new(
@@ -115,31 +117,33 @@ pub fn lines(labels: Labels<'_>, lines: &[Line], slo: Option<f64>) -> Result<Str
     })
 }
 
-/// Draws lines that show quantities over time; both axes start at zero.
+/// Draws quantities over time, with both axes starting at zero.
 ///
 /// # Errors
-/// If there are no positive values, or if drawing fails.
+/// Fails if there are no positive values, or if drawing fails.
 pub fn amounts(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartError> {
-    let most = |of: fn(&(f64, f64)) -> f64| {
+    let max = |of: fn(&(f64, f64)) -> f64| {
         lines
             .iter()
             .flat_map(|line| &line.points)
             .map(of)
             .fold(0.0, f64::max)
     };
-    let x = most(|(x, _)| *x);
-    let y = most(|(_, y)| *y);
-    if x <= 0.0 || y <= 0.0 {
+    let x_max = max(|(x, _)| *x);
+    let y_max = max(|(_, y)| *y);
+    if x_max <= 0.0 || y_max <= 0.0 {
         return Err(ChartError::Empty);
     }
+
     render(labels, SIZE, |frame| {
-        let mut chart = frame.build_cartesian_2d(0.0..x, 0.0..y * 1.3)?;
+        let mut chart = frame.build_cartesian_2d(0.0..x_max, 0.0..y_max * 1.3)?;
         chart
             .configure_mesh()
             .x_desc(labels.x)
             .y_desc(labels.y)
             .light_line_style(WHITE)
             .draw()?;
+
         for (line, colour) in lines.iter().zip(COLOURS.iter().cycle()) {
             chart
                 .draw_series(LineSeries::new(
@@ -155,7 +159,7 @@ pub fn amounts(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartError>
     })
 }
 
-/// Arranges charts that [`amounts`] has drawn in two columns.
+/// Arranges charts from [`amounts`] in two columns.
 pub fn grid(charts: &[String]) -> String {
     let (width, height) = SIZE;
     let rows = charts.len().div_ceil(2) as u32;
@@ -164,11 +168,12 @@ pub fn grid(charts: &[String]) -> String {
         2 * width,
         rows * height
     );
-    for (at, chart) in (0..).zip(charts) {
+
+    for (index, chart) in (0..).zip(charts) {
         svg += &format!(
             "\n<g transform=\"translate({} {})\">\n{chart}</g>",
-            at % 2 * width,
-            at / 2 * height
+            index % 2 * width,
+            index / 2 * height
         );
     }
     svg + "\n</svg>\n"
@@ -177,7 +182,7 @@ pub fn grid(charts: &[String]) -> String {
 /// Draws groups of bars, with one bar per series in each group. A missing value leaves a gap.
 ///
 /// # Errors
-/// If there are no positive values, or if drawing fails.
+/// Fails if there are no positive values, or if drawing fails.
 pub fn bars(
     labels: Labels<'_>,
     groups: &[String],
@@ -185,9 +190,11 @@ pub fn bars(
 ) -> Result<String, ChartError> {
     let high = longest_bar(groups, series)?;
     let size = (SIZE.0.max(NAME_WIDTH * groups.len() as u32), SIZE.1);
+
     render(labels, size, |frame| {
         let mut chart = frame.build_cartesian_2d(0.0..groups.len() as f64, 0.0..high * 1.15)?;
-        // Only the middle of each group has a label.
+
+        // Label only the middle of each group.
         let name = |x: &f64| {
             let group = x.floor();
             if (x - group - 0.5).abs() < 1e-6 {
@@ -205,14 +212,18 @@ pub fn bars(
             .y_desc(labels.y)
             .light_line_style(WHITE)
             .draw()?;
-        let bar = 0.8 / series.len().max(1) as f64;
+
+        let bar_width = 0.8 / series.len().max(1) as f64;
         for (number, ((name, values), colour)) in
             series.iter().zip(COLOURS.iter().cycle()).enumerate()
         {
             let rectangle = |(group, value): (usize, &Option<f64>)| {
-                let left = group as f64 + 0.1 + number as f64 * bar;
+                let left = group as f64 + 0.1 + number as f64 * bar_width;
                 value.map(|value| {
-                    Rectangle::new([(left, 0.0), (left + bar * 0.92, value)], colour.filled())
+                    Rectangle::new(
+                        [(left, 0.0), (left + bar_width * 0.92, value)],
+                        colour.filled(),
+                    )
                 })
             };
             chart
@@ -226,30 +237,31 @@ pub fn bars(
     })
 }
 
-/// Draws multiples of a baseline over whole numbers, such as gains over the number of nodes. A
-/// horizontal line marks the baseline.
+/// Draws multiples of a baseline, such as the gain by cluster size. A horizontal line marks the
+/// baseline.
 ///
 /// # Errors
-/// If there are no positive values, or if drawing fails.
+/// Fails if there are no positive values, or if drawing fails.
 pub fn multiples(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartError> {
-    let all = || lines.iter().flat_map(|line| line.points.iter().copied());
-    let high = all().map(|(_, y)| y).fold(0.0, f64::max);
+    let points = || lines.iter().flat_map(|line| line.points.iter().copied());
+    let high = points().map(|(_, y)| y).fold(0.0, f64::max);
     if high <= 0.0 {
         return Err(ChartError::Empty);
     }
-    let (left, right) = all().fold((f64::MAX, f64::MIN), |(left, right), (x, _)| {
-        (left.min(x - 0.25), right.max(x + 0.25))
-    });
+    let left = points().map(|(x, _)| x - 0.25).fold(f64::MAX, f64::min);
+    let right = points().map(|(x, _)| x + 0.25).fold(f64::MIN, f64::max);
+
     render(labels, SIZE, |frame| {
-        // The space above the lines is for the legend.
+        // Leave space at the top for the legend.
         let mut chart = frame.build_cartesian_2d(left..right, 0.0..high.max(1.0) * 1.25)?;
         let name = |x: &f64| {
-            if all().any(|(at, _)| (at - x).abs() < 1e-6) {
+            if points().any(|(at, _)| (at - x).abs() < 1e-6) {
                 format!("{x:.0}")
             } else {
                 String::new()
             }
         };
+
         chart
             .configure_mesh()
             .disable_x_mesh()
@@ -259,6 +271,7 @@ pub fn multiples(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartErro
             .y_desc(labels.y)
             .light_line_style(WHITE)
             .draw()?;
+
         chart.draw_series(LineSeries::new(
             [(left, 1.0), (right, 1.0)],
             BLACK.stroke_width(1),
@@ -278,11 +291,10 @@ pub fn multiples(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartErro
     })
 }
 
-/// Draws groups of horizontal bars from top to bottom. Unlike [`bars`], it has room for many groups
-/// with long names.
+/// Like [`bars`], but horizontal, which suits many groups with long names.
 ///
 /// # Errors
-/// If there are no positive values, or if drawing fails.
+/// Fails if there are no positive values, or if drawing fails.
 pub fn horizontal_bars(
     labels: Labels<'_>,
     groups: &[String],
@@ -291,8 +303,9 @@ pub fn horizontal_bars(
     let high = longest_bar(groups, series)?;
     let size = (SIZE.0, SIZE.1.max(ROW_HEIGHT * groups.len() as u32 + 110));
     let top = groups.len() as f64;
+
     render(labels, size, |frame| {
-        // The space beside the bars is for the legend.
+        // Leave space on the right for the legend.
         let mut chart = frame
             .y_label_area_size(ROW_NAME_WIDTH)
             .build_cartesian_2d(0.0..high * 1.35, 0.0..top)?;
@@ -304,22 +317,27 @@ pub fn horizontal_bars(
             .y_desc(labels.y)
             .light_line_style(WHITE)
             .draw()?;
+
         let font = TextStyle::from(("sans-serif", 14)).pos(Pos::new(HPos::Right, VPos::Center));
-        // Unlike a series, the plotting area draws outside the axes.
+        // Unlike a series, the plotting area can draw outside the axes.
         for (group, name) in groups.iter().enumerate() {
             let text = Text::new(name.clone(), (-8, 0), font.clone());
             chart
                 .plotting_area()
                 .draw(&(EmptyElement::at((0.0, top - group as f64 - 0.5)) + text))?;
         }
-        let bar = 0.8 / series.len().max(1) as f64;
+
+        let bar_height = 0.8 / series.len().max(1) as f64;
         for (number, ((name, values), colour)) in
             series.iter().zip(COLOURS.iter().cycle()).enumerate()
         {
             let rectangle = |(group, value): (usize, &Option<f64>)| {
-                let upper = top - group as f64 - 0.1 - number as f64 * bar;
+                let upper = top - group as f64 - 0.1 - number as f64 * bar_height;
                 value.map(|value| {
-                    Rectangle::new([(0.0, upper), (value, upper - bar * 0.92)], colour.filled())
+                    Rectangle::new(
+                        [(0.0, upper), (value, upper - bar_height * 0.92)],
+                        colour.filled(),
+                    )
                 })
             };
             chart
@@ -333,7 +351,6 @@ pub fn horizontal_bars(
     })
 }
 
-/// Returns the highest value of a bar chart, if the chart has anything to draw.
 fn longest_bar(
     groups: &[String],
     series: &[(String, Vec<Option<f64>>)],
@@ -349,8 +366,7 @@ fn longest_bar(
     }
 }
 
-/// Returns the SVG of a chart. `draw` adds the axes and the data to a frame that has the title and
-/// the margins.
+/// Renders an SVG. `draw` adds the axes and data to a frame with the title and margins set.
 fn render(
     labels: Labels<'_>,
     size: (u32, u32),
@@ -359,14 +375,15 @@ fn render(
     let mut svg = String::new();
     let area = SVGBackend::with_string(&mut svg, size).into_drawing_area();
     area.fill(&WHITE)?;
+
     let mut frame = ChartBuilder::on(&area);
-    draw(
-        frame
-            .caption(labels.title, ("sans-serif", 18))
-            .margin(14)
-            .x_label_area_size(44)
-            .y_label_area_size(70),
-    )?;
+    frame
+        .caption(labels.title, ("sans-serif", 18))
+        .margin(14)
+        .x_label_area_size(44)
+        .y_label_area_size(70);
+    draw(&mut frame)?;
+
     area.present()?;
     drop(frame);
     drop(area);
@@ -411,6 +428,7 @@ mod tests {
         for word in ["<svg", "p99 of hovercraft", "operations/s", "SLO"] {
             assert!(svg.contains(word), "{word}");
         }
+
         let line = Line {
             name: "disk of n1".into(),
             points: vec![(0.0, 10.0), (1.0, 0.0), (2.0, 12.0)],
@@ -420,6 +438,7 @@ mod tests {
                 .expect("a chart with data can be drawn")
                 .contains("disk of n1")
         );
+
         let series = [("leader".to_owned(), vec![Some(1.0), None])];
         let svg = bars(LABELS, &["raft 3".into(), "raft 5".into()], &series)
             .expect("a chart with data can be drawn");

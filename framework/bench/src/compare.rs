@@ -1,5 +1,4 @@
-//! `hovercraft bench compare`: measures several modes and cluster sizes in turn under the same
-//! load.
+//! `hovercraft bench compare`: measures modes and cluster sizes under the same load.
 
 mod rows;
 
@@ -27,12 +26,12 @@ use crate::chart::{self, Labels};
 
 /// Compare modes and cluster sizes under the same load: throughput, latency, cost per operation.
 ///
-/// The systems take turns for several rounds, so that a disturbance of the machine affects all of
-/// them. Each cell is the median of the rounds. A latency begins with ~ if it is uncertain, because
-/// every round failed a check.
+/// The systems take turns over several rounds, so that noise on the machine affects them all alike.
+/// Each cell is the median over the rounds. A latency is marked with ~ if every round failed a
+/// check.
 ///
-/// Each system also serves one client with one operation in flight, with everything on a single
-/// core. With more cores, wake-ups across cores would take longer than everything else and hide it.
+/// Each system is also measured with one client, one operation in flight and everything on a single
+/// core, because cross-core wakeups would otherwise dominate the result.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Examples:\n  hovercraft bench compare                             three modes \
@@ -41,19 +40,29 @@ use crate::chart::{self, Labels};
 )]
 pub struct Args {
     /// Modes to compare, separated by commas.
-    #[arg(long, value_enum, value_delimiter = ',', default_values = ["unreplicated", "raft", "hovercraft"])]
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_values = ["unreplicated", "raft", "hovercraft"]
+    )]
     modes: Vec<ModeArg>,
     /// Cluster sizes to compare, separated by commas; each 1 to 9 nodes.
-    #[arg(long, value_name = "N", value_delimiter = ',', default_value = "3", value_parser = clap::value_parser!(u16).range(1..=9))]
+    #[arg(
+        long,
+        value_name = "N",
+        value_delimiter = ',',
+        default_value = "3",
+        value_parser = clap::value_parser!(u16).range(1..=9)
+    )]
     pub nodes: Vec<u16>,
-    /// Durabilities to compare, separated by commas: the failures that an acknowledged write
-    /// survives.
+    /// Durability levels to compare, separated by commas.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "memory")]
     durability: Vec<DurabilityArg>,
     /// Also measure each system without authentication and encryption.
     #[arg(long)]
     insecure: bool,
-    /// Do not measure each system again with the datapath `portable`.
+    /// Do not measure each system again with the `portable` datapath.
     #[arg(long)]
     no_portable: bool,
     /// Offered load in operations per second, such as 20k; the same for all systems (open loop).
@@ -64,15 +73,20 @@ pub struct Args {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1024))]
     window: Option<u64>,
     /// Number of rounds, 1 to 100.
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3,
+        value_parser = clap::value_parser!(u32).range(1..=100)
+    )]
     rounds: u32,
-    /// Duration of the single-core run of each system in each round, in seconds; 0 skips it.
+    /// Duration of each single-core run, in seconds; 0 skips them.
     #[arg(long, value_name = "SECONDS", value_parser = super::parse_seconds, default_value = "0.5")]
     one_core: Duration,
     /// Operations and clients.
     #[command(flatten)]
     pub load: LoadArgs,
-    /// Cores of the nodes and of the load.
+    /// CPU placement.
     #[command(flatten)]
     pub placement: PlacementArgs,
     /// Also write compare.json, costs.svg and throughput.svg to this directory.
@@ -83,17 +97,17 @@ pub struct Args {
     json: bool,
 }
 
-/// Measurements that a report shows beside those of the systems.
+/// Additional measurements to include in a report.
 #[derive(Default)]
 pub struct Extras {
-    /// Further members of the results in the JSON document.
+    /// Extra fields for the JSON results.
     pub json: Vec<(&'static str, Value)>,
-    /// A table to print before the tables of the compared systems.
+    /// A table to print first.
     pub before: Option<Table>,
-    /// A table to print after the tables of the compared systems.
+    /// A table to print last.
     pub after: Option<Table>,
-    /// Reference processor times, as (name, µs if known). The report shows each system's processor
-    /// time as a multiple of each reference.
+    /// Named reference CPU times in µs. Each system's CPU time is also shown as a multiple of
+    /// these.
     pub baselines: Vec<(&'static str, Option<f64>)>,
 }
 
@@ -107,7 +121,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     report(args, &machine, &rows, Extras::default())
 }
 
-/// Measures all systems. `None` if this program is asked to end.
+/// Measures all systems. Returns `None` if interrupted.
 pub fn measure(args: &Args, events: &Events) -> Result<Option<Vec<Row>>, Failure> {
     let pace = args.pace();
     let bench = |load, placement| Bench {
@@ -116,15 +130,19 @@ pub fn measure(args: &Args, events: &Events) -> Result<Option<Vec<Row>>, Failure
         events,
         demands: Demands::default(),
     };
-    let (lone_load, lone_place) = args.on_one_core();
+    let (single_core_load, single_core_placement) = args.on_one_core();
     let mut passes = vec![(bench(&args.load, &args.placement), pace)];
-    // Only Linux can keep processes on one core.
+    // Pinning needs Linux.
     if !args.one_core.is_zero() && hovercraft_platform::has_linux() {
-        passes.push((bench(&lone_load, &lone_place), Pace::Closed { window: 1 }));
+        passes.push((
+            bench(&single_core_load, &single_core_placement),
+            Pace::Closed { window: 1 },
+        ));
     }
+
     let systems = args.systems();
-    // Per system: the trials under the load, then those with one client on one core.
-    let mut trials: Vec<[Vec<Trial>; 2]> = vec![<[Vec<Trial>; 2]>::default(); systems.len()];
+    // Indexed by system, then by pass.
+    let mut trials = vec![<[Vec<Trial>; 2]>::default(); systems.len()];
     let bar = progress::bar("");
     for round in 1..=args.rounds {
         for (group, trials) in systems.iter().zip(&mut trials) {
@@ -143,15 +161,14 @@ pub fn measure(args: &Args, events: &Events) -> Result<Option<Vec<Row>>, Failure
         }
     }
     bar.clear();
-    Ok(Some(
-        trials
-            .into_iter()
-            .map(|[loaded, lone]| Row::new(loaded, lone))
-            .collect(),
-    ))
+
+    let rows = trials
+        .into_iter()
+        .map(|[loaded, single_core]| Row::new(loaded, single_core));
+    Ok(Some(rows.collect()))
 }
 
-/// Prints the results, and writes the files of `--out`.
+/// Prints the results and writes the `--out` files.
 pub fn report(
     args: &Args,
     machine: &Machine,
@@ -159,11 +176,17 @@ pub fn report(
     extras: Extras,
 ) -> Result<ExitCode, Failure> {
     let pace = args.pace();
-    let mut results = json!({ "load": args.load.json(), "pace": pace, "placement": args.placement.describe(), "systems": rows });
+    let mut results = json!({
+        "load": args.load.json(),
+        "pace": pace,
+        "placement": args.placement.describe(),
+        "systems": rows,
+    });
     for (name, value) in extras.json {
         results[name] = value;
     }
     let document = super::document(machine, results);
+
     if let Some(directory) = &args.out {
         super::write(&directory.join("compare.json"), &format!("{document:#}\n"))?;
         for (name, svg) in [
@@ -176,10 +199,12 @@ pub fn report(
             }
         }
     }
+
     if args.json {
         say(document);
         return Ok(ExitCode::SUCCESS);
     }
+
     say(format_args!("{machine}"));
     say(format_args!(
         "{}; {pace}; {}; {} of {} s",
@@ -188,12 +213,9 @@ pub fn report(
         counted(args.rounds.into(), "round"),
         args.load.duration.as_secs_f64()
     ));
-    for table in extras
-        .before
-        .into_iter()
-        .chain(rows::tables(rows, &extras.baselines))
-        .chain(extras.after)
-    {
+
+    let tables = rows::tables(rows, &extras.baselines);
+    for table in extras.before.into_iter().chain(tables).chain(extras.after) {
         say(format_args!("\n{table}"));
     }
     if let Some(doubts) = rows::doubts(rows) {
@@ -207,8 +229,7 @@ impl Args {
         self.load.pace(self.rate, self.window)
     }
 
-    /// Returns the load and the placement of the single-core run: one client, and every process on
-    /// the first core of the nodes.
+    /// One client, with every process on the nodes' first core.
     fn on_one_core(&self) -> (LoadArgs, PlacementArgs) {
         let load = LoadArgs {
             clients: 1,
@@ -223,8 +244,8 @@ impl Args {
     /// Systems to compare, without duplicates.
     fn systems(&self) -> Vec<GroupArgs> {
         let mut systems = Vec::new();
-        let is_portable_extra =
-            !self.no_portable && Provider::default().name() != Provider::PORTABLE;
+        let add_portable = !self.no_portable && Provider::default().name() != Provider::PORTABLE;
+
         for &mode in &self.modes {
             for &nodes in &self.nodes {
                 for &durability in &self.durability {
@@ -234,18 +255,24 @@ impl Args {
                         nodes
                     };
                     let system = GroupArgs::new(mode, nodes, durability);
-                    let insecure = self.insecure.then_some(GroupArgs {
-                        insecure: true,
-                        ..system
-                    });
-                    let portable = is_portable_extra.then_some(GroupArgs {
-                        portable: true,
-                        ..system
-                    });
-                    for system in [system].into_iter().chain(insecure).chain(portable) {
+                    let mut add = |system| {
                         if !systems.contains(&system) {
                             systems.push(system);
                         }
+                    };
+
+                    add(system);
+                    if self.insecure {
+                        add(GroupArgs {
+                            insecure: true,
+                            ..system
+                        });
+                    }
+                    if add_portable {
+                        add(GroupArgs {
+                            portable: true,
+                            ..system
+                        });
                     }
                 }
             }
@@ -255,29 +282,23 @@ impl Args {
 
     fn costs_chart(&self, rows: &[Row]) -> Result<String, chart::ChartError> {
         let names: Vec<String> = rows.iter().map(|row| row.name.clone()).collect();
-        let of = |name: &str, value: fn(&Row) -> Option<Spread>| {
-            (
-                name.to_owned(),
-                rows.iter()
-                    .map(|row| value(row).map(|it| it.median))
-                    .collect(),
-            )
+        let medians = |name: &str, value: fn(&Row) -> Option<Spread>| {
+            let values = rows.iter().map(|row| Some(value(row)?.median));
+            (name.to_owned(), values.collect())
         };
         let series = [
-            of("leader", |row| row.leader_us),
-            of("busiest node", |row| row.busiest_us),
-            of("all nodes", |row| row.all_us),
+            medians("leader", |row| row.leader_us),
+            medians("busiest node", |row| row.busiest_us),
+            medians("all nodes", |row| row.all_us),
         ];
+
         let title = format!("Cost per operation: {}", self.load.describe());
-        chart::bars(
-            Labels {
-                title: &title,
-                x: "",
-                y: "processor time per operation, µs",
-            },
-            &names,
-            &series,
-        )
+        let labels = Labels {
+            title: &title,
+            x: "",
+            y: "CPU time per operation, µs",
+        };
+        chart::bars(labels, &names, &series)
     }
 
     fn throughput_chart(&self, rows: &[Row]) -> Result<String, chart::ChartError> {
@@ -286,15 +307,13 @@ impl Args {
             "replies".to_owned(),
             rows.iter().map(|row| Some(row.rate.median)).collect(),
         )];
+
         let title = format!("Throughput: {}", self.load.describe());
-        chart::bars(
-            Labels {
-                title: &title,
-                x: "",
-                y: "replies per second",
-            },
-            &names,
-            &series,
-        )
+        let labels = Labels {
+            title: &title,
+            x: "",
+            y: "replies per second",
+        };
+        chart::bars(labels, &names, &series)
     }
 }

@@ -1,5 +1,4 @@
-//! `hovercraft bench curve`: latency over throughput, up to the highest rate that meets a latency
-//! objective.
+//! `hovercraft bench curve`: latency against throughput.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -19,15 +18,15 @@ use super::system::{GroupArgs, System};
 use super::trial::{Bench, Trial, UNCERTAIN, class_table, marked};
 use crate::chart::{self, Labels, Line};
 
-/// The search ends when the remaining interval is smaller than this share of the rate.
+/// The search stops once it has narrowed the knee to this fraction of the rate.
 const PRECISION: f64 = 0.05;
 
-/// Measure latency over throughput, up to the highest rate that meets a latency objective (the
+/// Measure latency against throughput, up to the highest rate that meets a latency objective (the
 /// knee).
 ///
-/// The load is an open loop. The rate grows in steps until the percentile exceeds the objective or
-/// the system cannot keep up. Then the search halves the remaining interval. Points that fail a
-/// check are listed with their uncertain latencies, which begin with ~. They are not drawn.
+/// The load is open-loop. The rate increases in steps until the percentile exceeds the objective or
+/// the system cannot keep up, and a binary search then finds the knee. Points that fail a check are
+/// listed with their latencies marked ~, but not plotted.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Exit code 1 if no rate meets the objective.\n\nExamples:\n  hovercraft bench \
@@ -36,10 +35,10 @@ const PRECISION: f64 = 0.05;
                   bench curve --rates 5k,10k,20k          these rates only"
 )]
 pub struct Args {
-    /// Latency objective: upper limit of the percentile, in µs.
+    /// Latency objective for the percentile, in µs.
     #[arg(long, value_name = "US", default_value_t = 500.0)]
     slo_us: f64,
-    /// Percentile of the objective, 1 to 99.99.
+    /// Percentile that the objective applies to, 1 to 99.99.
     #[arg(long, value_name = "PERCENT", default_value_t = 99.0, value_parser = parse_percentile)]
     percentile: f64,
     /// First rate, in operations per second.
@@ -48,8 +47,14 @@ pub struct Args {
     /// Growth factor from one rate to the next, 1.01 to 100.
     #[arg(long, value_name = "FACTOR", default_value_t = 1.5, value_parser = parse_factor)]
     factor: f64,
-    /// Measure only these rates, in operations per second and separated by commas; no search.
-    #[arg(long, value_name = "RATE", value_delimiter = ',', value_parser = super::parse_rate, conflicts_with_all = ["from", "factor"])]
+    /// Measure these rates instead of searching, in operations per second and separated by commas.
+    #[arg(
+        long,
+        value_name = "RATE",
+        value_delimiter = ',',
+        value_parser = super::parse_rate,
+        conflicts_with_all = ["from", "factor"]
+    )]
     rates: Vec<f64>,
     #[command(flatten)]
     group: GroupArgs,
@@ -57,8 +62,13 @@ pub struct Args {
     load: LoadArgs,
     #[command(flatten)]
     placement: PlacementArgs,
-    /// Maximum number of attempts per rate, 1 to 100: a run that fails a check is repeated.
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    /// Maximum attempts per rate, 1 to 100; a run that fails a check is repeated.
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3,
+        value_parser = clap::value_parser!(u32).range(1..=100)
+    )]
     attempts: u32,
     /// Also write curve.json and curve.svg to this directory.
     #[arg(long, value_name = "DIRECTORY")]
@@ -73,11 +83,12 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     args.load.check()?;
     let machine = Machine::this();
     let events = Events::listen()?;
-    let group = args.group;
     let service = args.load.service()?;
-    let Some(system) = System::start(group, service, &args.placement, &args.load, &events)? else {
+    let Some(system) = System::start(args.group, service, &args.placement, &args.load, &events)?
+    else {
         return Ok(ExitCode::from(EXIT_FAILED));
     };
+
     let bench = Bench {
         load: &args.load,
         placement: &args.placement,
@@ -89,6 +100,7 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     };
     let bar = progress::bar(system.name.clone());
     bench.fill(&system, &bar)?;
+
     let mut points = Vec::new();
     let mut measure = |rate: f64| {
         bar.set_name(format!(
@@ -104,11 +116,16 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
         let finding = args.finding(&trial);
         if !args.json {
             bar.clear();
-            tell(args.line(rate, &trial, finding));
+            tell(args.progress_line(rate, &trial, finding));
         }
-        points.push((rate, trial, finding));
+        points.push(Point {
+            rate,
+            trial,
+            finding,
+        });
         Ok::<Finding, Failure>(finding)
     };
+
     let knee = if args.rates.is_empty() {
         let mut search = Search::new(args.from, args.factor, PRECISION);
         while let Some(rate) = search.next() {
@@ -117,22 +134,20 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
         }
         search.knee()
     } else {
-        let mut kept = None;
+        let mut highest = None;
         for &rate in &args.rates {
-            if measure(rate)? == Finding::Kept {
-                kept = Some(rate.max(kept.unwrap_or(0.0)));
+            if measure(rate)? == Finding::Met {
+                highest = Some(rate.max(highest.unwrap_or(0.0)));
             }
         }
-        kept
+        highest
     };
     bar.clear();
     system.stop(&events);
-    points.sort_by(|(a, ..), (b, ..)| a.total_cmp(b));
-    let name = &points
-        .first()
-        .map_or_else(String::new, |(_, trial, _)| trial.system.clone());
 
-    let trials: Vec<&Trial> = points.iter().map(|(_, trial, _)| trial).collect();
+    points.sort_by(|a, b| a.rate.total_cmp(&b.rate));
+    let name = points.first().map_or("", |point| &point.trial.system);
+    let trials: Vec<&Trial> = points.iter().map(|point| &point.trial).collect();
     let document = super::document(
         &machine,
         json!({
@@ -146,26 +161,51 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     if let Some(directory) = &args.out {
         super::save(directory, "curve", &document, args.chart(name, &points))?;
     }
+
     if args.json {
         say(document);
     } else {
         say(format_args!("{machine}"));
+        args.print_report(name, &points, knee);
+    }
+
+    Ok(if knee.is_some() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::from(EXIT_FAILED)
+    })
+}
+
+struct Point {
+    /// Offered operations per second.
+    rate: f64,
+    trial: Trial,
+    finding: Finding,
+}
+
+impl Args {
+    fn print_report(&self, name: &str, points: &[Point], knee: Option<f64>) {
         say(format_args!(
             "{name}; {}; {}",
-            args.load.describe(),
-            args.placement.describe()
+            self.load.describe(),
+            self.placement.describe()
         ));
-        say(args.table(&points));
-        let rates = points
-            .iter()
-            .map(|(rate, trial, _)| (grouped(*rate as u64), std::slice::from_ref(trial)));
+        say(self.table(points));
+
+        let rates = points.iter().map(|point| {
+            (
+                grouped(point.rate as u64),
+                std::slice::from_ref(&point.trial),
+            )
+        });
         if let Some(table) = class_table("offered/s", rates) {
             say(format_args!("\n{table}"));
         }
-        if points.iter().any(|(_, trial, _)| !trial.usable) {
+        if points.iter().any(|point| !point.trial.usable) {
             say(UNCERTAIN);
         }
-        let objective = format!("p{} of at most {} µs", args.percentile, args.slo_us);
+
+        let objective = format!("p{} of at most {} µs", self.percentile, self.slo_us);
         say(match knee {
             Some(knee) => format!(
                 "knee: {} operations/s with a {objective}",
@@ -174,81 +214,62 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
             None => format!("no measured rate has a {objective}"),
         });
     }
-    Ok(if knee.is_some() {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::from(EXIT_FAILED)
-    })
-}
 
-type Point = (f64, Trial, Finding);
-
-impl Args {
-    fn value(&self, trial: &Trial) -> f64 {
-        match trial.verdict.interval(self.percentile / 100.0) {
-            _ if self.percentile == 50.0 => trial.latency.p50_us,
-            _ if self.percentile == 90.0 => trial.latency.p90_us,
-            _ if self.percentile == 99.0 => trial.latency.p99_us,
-            _ if self.percentile == 99.9 => trial.latency.p999_us,
-            Some(interval) => f64::midpoint(interval.low_us, interval.high_us),
-            None => f64::INFINITY,
+    /// The latency at the objective's percentile.
+    fn latency_us(&self, trial: &Trial) -> f64 {
+        match self.percentile {
+            50.0 => trial.latency.p50_us,
+            90.0 => trial.latency.p90_us,
+            99.0 => trial.latency.p99_us,
+            99.9 => trial.latency.p999_us,
+            percentile => match trial.verdict.interval(percentile / 100.0) {
+                Some(interval) => f64::midpoint(interval.low_us, interval.high_us),
+                None => f64::INFINITY,
+            },
         }
     }
 
     fn finding(&self, trial: &Trial) -> Finding {
-        // A system that cannot keep up is beyond its knee, whatever other checks fail.
-        if trial.verdict.fails("rate") || (trial.usable && self.value(trial) > self.slo_us) {
-            Finding::Broken
+        // A system that can't keep up is past its knee, regardless of the other checks.
+        if trial.verdict.fails("rate") || (trial.usable && self.latency_us(trial) > self.slo_us) {
+            Finding::Missed
         } else if trial.usable {
-            Finding::Kept
+            Finding::Met
         } else {
             Finding::Unusable
         }
     }
 
-    fn cells(&self, rate: f64, trial: &Trial, finding: Finding) -> Vec<String> {
-        let mut cells = vec![grouped(rate as u64), grouped(trial.rate as u64)];
-        if trial.latency.count > 0 {
-            let latency = &trial.latency;
-            let interval = trial
-                .verdict
-                .interval(self.percentile / 100.0)
-                .filter(|_| trial.usable);
-            cells.extend(
-                [latency.p50_us, latency.p99_us, latency.p999_us]
-                    .map(|us| marked(us, 0, !trial.usable)),
-            );
-            cells.push(interval.map_or_else(
-                || "-".to_owned(),
-                |it| format!("{:.0} to {:.0}", it.low_us, it.high_us),
-            ));
+    fn cells(&self, point: &Point) -> Vec<String> {
+        let trial = &point.trial;
+        let mut cells = vec![grouped(point.rate as u64), grouped(trial.rate as u64)];
+
+        let latency = &trial.latency;
+        if latency.count > 0 {
+            let percentiles = [latency.p50_us, latency.p99_us, latency.p999_us];
+            cells.extend(percentiles.map(|us| marked(us, 0, !trial.usable)));
+            cells.push(match trial.verdict.interval(self.percentile / 100.0) {
+                Some(interval) if trial.usable => {
+                    format!("{:.0} to {:.0}", interval.low_us, interval.high_us)
+                }
+                _ => "-".to_owned(),
+            });
         } else {
             cells.extend(["-", "-", "-", "-"].map(str::to_owned));
         }
-        let costs = trial.costs.as_ref();
-        cells.push(
-            costs
-                .and_then(|costs| costs.busiest_us)
-                .map_or_else(|| "?".to_owned(), |us| format!("{us:.1}")),
-        );
-        cells.push(outcome(trial, finding));
+
+        let busiest_us = trial.costs.as_ref().and_then(|costs| costs.busiest_us);
+        cells.push(busiest_us.map_or_else(|| "?".to_owned(), |us| format!("{us:.1}")));
+        cells.push(outcome(trial, point.finding));
         cells
     }
 
-    /// Line of progress for one rate.
-    fn line(&self, rate: f64, trial: &Trial, finding: Finding) -> String {
+    fn progress_line(&self, rate: f64, trial: &Trial, finding: Finding) -> String {
+        let latency_us = self.latency_us(trial);
         let latency = if trial.usable {
-            format!(
-                "p{} {:.0} µs, objective ",
-                self.percentile,
-                self.value(trial)
-            )
-        } else if trial.latency.count > 0 && self.value(trial).is_finite() {
-            format!(
-                "p{} {} µs, ",
-                self.percentile,
-                marked(self.value(trial), 0, true)
-            )
+            format!("p{} {latency_us:.0} µs, objective ", self.percentile)
+        } else if trial.latency.count > 0 && latency_us.is_finite() {
+            format!("p{} {} µs, ", self.percentile, marked(latency_us, 0, true))
         } else {
             String::new()
         };
@@ -271,19 +292,19 @@ impl Args {
             "busiest µs",
             "objective",
         ]);
-        for (rate, trial, finding) in points {
-            table.row(self.cells(*rate, trial, *finding));
+        for point in points {
+            table.row(self.cells(point));
         }
         table
     }
 
     fn chart(&self, name: &str, points: &[Point]) -> Result<String, chart::ChartError> {
-        let line = |of: &str, value: &dyn Fn(&Trial) -> f64| Line {
-            name: of.to_owned(),
+        let line = |name: &str, value: &dyn Fn(&Trial) -> f64| Line {
+            name: name.to_owned(),
             points: points
                 .iter()
-                .filter(|(_, trial, _)| trial.usable)
-                .map(|(_, trial, _)| (trial.rate, value(trial)))
+                .filter(|point| point.trial.usable)
+                .map(|point| (point.trial.rate, value(&point.trial)))
                 .collect(),
         };
         let mut lines = vec![
@@ -293,8 +314,9 @@ impl Args {
         ];
         let objective = format!("p{}", self.percentile);
         if lines.iter().all(|line| line.name != objective) {
-            lines.insert(0, line(&objective, &|trial| self.value(trial)));
+            lines.insert(0, line(&objective, &|trial| self.latency_us(trial)));
         }
+
         let title = format!("{name}: {}", self.load.describe());
         let labels = Labels {
             title: &title,
@@ -305,28 +327,25 @@ impl Args {
     }
 }
 
-/// Whether a run met the objective, or why that is unknown.
 fn outcome(trial: &Trial, finding: Finding) -> String {
     match finding {
-        Finding::Kept => "met".to_owned(),
-        Finding::Broken if trial.usable => "missed".to_owned(),
-        Finding::Broken => "cannot keep up".to_owned(),
+        Finding::Met => "met".to_owned(),
+        Finding::Missed if trial.usable => "missed".to_owned(),
+        Finding::Missed => "cannot keep up".to_owned(),
         Finding::Unusable => format!("UNUSABLE: {}", trial.reasons.join("; ")),
     }
 }
 
 fn parse_percentile(text: &str) -> Result<f64, String> {
-    let percentile = text
-        .parse::<f64>()
-        .ok()
-        .filter(|percentile| (1.0..=99.99).contains(percentile));
-    percentile.ok_or_else(|| "expected a percentile from 1 to 99.99".to_owned())
+    match text.parse::<f64>() {
+        Ok(percentile) if (1.0..=99.99).contains(&percentile) => Ok(percentile),
+        _ => Err("expected a percentile from 1 to 99.99".to_owned()),
+    }
 }
 
 fn parse_factor(text: &str) -> Result<f64, String> {
-    let factor = text
-        .parse::<f64>()
-        .ok()
-        .filter(|factor| (1.01..=100.0).contains(factor));
-    factor.ok_or_else(|| "expected a factor from 1.01 to 100".to_owned())
+    match text.parse::<f64>() {
+        Ok(factor) if (1.01..=100.0).contains(&factor) => Ok(factor),
+        _ => Err("expected a factor from 1.01 to 100".to_owned()),
+    }
 }

@@ -1,4 +1,4 @@
-//! The value of `--datapath`, and the share of the traffic that has bypassed the kernel.
+//! The `--datapath` option, and how much traffic bypassed the kernel.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,63 +9,50 @@ use hovercraft_core::node::CounterValue;
 use r2p2_udp::Provider;
 use serde::Serialize;
 
-/// The share of received datagrams below which a run does not count as a measurement of kernel
-/// bypass.
+/// A run measures kernel bypass only if at least this share of datagrams arrived through rings.
 const RING_SHARE_MIN: f64 = 0.5;
 
-/// The datapaths of one system. It is written as `SERVERS:CLIENTS`, or as one name for both.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+/// A system's datapaths, written as `SERVERS:CLIENTS` or as one name for both.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize)]
 pub struct Datapaths {
-    /// The datapath of the nodes and the aggregator.
-    servers: String,
-    /// The datapath of the load generator.
-    clients: String,
+    /// For the nodes and the aggregator.
+    servers: Choice,
+    /// For the load generator.
+    clients: Choice,
 }
 
 impl Datapaths {
-    /// Returns the provider for the nodes and the aggregator.
-    pub(crate) fn servers(&self) -> Result<Provider, Failure> {
-        provider(&self.servers)
+    pub(crate) fn servers(&self) -> &Provider {
+        &self.servers.provider
     }
 
-    /// Returns the provider for the load generator.
-    pub(crate) fn clients(&self) -> Result<Provider, Failure> {
-        provider(&self.clients)
+    pub(crate) fn clients(&self) -> &Provider {
+        &self.clients.provider
     }
 
-    /// The value of the configuration key `datapath`.
+    /// The value for the `datapath` configuration key.
     pub(crate) fn config_value(&self) -> &str {
-        &self.servers
+        &self.servers.name
     }
 
-    /// Returns `options` for the load generator.
+    /// Sets the load generator's datapath in `options`.
     pub(crate) fn for_load(&self, options: ClientOptions) -> ClientOptions {
         ClientOptions {
-            datapath: self.clients.clone(),
+            datapath: self.clients.name.clone(),
             ..options
         }
     }
 
-    /// Whether both are `auto`.
     pub(crate) fn is_default(&self) -> bool {
-        *self == Self::default()
+        self.servers.name == Provider::AUTO && self.clients.name == Provider::AUTO
     }
 
-    /// The suffix for the name of a cluster, which already includes the datapath of its servers.
+    /// A suffix for the cluster's name, which already mentions the servers' datapath.
     pub(crate) fn name_suffix(&self) -> String {
         if self.clients == self.servers {
             String::new()
         } else {
-            format!(", clients on {}", self.clients)
-        }
-    }
-}
-
-impl Default for Datapaths {
-    fn default() -> Self {
-        Self {
-            servers: Provider::AUTO.to_owned(),
-            clients: Provider::AUTO.to_owned(),
+            format!(", clients on {}", self.clients.name)
         }
     }
 }
@@ -76,46 +63,86 @@ impl FromStr for Datapaths {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (servers, clients) = text.split_once(':').unwrap_or((text, text));
         if servers.is_empty() || clients.is_empty() || clients.contains(':') {
-            return Err(ParseDatapathsError);
+            return Err(ParseDatapathsError::Syntax);
         }
+
         Ok(Self {
-            servers: servers.to_owned(),
-            clients: clients.to_owned(),
+            servers: Choice::named(servers)?,
+            clients: Choice::named(clients)?,
         })
     }
 }
 
 impl fmt::Display for Datapaths {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.servers)?;
+        f.write_str(&self.servers.name)?;
         if self.clients != self.servers {
-            write!(f, ":{}", self.clients)?;
+            write!(f, ":{}", self.clients.name)?;
         }
         Ok(())
     }
 }
 
-/// A value of `--datapath` has the wrong form.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "expected a datapath such as xdp, or one for the nodes and one for the clients such as \
-     xdp:linux"
-)]
-pub struct ParseDatapathsError;
-
-fn provider(name: &str) -> Result<Provider, Failure> {
-    Provider::named(name).map_err(|_| {
-        Failure::usage(format!(
-            "this build has no datapath `{name}` on this system"
-        ))
-        .todo(
-            "Choose linux or portable. For xdp, use the packaged binary, or build with \
-             `--features xdp`.",
-        )
-    })
+/// A provider and the name that selected it, which differs from its own for `auto`.
+#[derive(Clone, Debug, Serialize)]
+#[serde(transparent)]
+struct Choice {
+    name: String,
+    #[serde(skip)]
+    provider: Provider,
 }
 
-/// Numbers of datagrams, summed over sockets and processes.
+impl Choice {
+    fn named(name: &str) -> Result<Self, ParseDatapathsError> {
+        let name = name.to_owned();
+        match Provider::named(&name) {
+            Ok(provider) => Ok(Self { name, provider }),
+            Err(_) => Err(ParseDatapathsError::Unknown(name)),
+        }
+    }
+}
+
+impl Default for Choice {
+    fn default() -> Self {
+        Self {
+            name: Provider::AUTO.to_owned(),
+            provider: Provider::default(),
+        }
+    }
+}
+
+impl PartialEq for Choice {
+    fn eq(&self, other: &Self) -> bool {
+        self.name == other.name
+    }
+}
+
+impl Eq for Choice {}
+
+/// An invalid `--datapath` value.
+#[derive(Debug, thiserror::Error)]
+pub enum ParseDatapathsError {
+    /// The value isn't one name, or two separated by a colon.
+    #[error(
+        "expected a datapath such as xdp, or one for the nodes and one for the clients such as \
+     xdp:linux"
+    )]
+    Syntax,
+    /// No provider has this name.
+    #[error(
+        "this build has no datapath `{0}` on this system. Choose linux or portable. For xdp, use \
+     the packaged binary, or build with `--features xdp`."
+    )]
+    Unknown(String),
+}
+
+/// Registers a stand-in for the `xdp` provider, which this crate doesn't depend on.
+#[cfg(test)]
+pub(crate) fn register_fake_xdp() {
+    Provider::bypassing(Provider::XDP, |_| Ok(Provider::default())).register();
+}
+
+/// Datagram counts, summed over sockets and processes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Datagrams {
     received: u64,
@@ -124,7 +151,7 @@ pub(crate) struct Datagrams {
     ring_transmitted: u64,
 }
 
-/// The shares of datagrams that have used a kernel-bypass ring instead of a socket, from 0 to 1.
+/// The fractions of datagrams that used a kernel-bypass ring instead of a socket.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub(crate) struct RingShare {
     pub(crate) received: f64,
@@ -132,14 +159,13 @@ pub(crate) struct RingShare {
 }
 
 impl Datagrams {
-    /// Sums the counters of status reports.
     pub(crate) fn of<'a>(counters: impl IntoIterator<Item = &'a CounterValue>) -> Self {
         let mut sum = Self::default();
         for CounterValue { name, value } in counters {
-            match name
+            let counter = name
                 .strip_prefix("socket.")
-                .and_then(|name| name.split('.').next())
-            {
+                .and_then(|name| name.split('.').next());
+            match counter {
                 Some("received_datagrams") => sum.received += value,
                 Some("ring_received_datagrams") => sum.ring_received += value,
                 Some("transmitted_datagrams") => sum.transmitted += value,
@@ -174,10 +200,10 @@ impl Datagrams {
     }
 }
 
-/// Fails unless `who` has received most datagrams through rings. A bypassing datapath falls back to
-/// its sockets without an error, and the result would then carry the wrong name.
+/// Fails unless `who` received most datagrams through rings. A bypass datapath silently falls back
+/// to sockets, which would mislabel the result.
 ///
-/// Transmitted datagrams prove nothing, because runs for one receiver use the socket by design.
+/// Sent datagrams prove nothing, because runs to a single receiver use the socket by design.
 pub(crate) fn expect_rings(who: &str, received_share: f64) -> Result<(), Failure> {
     if received_share >= RING_SHARE_MIN {
         return Ok(());
@@ -186,7 +212,7 @@ pub(crate) fn expect_rings(who: &str, received_share: f64) -> Result<(), Failure
         "{who} received only {:.0} % of the datagrams through rings",
         received_share * 100.0
     ))
-    .means("The run has measured sockets instead of kernel bypass, so there is no result."))
+    .means("The run measured sockets instead of kernel bypass, so there is no result."))
 }
 
 #[cfg(test)]
@@ -195,22 +221,18 @@ mod tests {
 
     #[test]
     fn clients_use_the_datapath_of_the_servers_unless_they_have_their_own() {
+        register_fake_xdp();
         for (text, clients, suffix) in [
             ("xdp", "xdp", ""),
-            ("xdp:linux", "linux", ", clients on linux"),
+            ("xdp:portable", "portable", ", clients on portable"),
         ] {
             let datapaths: Datapaths = text.parse().unwrap();
-            assert_eq!(
-                datapaths,
-                Datapaths {
-                    servers: "xdp".to_owned(),
-                    clients: clients.to_owned()
-                }
-            );
+            assert_eq!(datapaths.servers().name(), "xdp");
+            assert_eq!(datapaths.clients().name(), clients);
             assert_eq!(datapaths.to_string(), text);
             assert_eq!(datapaths.name_suffix(), suffix);
         }
-        for wrong in ["", ":", "xdp:", ":xdp", "xdp:linux:xdp"] {
+        for wrong in ["", ":", "xdp:", ":xdp", "xdp:linux:xdp", "dpdk", "xdp:dpdk"] {
             assert!(wrong.parse::<Datapaths>().is_err(), "{wrong}");
         }
     }

@@ -16,21 +16,23 @@ use crate::network::{self, Hosts, Network};
 use crate::placement::PlacementArgs;
 use crate::system::GroupArgs;
 
-/// Fails if a tool for the network is missing.
+/// Checks for the tools that build the network.
 pub(crate) fn check_tools(link_mbit: Option<u32>) -> Result<(), Failure> {
-    let shaper = link_mbit.map(|_| ("tc", "iproute2"));
-    let mut tools = [("ip", "iproute2"), ("nsenter", "util-linux")]
-        .into_iter()
-        .chain(shaper);
-    tools
-        .find(|(tool, _)| !installed(tool))
-        .map_or(Ok(()), |(tool, package)| {
-            Err(Failure::new(format!("`{tool}` is not on the PATH"))
-                .todo(format!("Install the package {package}.")))
-        })
+    let mut tools = vec![("ip", "iproute2"), ("nsenter", "util-linux")];
+    if link_mbit.is_some() {
+        tools.push(("tc", "iproute2"));
+    }
+
+    for (tool, package) in tools {
+        if !installed(tool) {
+            return Err(Failure::new(format!("`{tool}` is not on the PATH"))
+                .todo(format!("Install the {package} package.")));
+        }
+    }
+    Ok(())
 }
 
-/// Builds the network for a cluster, and moves this thread to the host of the load.
+/// Builds a cluster's network and moves this thread to the load generator's host.
 pub(crate) fn network(
     group: GroupArgs,
     datapaths: &Datapaths,
@@ -40,10 +42,10 @@ pub(crate) fn network(
         nodes: group.nodes() as u16,
         has_aggregator: group.mode == ModeArg::HovercraftPlusPlus,
     };
-    Network::new(hosts, link_mbit, &datapaths.clients()?)
+    Network::new(hosts, link_mbit, datapaths.clients())
 }
 
-/// Starts the processes of a cluster that runs `service`. It does not wait until they are ready.
+/// Starts a cluster without waiting for it to be ready.
 pub(crate) fn start(
     network: &Network,
     group: GroupArgs,
@@ -61,7 +63,7 @@ pub(crate) fn start(
     })
 }
 
-/// Creates a key, and returns the configuration of a cluster whose nodes are on the [`Network`].
+/// Configures a cluster for the [`Network`], creating a key if needed.
 fn config(
     group: GroupArgs,
     placement: &PlacementArgs,
@@ -69,17 +71,20 @@ fn config(
 ) -> Result<ClusterConfig, Failure> {
     let mut config = ClusterConfig::local(group.nodes(), &LocalPorts::default());
     group.apply(&mut config, files);
+
     for entry in &mut config.nodes {
         let at = |local: Address| Address::v4(network::address(entry.id), local.port());
         entry.requests = at(entry.requests);
         entry.peers = at(entry.peers);
         entry.group_requests = None;
     }
+
     config.aggregator.address = Address::v4(network::AGGREGATOR, config.aggregator.address.port());
     config.interface = network::INTERFACE.to_owned();
     config.fan_out = placement.fan_out.map(Into::into).unwrap_or_default();
     config.spin_us = placement.spin().as_micros() as u64;
     config.realtime = placement.realtime;
+
     if !config.insecure {
         let key = files.runtime_dir().join("key");
         keys::create_cluster(&key)
@@ -89,8 +94,8 @@ fn config(
     Ok(config)
 }
 
-/// Returns the command that runs a node of this program in its namespace. Commands of nodes differ
-/// only in the id, so each namespace gets a link in `directory` that is named after the id.
+/// Builds the command that runs a node in its namespace. Only the id can vary between nodes, so
+/// each namespace gets a symlink in `directory` named after it.
 fn node_command(
     service: &str,
     network: &Network,
@@ -102,11 +107,21 @@ fn node_command(
         std::os::unix::fs::symlink(namespace, &link)
             .map_err(|error| Failure::new(format!("cannot create {}: {error}", link.display())))?;
     }
+
     let namespace = format!("--net={}", link("{id}").display());
-    let program = format!("/proc/{}/exe", std::process::id());
+    let executable = format!("/proc/{}/exe", std::process::id());
     let words = [
-        "nsenter", &namespace, "--", &program, "node", "--id", "{id}", "--config", "{config}",
-        "--app", service,
+        "nsenter",
+        &namespace,
+        "--",
+        &executable,
+        "node",
+        "--id",
+        "{id}",
+        "--config",
+        "{config}",
+        "--app",
+        service,
     ];
     Ok(NodeCommand::Other(words.map(str::to_owned).into()))
 }

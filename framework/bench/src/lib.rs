@@ -1,10 +1,9 @@
 //! `hovercraft bench`: measures latency, throughput and the cost of an operation.
 //!
-//! This crate has the commands, their reports and their charts. The `release` profile does not
-//! optimise it, so code that runs for each request belongs in [`hovercraft_measure`].
+//! This crate contains the commands, reports and charts. The `release` profile doesn't optimize it,
+//! so per-request code belongs in [`hovercraft_measure`].
 //!
-//! The project's unpublished `lab` binary builds further subcommands and options from these
-//! modules.
+//! The unpublished `lab` binary builds more subcommands from these modules.
 
 #![forbid(unsafe_code)]
 
@@ -41,19 +40,19 @@ use self::workload::{WorkloadOptions, workloads};
 
 /// Measure latency, throughput and the cost per operation.
 ///
-/// Each run undergoes statistical checks: the system kept up with the offered load, was in a steady
-/// state, and the samples are independent. A run that fails a check is repeated. If it keeps
-/// failing, its percentiles are marked as uncertain with ~, and the report gives the reasons.
-/// docs/operations/measuring.md explains every figure.
+/// Every run is checked statistically: the system must keep up with the offered load and be in a
+/// steady state, and the samples must be independent. A run that fails a check is repeated. If it
+/// keeps failing, its percentiles are marked with ~ and the report says why. See
+/// docs/operations/measuring.md for what each figure means.
 #[derive(clap::Args, Debug)]
 struct Args<S: Subcommands> {
     #[command(subcommand)]
     command: S,
 }
 
-/// A set of subcommands of `bench`.
+/// A set of `bench` subcommands.
 pub trait Subcommands: Subcommand + 'static {
-    /// Runs the subcommand that the command line has chosen.
+    /// Runs the selected subcommand.
     fn run(&self) -> Result<ExitCode, Failure>;
 }
 
@@ -84,37 +83,37 @@ pub fn command() -> hovercraft_commands::Command {
     command_with::<Standard>()
 }
 
-/// Returns the `bench` command with the subcommands `S` in place of the standard ones.
+/// Returns the `bench` command with `S` in place of the standard subcommands.
 pub fn command_with<S: Subcommands>() -> hovercraft_commands::Command {
-    // Without a workload, `bench` explains that if it is used, but is not advertised.
-    hovercraft_commands::Command::new("bench", |args: Args<S>| args.command.run()).adapted(
-        |bench| {
-            bench
-                .hide(workloads().iter().next().is_none())
-                .mut_subcommands(hide_unread)
-        },
-    )
+    let command = hovercraft_commands::Command::new("bench", |args: Args<S>| args.command.run());
+    command.adapted(|bench| {
+        // Without a workload, `bench` can only report an error.
+        let has_workloads = workloads().iter().next().is_some();
+        bench
+            .hide(!has_workloads)
+            .mut_subcommands(hide_unused_options)
+    })
 }
 
-/// Hides the options that no workload of this program reads, and the examples that use them.
-fn hide_unread(mut command: clap::Command) -> clap::Command {
+/// Hides the options that no installed workload reads, along with their examples.
+fn hide_unused_options(mut command: clap::Command) -> clap::Command {
     let options = <WorkloadOptions as clap::Args>::augment_args(clap::Command::new(""));
-    let unread: Vec<_> = options
+    let unused: Vec<_> = options
         .get_arguments()
         .filter(|arg| !workloads().has_option(arg.get_id().as_str()))
         .collect();
-    let is_unread = |word: &str| {
-        word.starts_with("--") && unread.iter().any(|arg| arg.get_long() == Some(&word[2..]))
+    let is_unused = |word: &str| {
+        word.starts_with("--") && unused.iter().any(|arg| arg.get_long() == Some(&word[2..]))
     };
     if let Some(help) = command.get_after_help().map(ToString::to_string) {
         let lines: Vec<_> = help
             .lines()
-            .filter(|line| !line.split(' ').any(is_unread))
+            .filter(|line| !line.split(' ').any(is_unused))
             .collect();
         command = command.after_help(lines.join("\n"));
     }
     command.mut_args(|arg| {
-        if unread.iter().any(|other| other.get_id() == arg.get_id()) {
+        if unused.iter().any(|other| other.get_id() == arg.get_id()) {
             arg.hide(true)
         } else {
             arg
@@ -122,7 +121,7 @@ fn hide_unread(mut command: clap::Command) -> clap::Command {
     })
 }
 
-/// JSON document of a `bench` command: command line, version and machine, then `results`.
+/// Wraps `results` in a JSON report with the command line, version and machine.
 pub fn document(machine: &Machine, results: Value) -> Value {
     json!({
         "command": std::env::args().collect::<Vec<_>>().join(" "),
@@ -132,17 +131,15 @@ pub fn document(machine: &Machine, results: Value) -> Value {
     })
 }
 
-/// Writes a result as `<name>.json`, and its chart as `<name>.svg` if that could be drawn.
+/// Writes `<name>.json`, and `<name>.svg` if the chart could be drawn.
 pub fn save(
     directory: &Path,
     name: &str,
     document: &Value,
     chart: Result<String, ChartError>,
 ) -> Result<(), Failure> {
-    write(
-        &directory.join(format!("{name}.json")),
-        &format!("{document:#}\n"),
-    )?;
+    let json_path = directory.join(format!("{name}.json"));
+    write(&json_path, &format!("{document:#}\n"))?;
     match chart {
         Ok(svg) => write(&directory.join(format!("{name}.svg")), &svg)?,
         Err(error) => tell(format_args!("cannot draw the chart: {error}")),
@@ -150,44 +147,41 @@ pub fn save(
     Ok(())
 }
 
-/// Creates the directory for a result, so that a wrong path is reported before a long measurement.
+/// Creates the output directory up front, so that a bad path fails before a long measurement.
 fn prepare(directory: &Path) -> Result<(), Failure> {
     trusted::create_directory(directory)
         .map_err(|error| Failure::new(format!("cannot create {}: {error}", directory.display())))
 }
 
-/// Writes a file, and creates its directory if needed. The file is replaced atomically: a
-/// concurrent reader sees either the old or the new content.
+/// Atomically replaces a file, creating its directory if needed.
 fn write(path: &Path, text: &str) -> Result<(), Failure> {
     let write = || {
         if let Some(directory) = path.parent() {
             trusted::create_directory(directory)?;
         }
-        let new = path.with_extension("new");
-        trusted::write(&new, text)?;
-        std::fs::rename(&new, path)
+        let temporary = path.with_extension("new");
+        trusted::write(&temporary, text)?;
+        std::fs::rename(&temporary, path)
     };
     write().map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))
 }
 
-/// Parses a duration in seconds, such as `0.5` or `5`; at most one day.
+/// Parses a duration of up to one day in seconds, such as `0.5` or `5`.
 pub fn parse_seconds(text: &str) -> Result<Duration, String> {
-    let seconds = text
-        .parse::<f64>()
-        .ok()
-        .filter(|seconds| (0.0..=86_400.0).contains(seconds));
-    Ok(Duration::from_secs_f64(seconds.ok_or(
-        "expected seconds from 0 to 86400, such as 5 or 0.5",
-    )?))
+    match text.parse::<f64>() {
+        Ok(seconds) if (0.0..=86_400.0).contains(&seconds) => Ok(Duration::from_secs_f64(seconds)),
+        _ => Err("expected seconds from 0 to 86400, such as 5 or 0.5".to_owned()),
+    }
 }
 
 /// Parses a rate in operations per second, such as `500`, `20k` or `1.5M`.
 pub fn parse_rate(text: &str) -> Result<f64, String> {
-    let (number, unit) = match text.strip_suffix(['k', 'K']) {
-        Some(number) => (number, 1e3),
-        None => text
-            .strip_suffix('M')
-            .map_or((text, 1.0), |number| (number, 1e6)),
+    let (number, unit) = if let Some(number) = text.strip_suffix(['k', 'K']) {
+        (number, 1e3)
+    } else if let Some(number) = text.strip_suffix('M') {
+        (number, 1e6)
+    } else {
+        (text, 1.0)
     };
     let rate = number
         .parse::<f64>()

@@ -1,10 +1,10 @@
-//! A network of namespaces: one for each host, and one with a bridge that connects them.
+//! A virtual network with a namespace per host, plus one for the bridge between them.
 //!
-//! The nodes, the aggregator and the load generator are separate hosts, each with one veth
-//! interface, because a datapath that bypasses the kernel needs an interface for itself.
+//! The nodes, the aggregator and the load generator each get a host with one veth interface,
+//! because a kernel-bypass datapath needs an interface to itself.
 //!
-//! The namespaces have no names. Only descriptors and processes keep them alive, so the kernel
-//! removes them with all their interfaces when this program ends, even after `kill -9`.
+//! The namespaces are anonymous and kept alive only by descriptors and processes, so the kernel
+//! cleans them up when we exit, even after `kill -9`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -20,38 +20,33 @@ use hovercraft_commands::output::Failure;
 use hovercraft_platform::network::enter_namespace;
 use r2p2_udp::Provider;
 
-/// Name of the network interface of each host.
 pub(crate) const INTERFACE: &str = "eth0";
-/// Address of the aggregator.
 pub(crate) const AGGREGATOR: Ipv4Addr = address(AGGREGATOR_HOST);
 
-/// Numbers of the hosts that are not nodes. The number of a node's host is its id.
+/// Host numbers. A node's host number is its id.
 const SOCKET_LOAD_HOST: u16 = 100;
 const BYPASS_LOAD_HOST: u16 = 101;
 const AGGREGATOR_HOST: u16 = 102;
 
-/// Name of the bridge in the switch's namespace.
 const BRIDGE: &str = "switch";
-/// The interface group of the ports that belong to the current cluster.
+/// Interface group for the current cluster's bridge ports.
 const CLUSTER_PORTS: u32 = 1;
 
-/// Minimum number of bytes that a link may send at once after a pause.
+/// Minimum burst size of a shaped link, in bytes.
 const BURST_MIN: u32 = 16 << 10;
-/// Length of the queue of a link, as a multiple of its burst: 400 KiB at 100 Mbit/s.
+/// A link's queue holds this many bursts, or 400 KiB at 100 Mbit/s.
 const QUEUE_BURSTS: u32 = 25;
 
-/// The hosts that a cluster needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Hosts {
-    /// The nodes have the ids 1 to `nodes`.
+    /// Node ids run from 1 to `nodes`.
     pub(crate) nodes: u16,
     pub(crate) has_aggregator: bool,
 }
 
-/// The virtual network of one cluster. A process can have only one at a time.
+/// A cluster's virtual network. A process can have only one at a time.
 ///
-/// While the network exists, the thread that created it is on the host of the load generator. So
-/// are the threads and processes that this thread starts.
+/// While it exists, the creating thread and everything it spawns are on the load generator's host.
 #[derive(Debug)]
 pub(crate) struct Network {
     switch: &'static Switch,
@@ -62,8 +57,8 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Connects the hosts to the switch. The links of the nodes carry `link_mbit` in each
-    /// direction. `clients` is the datapath of the load generator.
+    /// Connects the hosts to the switch, limiting the nodes' links to `link_mbit` in each
+    /// direction. `clients` is the load generator's datapath.
     pub(crate) fn new(
         hosts: Hosts,
         link_mbit: Option<u32>,
@@ -85,30 +80,28 @@ impl Network {
         };
 
         for id in 1..=hosts.nodes {
-            network
-                .nodes
-                .insert(id, switch.add_cluster_host(id, link_mbit)?);
+            let host = switch.add_cluster_host(id, link_mbit)?;
+            network.nodes.insert(id, host);
         }
         if hosts.has_aggregator {
             network.aggregator = Some(switch.add_cluster_host(AGGREGATOR_HOST, None)?);
         }
 
         load.enter()?;
-        // This reports a missing capability before any node starts, and keeps the setup out of the
-        // first run.
+        // Attach now, to report a missing capability before any node starts and to keep the setup
+        // out of the first run.
         clients.attach(INTERFACE).map_err(Failure::new)?;
         Ok(network)
     }
 
-    /// Id of each node, with a path by which another process can enter its namespace.
+    /// Each node's id and the [path](Namespace::path) of its namespace.
     pub(crate) fn namespaces(&self) -> impl Iterator<Item = (u16, String)> {
         self.nodes
             .iter()
             .map(|(id, namespace)| (*id, namespace.path()))
     }
 
-    /// Calls `start` on the aggregator's host, if there is one, so that a new aggregator process
-    /// runs there.
+    /// Runs `start` on the aggregator's host, if any, so that a spawned aggregator lands there.
     pub(crate) fn on_aggregator_host<T>(
         &self,
         start: impl FnOnce() -> Result<T, Failure>,
@@ -119,7 +112,7 @@ impl Network {
         started
     }
 
-    /// Bytes that the link of each node has carried so far, with one number for each direction.
+    /// Bytes carried so far by each node's link, with one entry per direction.
     pub(crate) fn carried(&self) -> Vec<u64> {
         let mut file = &self.switch.devices;
         let devices = file
@@ -132,7 +125,7 @@ impl Network {
             .collect()
     }
 
-    /// Datagrams that the UDP sockets on the load generator's host have received so far.
+    /// Datagrams received so far by UDP sockets on the load generator's host.
     pub(crate) fn received_by_load_sockets(&self) -> Option<u64> {
         udp_received(&fs::read_to_string("/proc/thread-self/net/snmp").ok()?)
     }
@@ -140,23 +133,24 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        // The kernel would remove the ports with their hosts, but too late for the next cluster.
+        // The kernel would remove the ports along with their hosts, but too late for the next
+        // cluster.
         if self.switch.namespace.enter().is_ok() {
             _ = execute(&format!("ip link delete group {CLUSTER_PORTS}"));
         }
     }
 }
 
-/// The bridge and the hosts of the load generator, which all clusters of this process use in turn.
+/// The bridge and the load generator's hosts, which are reused across clusters.
 ///
 /// A process never detaches from an interface, so a new host for each run would leak its rings.
 #[derive(Debug)]
 struct Switch {
     namespace: Namespace,
-    /// The file `/proc/net/dev` of that namespace.
+    /// That namespace's `/proc/net/dev`.
     devices: File,
     socket_load: Namespace,
-    /// An attached XDP program slows the sockets of its interface down, so it gets a separate host.
+    /// Separate because an attached XDP program slows down the sockets on its interface.
     bypass_load: Namespace,
 }
 
@@ -177,12 +171,12 @@ impl Switch {
         execute(&format!(
             "ip link add {BRIDGE} up type bridge mcast_snooping 0"
         ))?;
-        // If the `br_netfilter` module is loaded, its work would count as CPU time of the senders.
+        // If `br_netfilter` is loaded, its work would be charged to the senders.
         _ = fs::write("/proc/sys/net/bridge/bridge-nf-call-iptables", "0");
 
         let add_load_host = |number| {
             let host = add_host(&namespace, number, None)?;
-            // Clients join no group, and each flooded copy would cost its sender CPU time.
+            // Clients don't join a group, and each flooded copy would cost its sender CPU time.
             execute(&format!(
                 "ip link set {} type bridge_slave mcast_flood off",
                 port(number)
@@ -209,13 +203,11 @@ impl Switch {
     }
 }
 
-/// Creates a host and connects it to the bridge. The calling thread ends up in the namespace
-/// `switch`.
+/// Creates a host and connects it to the bridge, leaving this thread in the `switch` namespace.
 fn add_host(switch: &Namespace, number: u16, link_mbit: Option<u32>) -> Result<Namespace, Failure> {
     let host = Namespace::enter_new()?;
     let port = port(number);
-    // The load's hosts still have the hardware addresses of the previous cluster in their ARP
-    // caches.
+    // Use a fixed MAC, because the load hosts' ARP caches outlive the previous cluster.
     let mac = format!("02:00:00:00:00:{number:02x}");
     execute(&format!(
         "ip link add {INTERFACE} address {mac} type veth peer name {port} netns {}",
@@ -230,17 +222,16 @@ fn add_host(switch: &Namespace, number: u16, link_mbit: Option<u32>) -> Result<N
     Ok(host)
 }
 
-/// Address of the host with this number.
 pub(crate) const fn address(number: u16) -> Ipv4Addr {
     Ipv4Addr::new(10, 9, 0, number as u8)
 }
 
-/// Name of the port of the bridge that leads to a host.
+/// The name of a host's bridge port.
 fn port(number: u16) -> String {
     format!("n{number}")
 }
 
-/// Gives the interface of the current namespace its address, and the route for multicast.
+/// Sets the address and multicast route in the current namespace.
 fn bring_up(address: Ipv4Addr) -> Result<(), Failure> {
     execute("ip link set lo up")?;
     execute(&format!("ip address add {address}/24 dev {INTERFACE}"))?;
@@ -248,17 +239,18 @@ fn bring_up(address: Ipv4Addr) -> Result<(), Failure> {
     execute(&format!("ip route add 224.0.0.0/4 dev {INTERFACE}"))
 }
 
-/// Limits the rate at which an interface of the current namespace sends.
+/// Limits the send rate of an interface in the current namespace.
 fn shape(interface: &str, mbit: Option<u32>) -> Result<(), Failure> {
-    mbit.map_or(Ok(()), |mbit| {
-        execute(&format!(
-            "tc qdisc add dev {interface} root {}",
-            token_bucket(mbit)
-        ))
-    })
+    let Some(mbit) = mbit else {
+        return Ok(());
+    };
+    execute(&format!(
+        "tc qdisc add dev {interface} root {}",
+        token_bucket(mbit)
+    ))
 }
 
-/// Arguments of `tc` for a link. A burst lasts at least 1 ms, which makes up for late timers.
+/// The `tc` arguments for a link. Bursts cover at least 1 ms to compensate for late timers.
 fn token_bucket(mbit: u32) -> String {
     let burst = (mbit * 1000 / 8).max(BURST_MIN);
     format!(
@@ -267,7 +259,7 @@ fn token_bucket(mbit: u32) -> String {
     )
 }
 
-/// Bytes that an interface has received and sent, according to the text of `/proc/net/dev`.
+/// Parses an interface's received and sent bytes from `/proc/net/dev`.
 fn carried_by(devices: &str, interface: &str) -> Option<[u64; 2]> {
     let counters = devices
         .lines()
@@ -276,9 +268,9 @@ fn carried_by(devices: &str, interface: &str) -> Option<[u64; 2]> {
     Some([column(0)?, column(8)?])
 }
 
-/// Returns the UDP counter `InDatagrams` in the text of `/proc/net/snmp`.
+/// Parses the UDP `InDatagrams` counter from `/proc/net/snmp`.
 fn udp_received(snmp: &str) -> Option<u64> {
-    // The first line has the names of the columns.
+    // The first matching line is the header.
     let values = snmp
         .lines()
         .filter_map(|line| line.strip_prefix("Udp: "))
@@ -286,15 +278,16 @@ fn udp_received(snmp: &str) -> Option<u64> {
     values.split(' ').next()?.parse().ok()
 }
 
-/// Runs a command in the current namespace. Its words are separated by spaces.
+/// Runs a space-separated command line in the current namespace.
 fn execute(line: &str) -> Result<(), Failure> {
     let mut words = line.split(' ');
-    // In a process group of its own, the command does not fail because of Ctrl-C.
-    let why = match Command::new(words.next().unwrap_or_default())
+    // A separate process group shields the command from Ctrl-C.
+    let output = Command::new(words.next().unwrap_or_default())
         .args(words)
         .process_group(0)
-        .output()
-    {
+        .output();
+
+    let why = match output {
         Ok(output) if output.status.success() => return Ok(()),
         Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
         Err(error) => error.to_string(),
@@ -302,10 +295,10 @@ fn execute(line: &str) -> Result<(), Failure> {
     Err(Failure::new(format!(
         "cannot build the network of the nodes: `{line}` failed: {why}"
     ))
-    .todo("Check that the kernel has the modules bridge, veth and sch_tbf."))
+    .todo("Check that the kernel has the bridge, veth and sch_tbf modules."))
 }
 
-/// The original namespace of a thread, to which the thread returns when this is dropped.
+/// Returns the thread to its original namespace on drop.
 #[derive(Debug)]
 struct Home {
     namespace: Namespace,
@@ -327,12 +320,10 @@ impl Drop for Home {
     }
 }
 
-/// An open network namespace.
 #[derive(Debug)]
 struct Namespace(File);
 
 impl Namespace {
-    /// The namespace of the calling thread.
     fn current() -> Result<Self, Failure> {
         File::open("/proc/thread-self/ns/net")
             .map(Self)
@@ -345,12 +336,11 @@ impl Namespace {
         Self::current()
     }
 
-    /// Moves the calling thread into this namespace.
     fn enter(&self) -> Result<(), Failure> {
         enter_namespace(Some(&self.0)).map_err(|error| forbidden("enter", &error))
     }
 
-    /// Path by which another process can open this namespace.
+    /// A path through which other processes can open this namespace.
     fn path(&self) -> String {
         format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
     }

@@ -1,4 +1,4 @@
-//! Options that decide on which cores, and how, the processes and the load run.
+//! CPU placement and scheduling options.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use hovercraft_commands::output::Failure;
 use hovercraft_measure::generator::Options;
 use hovercraft_platform::{has_linux, thread};
 
-/// Exclusive upper bound on core numbers, which is the most that the system can address.
+/// The most cores that the system can address.
 const CORES_MAX: usize = 1024;
 
-/// Where and how the processes and the load run.
+/// Where and how the nodes and the load run.
 #[derive(clap::Args, Clone, Debug)]
 pub struct PlacementArgs {
     /// Cores for nodes and load, such as 0, 0-1 or 0,2. With a single core, idle threads do not
@@ -37,12 +37,11 @@ pub struct PlacementArgs {
     pub(crate) fan_out: Option<FanOutArg>,
 }
 
-/// A list of cores, as `--pin` takes it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Cores(Vec<usize>);
 
 impl PlacementArgs {
-    /// Cores of the nodes; empty means any core.
+    /// Returns the nodes' cores; empty means any.
     pub fn nodes(&self) -> Vec<usize> {
         self.pin_nodes
             .as_ref()
@@ -50,7 +49,7 @@ impl PlacementArgs {
             .map_or_else(Vec::new, |cores| cores.0.clone())
     }
 
-    /// Cores of the load; empty means any core.
+    /// Returns the load generator's cores; empty means any.
     pub fn load(&self) -> Vec<usize> {
         self.pin_load
             .as_ref()
@@ -58,8 +57,6 @@ impl PlacementArgs {
             .map_or_else(Vec::new, |cores| cores.0.clone())
     }
 
-    /// Returns `options` with the cores, the priority and the spin time for the threads of the load
-    /// generator.
     pub(crate) fn place(&self, options: Options) -> Options {
         Options {
             cores: self.load(),
@@ -71,27 +68,28 @@ impl PlacementArgs {
 
     /// How long idle threads poll before they block.
     pub fn spin(&self) -> Duration {
-        let shared = self.nodes().len() == 1 && self.nodes() == self.load();
-        Duration::from_micros(
-            self.spin_us
-                .unwrap_or(if shared || !has_linux() { 0 } else { 20 }),
-        )
+        let shares_one_core = self.nodes().len() == 1 && self.nodes() == self.load();
+        let default_us = if shares_one_core || !has_linux() {
+            0
+        } else {
+            20
+        };
+        Duration::from_micros(self.spin_us.unwrap_or(default_us))
     }
 
-    /// Runs `start` with this thread on the cores of the nodes: processes that it starts inherit
-    /// them.
+    /// Runs `start` pinned to the nodes' cores, so that the processes it spawns inherit them.
     pub fn on_node_cores<T>(&self, start: impl FnOnce() -> T) -> Result<T, Failure> {
         thread::on_cores(&self.nodes(), start).map_err(|error| {
-            Failure::new(format!("cannot run on the chosen cores: {error}")).todo(
-                match has_linux() {
-                    true => "Choose from the cores of this machine: `nproc` prints their number.",
-                    false => "Leave out the options that begin with --pin.",
-                },
-            )
+            let hint = if has_linux() {
+                "Choose cores that this machine has; `nproc` prints how many there are."
+            } else {
+                "Leave out the --pin options."
+            };
+            Failure::new(format!("cannot run on the chosen cores: {error}")).todo(hint)
         })
     }
 
-    /// Returns these options with the nodes and the load all on the first core of the nodes.
+    /// Pins everything to the nodes' first core.
     pub(crate) fn on_one_core(&self) -> Self {
         let first = match self.nodes().first() {
             Some(&core) => core,
@@ -109,7 +107,7 @@ impl PlacementArgs {
         }
     }
 
-    /// One-line description.
+    /// Describes the placement in one line.
     pub fn describe(&self) -> String {
         let name = |cores: &[usize]| {
             let cores: Vec<_> = cores.iter().map(usize::to_string).collect();
@@ -119,33 +117,32 @@ impl PlacementArgs {
                 format!("core {}", cores.join(", "))
             }
         };
+
         let nodes = name(&self.nodes());
         let load = name(&self.load());
         let spin = self.spin().as_micros();
-        let first = if self.realtime {
+        let priority = if self.realtime {
             " with real-time priority"
         } else {
             ""
         };
         if nodes == load {
-            format!("everything on {nodes}{first}, spinning {spin} µs")
+            format!("everything on {nodes}{priority}, spinning {spin} µs")
         } else {
-            format!("nodes on {nodes}, load on {load}{first}, spinning {spin} µs")
+            format!("nodes on {nodes}, load on {load}{priority}, spinning {spin} µs")
         }
     }
 }
 
 fn parse_cores(text: &str) -> Result<Cores, String> {
-    let wrong = || format!("{text:?} is not a list of cores; expected one such as 0, 0-1 or 0,2");
+    let invalid = || format!("{text:?} is not a list of cores; expected one such as 0, 0-1 or 0,2");
     let mut cores = Vec::new();
     for part in text.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (first, last): (usize, usize) = (
-            first.trim().parse().map_err(|_| wrong())?,
-            last.trim().parse().map_err(|_| wrong())?,
-        );
+        let first: usize = first.trim().parse().map_err(|_| invalid())?;
+        let last: usize = last.trim().parse().map_err(|_| invalid())?;
         if first > last || last >= CORES_MAX {
-            return Err(wrong());
+            return Err(invalid());
         }
         cores.extend(first..=last);
     }

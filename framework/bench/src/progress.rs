@@ -7,12 +7,12 @@ use hovercraft_commands::output::{grouped, tell_progress, terminal_width};
 use hovercraft_commands::processes::Events;
 use hovercraft_measure::generator::Observer;
 
-/// Resolution of a bar.
+/// The default length.
 const STEPS: u64 = 1000;
-/// Number of characters of a full bar.
+/// Width in characters.
 const WIDTH: u64 = 32;
 
-/// A bar on stderr, shared by all its clones. It is invisible if stderr is not a terminal.
+/// A progress bar on stderr, shared by its clones and hidden unless stderr is a terminal.
 #[derive(Clone, Debug)]
 pub struct ProgressBar {
     state: Arc<Mutex<State>>,
@@ -27,7 +27,7 @@ struct State {
     message: String,
 }
 
-/// Creates an empty bar with this name.
+/// Creates an empty bar.
 pub fn bar(name: impl Into<String>) -> ProgressBar {
     let state = State {
         name: name.into(),
@@ -47,7 +47,7 @@ impl ProgressBar {
         self.change(|state| state.name = name);
     }
 
-    /// Sets the number of steps of a full bar.
+    /// Sets the total number of steps.
     pub fn set_length(&self, length: u64) {
         self.change(|state| state.length = length);
     }
@@ -56,7 +56,7 @@ impl ProgressBar {
         self.change(|state| state.position = position);
     }
 
-    /// Shows this completed share, from 0 to 1.
+    /// Sets the completed fraction, from 0 to 1.
     pub fn set_share(&self, share: f64) {
         self.set_position((share * STEPS as f64) as u64);
     }
@@ -82,7 +82,7 @@ impl ProgressBar {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut state);
         if self.is_visible {
-            // A line that wraps could not be removed again.
+            // A wrapped line couldn't be erased again.
             let line: String = state
                 .line()
                 .chars()
@@ -107,14 +107,13 @@ impl State {
     }
 }
 
-/// Updates the bar, and calls back when the measurement begins and ends.
+/// An [`Observer`] that updates a progress bar and reports the measurement's start and end.
 pub struct Watch<'a> {
-    /// The bar that shows the progress of the load.
+    /// The bar to update.
     pub bar: ProgressBar,
-    /// Events of this process. A request to stop ends the load.
+    /// A stop event here cancels the load.
     pub events: &'a Events,
-    /// Called at the beginning and at the end of the measured time, with the number of operations
-    /// answered so far.
+    /// Called at the start and end of the measurement, with the operations answered so far.
     pub on_boundary: Box<dyn FnMut(u64) + 'a>,
 }
 
@@ -146,7 +145,9 @@ mod tests {
     fn the_bar_shows_the_share() {
         let bar = bar("floor");
         bar.set_length(4);
-        (0..3).for_each(|_| bar.inc());
+        for _ in 0..3 {
+            bar.inc();
+        }
         bar.set_message("3 of 4");
         let line = |bar: &ProgressBar| bar.state.lock().expect("no test panics").line();
         assert_eq!(

@@ -13,15 +13,15 @@ use serde_json::json;
 use super::load::LoadArgs;
 use super::placement::PlacementArgs;
 use super::progress;
-use super::system::{GroupArgs, System, Traffic};
+use super::system::{Costs, GroupArgs, System, Traffic};
 use super::trial::{Bench, Trial, UNCERTAIN, marked};
 
 /// Measure one system under one load: latency, throughput and cost per operation.
 ///
-/// Starts a cluster on this machine, unless --config or --server names a running system. With
-/// --rate the load is an open loop: operations are sent when they are due, however slow the replies
-/// are, and latency counts from the due time. With --window it is a closed loop: every client keeps
-/// this many operations in flight.
+/// Starts a local cluster, unless --config or --server points to a running system. With --rate, the
+/// load is open-loop: operations are sent on schedule however slow the replies are, and latency is
+/// measured from the time they were due. With --window, it's closed-loop: each client keeps that
+/// many operations in flight.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Exit code 1 if the result is not usable.\n\nExamples:\n  hovercraft bench run \
@@ -41,19 +41,28 @@ pub struct Args {
     window: Option<u64>,
     #[command(flatten)]
     group: GroupArgs,
-    /// Measure the running cluster of this configuration. Processor times are available only for
+    /// Measure the running cluster with this configuration. CPU times are available only for
     /// clusters started by `bench`.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["mode", "nodes", "durability", "server"])]
+    #[arg(
+        long,
+        value_name = "FILE",
+        conflicts_with_all = ["mode", "nodes", "durability", "server"]
+    )]
     config: Option<PathBuf>,
-    /// Measure any R2P2 server that understands the requests of the workload; without sessions.
+    /// Measure any R2P2 server that understands the workload's requests, without sessions.
     #[arg(long, value_name = "ADDRESS:PORT", conflicts_with_all = ["mode", "nodes", "durability"])]
     server: Option<Address>,
     #[command(flatten)]
     load: LoadArgs,
     #[command(flatten)]
     placement: PlacementArgs,
-    /// Maximum number of attempts, 1 to 100: a run that fails a check is repeated.
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    /// Maximum attempts, 1 to 100; a run that fails a check is repeated.
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3,
+        value_parser = clap::value_parser!(u32).range(1..=100)
+    )]
     attempts: u32,
     /// Print the result as one JSON object.
     #[arg(long)]
@@ -76,20 +85,27 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
             None => return Ok(ExitCode::from(EXIT_FAILED)),
         }
     };
+
     let bench = Bench {
         load: &args.load,
         placement: &args.placement,
         events: &events,
         demands: Demands::default(),
     };
+
     let pace = args.load.pace(args.rate, args.window);
     let bar = progress::bar(system.name.clone());
     bench.fill(&system, &bar)?;
     let trial = bench.run(&system, pace, args.attempts, &bar)?;
     bar.clear();
     system.stop(&events);
+
     if args.json {
-        let results = json!({ "load": args.load.json(), "placement": args.placement.describe(), "run": trial });
+        let results = json!({
+            "load": args.load.json(),
+            "placement": args.placement.describe(),
+            "run": trial,
+        });
         say(super::document(&machine, results));
     } else {
         say(format_args!("{machine}"));
@@ -98,8 +114,9 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
             args.load.describe(),
             args.placement.describe()
         ));
-        tell_trial(&trial);
+        print_trial(&trial);
     }
+
     Ok(if trial.usable {
         ExitCode::SUCCESS
     } else {
@@ -107,8 +124,7 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     })
 }
 
-/// Prints everything about one run.
-fn tell_trial(trial: &Trial) {
+fn print_trial(trial: &Trial) {
     say(format_args!(
         "{}: {}, attempt {}",
         trial.system, trial.pace, trial.attempts
@@ -118,48 +134,8 @@ fn tell_trial(trial: &Trial) {
         "throughput   {} operations/s",
         grouped(trial.rate as u64)
     ));
-    if trial.latency.count > 0 {
-        let mut table = Table::new(&["latency, µs", "p50", "p90", "p99", "p99.9", "longest"]);
-        for (name, latency) in [
-            ("from due time", &trial.latency),
-            ("from sending", &trial.latency_from_sent),
-        ] {
-            let values = [
-                latency.p50_us,
-                latency.p90_us,
-                latency.p99_us,
-                latency.p999_us,
-                latency.max_us,
-            ];
-            table.row(
-                [name.to_owned()]
-                    .into_iter()
-                    .chain(values.map(|us| marked(us, 1, !trial.usable))),
-            );
-        }
-        let interval = |quantile| {
-            trial.verdict.interval(quantile).map_or_else(
-                || "-".to_owned(),
-                |interval| format!("{:.1} to {:.1}", interval.low_us, interval.high_us),
-            )
-        };
-        let intervals = [
-            interval(0.5),
-            String::new(),
-            interval(0.99),
-            interval(0.999),
-        ];
-        // The intervals presume what the checks test.
-        if trial.usable {
-            table.row(["95 % CI".to_owned()].into_iter().chain(intervals));
-        }
-        say(table);
-        if !trial.usable {
-            say(UNCERTAIN);
-        }
-    } else {
-        say("latency      unknown: no operation was answered");
-    }
+    print_latency(trial);
+
     say(format_args!(
         "outcomes     {} answered, {} timed out, {} refused, {} failed, {} not sent",
         grouped(trial.answered),
@@ -168,16 +144,15 @@ fn tell_trial(trial: &Trial) {
         trial.failed,
         trial.overrun
     ));
-    let or_unknown =
-        |count: Option<u64>| count.map_or_else(|| "?".to_owned(), |count| count.to_string());
     say(format_args!(
         "clients      {} retransmissions, {} DROP replies, {} datagrams lost in socket buffers, \
-         {:.2} µs of processor time per operation",
+         {:.2} µs of CPU time per operation",
         trial.client.retransmissions,
         trial.client.drops,
         or_unknown(trial.client.kernel_drops),
         trial.load_us
     ));
+
     let replies: Vec<_> = trial
         .replies
         .iter()
@@ -185,58 +160,7 @@ fn tell_trial(trial: &Trial) {
         .collect();
     say(format_args!("replies      {}", replies.join(", ")));
     if let Some(costs) = &trial.costs {
-        let us = |us: Option<f64>| us.map_or_else(|| "-".to_owned(), |us| format!("{us:.2} µs"));
-        say(format_args!(
-            "cost         processor time per operation: leader {}, busiest node {}, aggregator \
-             {}, total {}",
-            us(costs.leader_us),
-            us(costs.busiest_us),
-            us(costs.aggregator_us),
-            us(costs.all_us)
-        ));
-        let number = |number: Option<f64>| {
-            number.map_or_else(|| "-".to_owned(), |number| format!("{number:.2}"))
-        };
-        say(format_args!(
-            "batches      {} requests per batch; {} Appends and {} acknowledgements per operation",
-            number(costs.batch),
-            number(costs.appends),
-            number(costs.acks)
-        ));
-        let mut table = Table::new(&[
-            "per operation",
-            "µs",
-            "packets in",
-            "out",
-            "bytes in",
-            "out",
-            "sleeps",
-            "lost in buffers",
-        ]);
-        for node in &costs.nodes {
-            let traffic = |value: fn(&Traffic) -> f64, digits: usize| {
-                node.traffic.as_ref().map_or_else(
-                    || "?".to_owned(),
-                    |traffic| format!("{:.digits$}", value(traffic)),
-                )
-            };
-            table.row([
-                format!("n{}{}", node.node, if node.leads { " leader" } else { "" }),
-                node.us
-                    .map_or_else(|| "?".to_owned(), |us| format!("{us:.2}")),
-                traffic(|it| it.packets_in, 2),
-                traffic(|it| it.packets_out, 2),
-                traffic(|it| it.bytes_in, 0),
-                traffic(|it| it.bytes_out, 0),
-                traffic(|it| it.sleeps, 3),
-                or_unknown(
-                    node.traffic
-                        .as_ref()
-                        .and_then(|traffic| traffic.kernel_drops),
-                ),
-            ]);
-        }
-        say(table);
+        print_costs(costs);
     }
     say("");
     for check in &trial.verdict.checks {
@@ -252,4 +176,101 @@ fn tell_trial(trial: &Trial) {
     } else {
         format!("UNUSABLE: {}", trial.reasons.join("; "))
     });
+}
+
+fn print_latency(trial: &Trial) {
+    if trial.latency.count == 0 {
+        say("latency      unknown: no operation was answered");
+        return;
+    }
+
+    let mut table = Table::new(&["latency, µs", "p50", "p90", "p99", "p99.9", "longest"]);
+    for (name, latency) in [
+        ("from due time", &trial.latency),
+        ("from sending", &trial.latency_from_sent),
+    ] {
+        let values = [
+            latency.p50_us,
+            latency.p90_us,
+            latency.p99_us,
+            latency.p999_us,
+            latency.max_us,
+        ];
+        let cells = values.map(|us| marked(us, 1, !trial.usable));
+        table.row([name.to_owned()].into_iter().chain(cells));
+    }
+
+    // The confidence intervals are valid only if the checks passed.
+    if trial.usable {
+        let interval = |quantile| match trial.verdict.interval(quantile) {
+            Some(interval) => format!("{:.1} to {:.1}", interval.low_us, interval.high_us),
+            None => "-".to_owned(),
+        };
+        table.row([
+            "95 % CI".to_owned(),
+            interval(0.5),
+            String::new(),
+            interval(0.99),
+            interval(0.999),
+        ]);
+    }
+
+    say(table);
+    if !trial.usable {
+        say(UNCERTAIN);
+    }
+}
+
+fn print_costs(costs: &Costs) {
+    let us = |us: Option<f64>| us.map_or_else(|| "-".to_owned(), |us| format!("{us:.2} µs"));
+    say(format_args!(
+        "cost         CPU time per operation: leader {}, busiest node {}, aggregator {}, total {}",
+        us(costs.leader_us),
+        us(costs.busiest_us),
+        us(costs.aggregator_us),
+        us(costs.all_us)
+    ));
+
+    let number = |number: Option<f64>| {
+        number.map_or_else(|| "-".to_owned(), |number| format!("{number:.2}"))
+    };
+    say(format_args!(
+        "batches      {} requests per batch; {} Appends and {} acknowledgements per operation",
+        number(costs.batch),
+        number(costs.appends),
+        number(costs.acks)
+    ));
+
+    let mut table = Table::new(&[
+        "per operation",
+        "µs",
+        "packets in",
+        "out",
+        "bytes in",
+        "out",
+        "sleeps",
+        "lost in buffers",
+    ]);
+    for node in &costs.nodes {
+        let cell = |value: fn(&Traffic) -> f64, digits: usize| match &node.traffic {
+            Some(traffic) => format!("{:.digits$}", value(traffic)),
+            None => "?".to_owned(),
+        };
+        table.row([
+            format!("n{}{}", node.node, if node.leads { " leader" } else { "" }),
+            node.us
+                .map_or_else(|| "?".to_owned(), |us| format!("{us:.2}")),
+            cell(|traffic| traffic.packets_in, 2),
+            cell(|traffic| traffic.packets_out, 2),
+            cell(|traffic| traffic.bytes_in, 0),
+            cell(|traffic| traffic.bytes_out, 0),
+            cell(|traffic| traffic.sleeps, 3),
+            or_unknown(node.traffic.and_then(|traffic| traffic.kernel_drops)),
+        ]);
+    }
+    say(table);
+}
+
+fn or_unknown(count: Option<u64>) -> String {
+    count.map_or_else(|| "?".to_owned(), |count| count.to_string())
 }

@@ -1,9 +1,9 @@
-//! The summary of a figure over several rounds.
+//! Summarizes a figure over several rounds.
 
 use hovercraft_measure::statistics::median;
 use serde::Serialize;
 
-/// Median and range over the rounds.
+/// A median and range.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub(crate) struct Spread {
     pub(crate) median: f64,
@@ -12,20 +12,15 @@ pub(crate) struct Spread {
 }
 
 impl Spread {
-    /// Summarizes these values. `None` if there are none.
     pub(crate) fn of(values: &[f64]) -> Option<Self> {
         if values.is_empty() {
             return None;
         }
-        let (least, most) = values
-            .iter()
-            .fold((f64::MAX, f64::MIN), |(least, most), &v| {
-                (least.min(v), most.max(v))
-            });
+
         Some(Self {
             median: median(values),
-            least,
-            most,
+            least: values.iter().copied().fold(f64::MAX, f64::min),
+            most: values.iter().copied().fold(f64::MIN, f64::max),
         })
     }
 }

@@ -1,5 +1,4 @@
-//! The system under load: a cluster started for the run, a running cluster, or any R2P2 server.
-//! Also the cost of an operation at the nodes, in processor time, packets and bytes.
+//! The system under load, and what an operation costs its nodes in CPU time, packets and bytes.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -25,16 +24,15 @@ use super::datapaths::Datapaths;
 use super::load::LoadArgs;
 use super::placement::PlacementArgs;
 
-/// Timeout of a node's report of its counters.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Start of the names of the counters for datagrams that a receive buffer has dropped.
-const DROPS: &str = "socket.datagrams_dropped_kernel.";
+/// Prefix of the counters for receive buffer overflows.
+const KERNEL_DROPS: &str = "socket.datagrams_dropped_kernel.";
 
-/// Size of the log in MiB after which a node takes a snapshot, as by default outside benchmarks.
+/// The same snapshot interval as outside benchmarks.
 const SNAPSHOT_MIB: u16 = 512;
 
-/// The cluster that is started for the run.
+/// Options for the cluster that a benchmark starts.
 #[derive(clap::Args, Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GroupArgs {
     /// Replication mode.
@@ -43,29 +41,33 @@ pub struct GroupArgs {
     /// Number of nodes, 1 to 9 [default: 3; 1 if unreplicated].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=9))]
     pub(crate) nodes: Option<u16>,
-    /// Failures that an acknowledged write survives.
+    /// Which failures an acknowledged write survives.
     #[arg(long, value_enum, default_value = "memory")]
     pub(crate) durability: DurabilityArg,
     /// Nodes take a snapshot whenever their log has grown by this many MiB, 1 to 65535.
-    #[arg(long, value_name = "MIB", default_value_t = SNAPSHOT_MIB, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(
+        long,
+        value_name = "MIB",
+        default_value_t = SNAPSHOT_MIB,
+        value_parser = clap::value_parser!(u16).range(1..)
+    )]
     pub snapshot_mib: u16,
     /// Turn off authentication and encryption.
     #[arg(long)]
     pub(crate) insecure: bool,
-    /// Use the datapath `portable` for nodes and load. It never spins.
+    /// Use the `portable` datapath, which never spins, for nodes and load.
     #[arg(long)]
     pub(crate) portable: bool,
     /// How the leader chooses the node that answers a request.
     #[arg(skip)]
     pub(crate) replier_choice: ReplierChoice,
-    /// Bound on the memory of each node in bytes: the configuration key `limits.memory_bytes`.
+    /// The `limits.memory_bytes` configuration key.
     #[arg(skip)]
     pub(crate) memory_bytes: Option<usize>,
 }
 
 impl GroupArgs {
-    /// Creates the options of a cluster with this mode, size and durability. The other options get
-    /// the defaults of the command line.
+    /// Creates options with the command line's defaults for everything else.
     pub fn new(mode: ModeArg, nodes: u16, durability: DurabilityArg) -> Self {
         Self {
             mode,
@@ -79,7 +81,7 @@ impl GroupArgs {
         }
     }
 
-    /// Returns these options with another way to choose the node that answers a request.
+    /// Sets how the leader chooses repliers.
     pub fn with_replier_choice(self, replier_choice: ReplierChoice) -> Self {
         Self {
             replier_choice,
@@ -87,7 +89,7 @@ impl GroupArgs {
         }
     }
 
-    /// Returns these options with a bound on the memory of each node, in bytes.
+    /// Sets each node's memory limit.
     pub fn with_memory(self, bytes: Option<u64>) -> Self {
         Self {
             memory_bytes: bytes.map(|bytes| bytes as usize),
@@ -105,8 +107,8 @@ impl GroupArgs {
         usize::from(self.nodes.unwrap_or(default))
     }
 
-    /// Returns the configuration of a local cluster with these options, and its block of ports. The
-    /// nodes keep their data in `files`.
+    /// Builds a local cluster's configuration and reserves its ports. Nodes store their data in
+    /// `files`.
     pub fn config(
         &self,
         fan_out: Option<FanOutArg>,
@@ -120,7 +122,7 @@ impl GroupArgs {
         Ok((config, ports))
     }
 
-    /// Writes these options into a configuration, except for the number of nodes.
+    /// Applies every option except the number of nodes.
     pub(super) fn apply(&self, config: &mut ClusterConfig, files: &ClusterFiles) {
         config.mode = self.mode.into();
         config.durability = Some(self.durability.into());
@@ -131,22 +133,25 @@ impl GroupArgs {
         config.replier_choice = self.replier_choice;
         config.limits.snapshot_bytes = usize::from(self.snapshot_mib) << 20;
         config.limits.memory_bytes = self.memory_bytes;
-        config.data_dir = (self.durability != DurabilityArg::Memory).then(|| files.runtime_dir());
+        config.data_dir = match self.durability {
+            DurabilityArg::Memory => None,
+            _ => Some(files.runtime_dir()),
+        };
     }
 }
 
-/// The system under load.
+/// The system under load: a cluster we started, a running cluster, or any R2P2 server.
 #[derive(Debug)]
 pub struct System {
     cluster: Option<LocalCluster>,
-    /// Destination of the load.
+    /// Where to send the load.
     pub target: Target,
     /// Name in tables and charts.
     pub name: String,
 }
 
 impl System {
-    /// Starts a cluster on the cores of the nodes. `None` if this program is asked to end.
+    /// Starts a cluster on the nodes' cores. Returns `None` if interrupted.
     pub fn start(
         group: GroupArgs,
         node: NodeCommand,
@@ -154,23 +159,25 @@ impl System {
         load: &LoadArgs,
         events: &Events,
     ) -> Result<Option<Self>, Failure> {
-        start_cluster(group, node, placement, events)?
-            .map(|cluster| Self::own(cluster, placement, load))
-            .transpose()
+        match start_cluster(group, node, placement, events)? {
+            Some(cluster) => Self::own(cluster, placement, load).map(Some),
+            None => Ok(None),
+        }
     }
 
-    /// A cluster that this program has started with the service of the workload.
+    /// Wraps a cluster that we started with the workload's service.
     pub(crate) fn own(
         cluster: LocalCluster,
         placement: &PlacementArgs,
         load: &LoadArgs,
     ) -> Result<Self, Failure> {
-        let service = Some(load.workload()?.0.name.clone());
+        let (app, _) = load.workload()?;
         let options = ClientOptions {
             spin: placement.spin(),
-            service,
+            service: Some(app.name.clone()),
             ..load.client(cluster.client_options())
         };
+
         let target = Target::Cluster(Box::new(options));
         Ok(Self {
             name: name(&cluster.config),
@@ -179,8 +186,7 @@ impl System {
         })
     }
 
-    /// Makes the load generator use the client datapath of `datapaths`.
-    pub(crate) fn with_clients(mut self, datapaths: &Datapaths) -> Self {
+    pub(crate) fn with_client_datapath(mut self, datapaths: &Datapaths) -> Self {
         if let Target::Cluster(options) = &mut self.target {
             **options = datapaths.for_load((**options).clone());
         }
@@ -188,7 +194,6 @@ impl System {
         self
     }
 
-    /// The running cluster of a configuration.
     pub(crate) fn running(path: &Path, load: &LoadArgs) -> Result<Self, Failure> {
         let config = hovercraft_commands::command::load_config(path)?;
         let name = format!(
@@ -197,8 +202,10 @@ impl System {
             config.nodes.len(),
             path.display()
         );
+
         let mut options = load.client(config.client_options());
-        load.workload()?.0.introduce(&mut options)?;
+        let (app, _) = load.workload()?;
+        app.introduce(&mut options)?;
         Ok(Self {
             name,
             target: Target::Cluster(Box::new(options)),
@@ -206,7 +213,7 @@ impl System {
         })
     }
 
-    /// Creates a system for the plain R2P2 server at `address`, which has no sessions.
+    /// A plain R2P2 server, without sessions.
     pub(crate) fn plain(address: Address, timeout: Duration) -> Self {
         Self {
             name: format!("R2P2 server {address}"),
@@ -215,25 +222,24 @@ impl System {
         }
     }
 
-    /// Whether this program has started the system.
     pub(crate) const fn is_own(&self) -> bool {
         self.cluster.is_some()
     }
 
-    /// The cluster, if this program has started it.
+    /// Returns the cluster, if we started it.
     pub const fn cluster_mut(&mut self) -> Option<&mut LocalCluster> {
         self.cluster.as_mut()
     }
 
-    /// Fails if a process that this program has started for the system has ended.
+    /// Fails if a process that we started has exited.
     pub fn expect_all_alive(&mut self) -> Result<(), Failure> {
-        self.cluster
-            .as_mut()
-            .map_or(Ok(()), |cluster| cluster.expect_all_alive("under load"))
+        match &mut self.cluster {
+            Some(cluster) => cluster.expect_all_alive("under load"),
+            None => Ok(()),
+        }
     }
 
-    /// Reads the resource usage of the nodes so far. `answered` is the number of operations that
-    /// the load generator has completed by now.
+    /// Reads the nodes' resource usage, paired with the operations `answered` so far.
     pub(crate) fn usage(&self, answered: u64) -> Usage {
         let Some(options) = self.target.cluster() else {
             return Usage {
@@ -241,7 +247,8 @@ impl System {
                 ..Usage::default()
             };
         };
-        // Processor times are read first, because they must match `answered`.
+
+        // Read CPU times first, because they must line up with `answered`.
         let own = self.cluster.iter().flat_map(|cluster| &cluster.nodes);
         let times = own
             .filter_map(|(id, node)| Some((*id, process::processor_time(node.pid()).ok()?)))
@@ -252,9 +259,10 @@ impl System {
             .and_then(|cluster| cluster.aggregator.as_ref());
         let aggregator =
             aggregator.and_then(|aggregator| process::processor_time(aggregator.pid()).ok());
+
         let ids: Vec<u16> = options.nodes.iter().map(|(id, _)| id.0).collect();
-        // The load may bypass the kernel, but a status request should not set up rings during the
-        // measurement.
+        // Even if the load bypasses the kernel, a status request mustn't set up rings
+        // mid-measurement.
         let options = self
             .cluster
             .as_ref()
@@ -268,6 +276,7 @@ impl System {
             .filter_map(Result::ok)
             .collect();
         let leader = local::leader_of(&reports);
+
         Usage {
             answered,
             leader,
@@ -278,17 +287,13 @@ impl System {
         }
     }
 
-    /// The node that replies from this address.
     pub(crate) fn node_at(&self, address: Address) -> Option<NodeId> {
-        self.target
-            .cluster()?
-            .nodes
-            .iter()
-            .find(|(_, at)| *at == address)
-            .map(|(id, _)| *id)
+        let nodes = &self.target.cluster()?.nodes;
+        let (id, _) = nodes.iter().find(|(_, at)| *at == address)?;
+        Some(*id)
     }
 
-    /// Stops the cluster if it was started for the run.
+    /// Stops the cluster, if we started it.
     pub fn stop(mut self, events: &Events) {
         if let Some(cluster) = &mut self.cluster {
             cluster.stop(events);
@@ -296,7 +301,7 @@ impl System {
     }
 }
 
-/// Starts a cluster on the cores of the nodes. `None` if this program is asked to end.
+/// Returns `None` if interrupted.
 pub(super) fn start_cluster(
     group: GroupArgs,
     node: NodeCommand,
@@ -307,146 +312,142 @@ pub(super) fn start_cluster(
     let (mut config, ports) = group.config(placement.fan_out, &files)?;
     config.spin_us = placement.spin().as_micros() as u64;
     config.realtime = placement.realtime;
+
     let mut cluster =
         placement.on_node_cores(|| LocalCluster::start(config, Some(ports), files, node))??;
     Ok(cluster.wait_ready(events)?.map(|_| cluster))
 }
 
-/// Name of a cluster in tables and charts.
+/// A cluster's name in tables and charts.
 pub(super) fn name(config: &ClusterConfig) -> String {
-    let by = if config.fan_out == FanOut::Unicast {
-        " by unicast"
-    } else {
-        ""
-    };
-    let kept = match config.durability() {
-        Durability::Memory => String::new(),
-        durability => format!(", {}", durability.name()),
-    };
-    let insecure = if config.insecure { ", insecure" } else { "" };
-    let datapath = match Provider::named(&config.datapath).map(|provider| provider.name()) {
-        Ok(name) if name == Provider::PORTABLE || config.datapath != Provider::AUTO => {
-            format!(", {name}")
-        }
-        _ => String::new(),
-    };
-    let random = if config.replier_choice == ReplierChoice::Random {
-        ", random"
-    } else {
-        ""
-    };
-    format!(
-        "{}{by}, N = {}{kept}{insecure}{datapath}{random}",
-        config.mode.name(),
-        config.nodes.len()
-    )
+    let mut name = config.mode.name().to_owned();
+    if config.fan_out == FanOut::Unicast {
+        name += " by unicast";
+    }
+    name += &format!(", N = {}", config.nodes.len());
+
+    if config.durability() != Durability::Memory {
+        name += &format!(", {}", config.durability().name());
+    }
+    if config.insecure {
+        name += ", insecure";
+    }
+    if let Ok(provider) = Provider::named(&config.datapath)
+        && (provider.name() == Provider::PORTABLE || config.datapath != Provider::AUTO)
+    {
+        name += &format!(", {}", provider.name());
+    }
+    if config.replier_choice == ReplierChoice::Random {
+        name += ", random";
+    }
+    name
 }
 
-/// Resource usage and counters of the nodes at one point in time.
+/// A snapshot of the nodes' resource usage and counters.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Usage {
     answered: u64,
     leader: Option<u16>,
-    /// All nodes of the cluster.
     ids: Vec<u16>,
-    /// Processor times of the nodes that this program started.
+    /// CPU times of the nodes that we started.
     times: BTreeMap<u16, Duration>,
-    /// Processor time of the aggregator, if this program started one.
+    /// The aggregator's CPU time, if we started one.
     aggregator: Option<Duration>,
-    /// Reports of the nodes that answered in time.
+    /// Only from the nodes that answered in time.
     reports: Vec<StatusReport>,
 }
 
-/// Cost per operation between two readings of the nodes' resource usage.
+/// Costs per operation between two [`Usage`] readings. Times are CPU time.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub(crate) struct Costs {
-    /// Number of operations answered between the two readings of the resource usage.
     pub(crate) operations: u64,
-    /// Processor time of the leader per operation, µs.
     pub(crate) leader_us: Option<f64>,
-    /// Processor time of the busiest node per operation, µs.
     pub(crate) busiest_us: Option<f64>,
-    /// Processor time of the aggregator per operation, if there is one, µs.
     pub(crate) aggregator_us: Option<f64>,
-    /// Processor time of all nodes and the aggregator together per operation, µs.
+    /// All nodes plus the aggregator.
     pub(crate) all_us: Option<f64>,
-    /// Average number of requests that the leader orders at once.
+    /// Mean number of requests per batch at the leader.
     pub(crate) batch: Option<f64>,
-    /// Appends sent by the leader per operation.
+    /// Appends sent by the leader.
     pub(crate) appends: Option<f64>,
-    /// Acknowledgements received by the leader per operation.
+    /// Acknowledgements received by the leader.
     pub(crate) acks: Option<f64>,
-    /// Cost at each node.
     pub(crate) nodes: Vec<NodeCosts>,
 }
 
-/// Cost of an operation at one node.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub(crate) struct NodeCosts {
     pub(crate) node: u16,
     pub(crate) leads: bool,
-    /// Processor time, µs.
     pub(crate) us: Option<f64>,
-    /// Traffic of the node's sockets; `None` if the node did not report its counters in time.
+    /// `None` if the node didn't report its counters in time.
     pub(crate) traffic: Option<Traffic>,
 }
 
-/// Traffic of a node's sockets per operation.
+/// A node's socket traffic per operation.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub(crate) struct Traffic {
     pub(crate) packets_in: f64,
     pub(crate) packets_out: f64,
     pub(crate) bytes_in: f64,
     pub(crate) bytes_out: f64,
-    /// Number of times per operation that the node's network thread blocked.
+    /// How often the network thread blocked.
     pub(crate) sleeps: f64,
-    /// Number of datagrams that the node's receive buffers have dropped in the measured time, in
-    /// total and not per operation. `None` if its datapath does not count them.
+    /// Total receive buffer overflows (not per operation), if the datapath counts them.
     pub(crate) kernel_drops: Option<u64>,
 }
 
+impl Traffic {
+    fn new(activity: &Activity, operations: u64) -> Self {
+        let per_operation = |amount: u64| amount as f64 / operations as f64;
+        let sum = |prefix| per_operation(activity.increase_of_all(&[prefix]));
+        let kernel_drops = if activity.has(KERNEL_DROPS) {
+            Some(activity.increase_of_all(&[KERNEL_DROPS]))
+        } else {
+            None
+        };
+
+        Self {
+            packets_in: sum("socket.received_datagrams."),
+            packets_out: sum("socket.transmitted_datagrams."),
+            bytes_in: sum("socket.received_bytes."),
+            bytes_out: sum("socket.transmitted_bytes."),
+            sleeps: per_operation(activity.increase("runtime.sleeps")),
+            kernel_drops,
+        }
+    }
+}
+
 impl Usage {
-    /// Cost since `before`; `None` if no operation was completed.
+    /// `None` if no operation completed since `before`.
     pub(crate) fn since(&self, before: &Self) -> Option<Costs> {
         let operations = self
             .answered
             .checked_sub(before.answered)
             .filter(|operations| *operations > 0)?;
-        let per = |amount: u64| amount as f64 / operations as f64;
-        let each = |time: Duration| time.as_nanos() as f64 / 1e3 / operations as f64;
-        let aggregator_us = self
-            .aggregator
-            .zip(before.aggregator)
-            .map(|(now, then)| each(now.saturating_sub(then)));
-        let node = |&node: &u16| {
-            let time = self
-                .times
-                .get(&node)
-                .zip(before.times.get(&node))
-                .map(|(now, then)| now.saturating_sub(*then));
-            NodeCosts {
-                node,
-                leads: self.leader == Some(node),
-                us: time.map(each),
-                traffic: self.activity(before, node).map(|activity| Traffic {
-                    packets_in: per(activity.increase_of_all(&["socket.received_datagrams."])),
-                    packets_out: per(activity.increase_of_all(&["socket.transmitted_datagrams."])),
-                    bytes_in: per(activity.increase_of_all(&["socket.received_bytes."])),
-                    bytes_out: per(activity.increase_of_all(&["socket.transmitted_bytes."])),
-                    sleeps: per(activity.increase("runtime.sleeps")),
-                    kernel_drops: activity
-                        .has(DROPS)
-                        .then(|| activity.increase_of_all(&[DROPS])),
-                }),
-            }
+        let per_operation = |amount: u64| amount as f64 / operations as f64;
+        let us_per_operation = |now: Option<&Duration>, then: Option<&Duration>| {
+            Some(now?.saturating_sub(*then?).as_nanos() as f64 / 1e3 / operations as f64)
         };
-        let nodes: Vec<NodeCosts> = self.ids.iter().map(node).collect();
+
+        let aggregator_us = us_per_operation(self.aggregator.as_ref(), before.aggregator.as_ref());
+        let node_costs = |&node: &u16| NodeCosts {
+            node,
+            leads: self.leader == Some(node),
+            us: us_per_operation(self.times.get(&node), before.times.get(&node)),
+            traffic: self
+                .activity(before, node)
+                .map(|activity| Traffic::new(&activity, operations)),
+        };
+        let nodes: Vec<NodeCosts> = self.ids.iter().map(node_costs).collect();
         let leader = self.leader.and_then(|leader| self.activity(before, leader));
         let of_leader = |name| leader.as_ref().map(|leader| leader.increase(name));
         let batches = of_leader("node.batches_proposed").filter(|batches| *batches > 0);
         let appends = of_leader("node.appends_shared").zip(of_leader("node.appends_unicast"));
+
         let times: Option<Vec<f64>> = nodes.iter().map(|node| node.us).collect();
         let times = times.filter(|times| !times.is_empty());
+
         Some(Costs {
             operations,
             leader_us: nodes
@@ -461,13 +462,13 @@ impl Usage {
             batch: of_leader("node.requests_ordered")
                 .zip(batches)
                 .map(|(all, batches)| all as f64 / batches as f64),
-            appends: appends.map(|(shared, unicast)| per(shared + unicast)),
-            acks: of_leader("node.acks_received").map(per),
+            appends: appends.map(|(shared, unicast)| per_operation(shared + unicast)),
+            acks: of_leader("node.acks_received").map(per_operation),
             nodes,
         })
     }
 
-    /// Counters of a node at both times, if it reported them both times.
+    /// `None` unless the node reported in both readings.
     fn activity(&self, before: &Self, node: u16) -> Option<Activity> {
         let report = |usage: &Self| {
             usage
@@ -490,7 +491,7 @@ mod tests {
 
     use super::*;
 
-    /// Usage of a group of two nodes, of which the second does not report its counters.
+    /// Two nodes, of which the second doesn't report its counters.
     fn usage(answered: u64, nanos: u64, counters: &[(&str, u64)]) -> Usage {
         let counters = counters
             .iter()

@@ -1,4 +1,4 @@
-//! One run under load with its verdict; it is repeated if it is not usable.
+//! A single run under load, repeated until it's usable.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -18,28 +18,27 @@ use super::placement::PlacementArgs;
 use super::progress::{ProgressBar, Watch};
 use super::system::{Costs, System, Usage};
 
-/// Time without any reply after which a system counts as dead. It is longer than an election.
+/// A system counts as dead after this long without a reply. Longer than an election.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
-/// Upper bound on the duration of a load that ends for another reason than time.
+/// The duration for a load that isn't limited by time.
 pub const ENDLESS: Duration = Duration::from_secs(86_400);
 
-/// Footnote that explains the `~` of [`marked`]. It is printed below tables that have uncertain
-/// values.
+/// The footnote for [`marked`] values.
 pub(crate) const UNCERTAIN: &str = "~ uncertain: measured in a run that failed a check";
 
-/// Parameters of all runs on one system.
+/// Parameters shared by all runs on a system.
 pub struct Bench<'a> {
     /// Operations and clients.
     pub load: &'a LoadArgs,
-    /// Cores of the nodes and of the load.
+    /// CPU placement.
     pub placement: &'a PlacementArgs,
-    /// Events of this process. A request to stop ends a run.
+    /// A stop event here cancels the run.
     pub events: &'a Events,
     /// The precision that a run must reach to count as usable.
     pub demands: Demands,
 }
 
-/// Result of a run. Its percentiles are uncertain unless `usable` is set.
+/// The result of a run. Its percentiles are uncertain unless it's `usable`.
 #[derive(Clone, Debug, Serialize)]
 pub struct Trial {
     pub(crate) system: String,
@@ -47,36 +46,35 @@ pub struct Trial {
     pub(crate) usable: bool,
     /// Why the run is not usable.
     pub reasons: Vec<String>,
-    /// Number of runs until one was usable or the limit was reached.
+    /// Runs made, including this one.
     pub(crate) attempts: u32,
     /// Replies per second.
     pub rate: f64,
-    /// Latency from the time at which operations were due.
+    /// Latency from when each operation was due.
     pub latency: Summary,
-    /// Latency from the due time for each class of operations, if the workload has classes.
+    /// The same for each class of operations, if the workload has any.
     pub(crate) classes: BTreeMap<&'static str, Summary>,
-    /// Latency from the time at which operations were sent.
     pub(crate) latency_from_sent: Summary,
     pub(crate) verdict: Verdict,
     pub(crate) offered: u64,
     pub(crate) answered: u64,
-    /// Number of operations that the clients gave up.
+    /// Operations that timed out.
     pub timed_out: u64,
-    /// Number of operations that were not executed.
+    /// Operations that weren't executed.
     pub refused: u64,
-    /// Number of operations that failed.
+    /// Operations that failed.
     pub failed: u64,
     pub(crate) overrun: u64,
     pub(crate) client: generator::Counts,
-    /// Processor time of the load generator per operation, µs.
+    /// The load generator's CPU time per operation.
     pub(crate) load_us: f64,
-    /// Share of the replies by node.
+    /// Each node's share of the replies.
     pub(crate) replies: Vec<(String, f64)>,
     pub(crate) costs: Option<Costs>,
 }
 
 impl Bench<'_> {
-    /// Writes the records that the workload needs.
+    /// Writes the workload's initial records.
     pub fn fill(&self, system: &System, bar: &ProgressBar) -> Result<(), Failure> {
         let (_, workload) = self.load.workload()?;
         let load = self.load;
@@ -84,8 +82,9 @@ impl Bench<'_> {
         if fill(0).is_none() {
             return Ok(());
         }
+
         let options = Options {
-            // No time limit: the number of records ends this run.
+            // The record count ends this run.
             warm_up: Duration::ZERO,
             duration: ENDLESS,
             operations_max: Some(self.load.operations.records),
@@ -101,6 +100,7 @@ impl Bench<'_> {
             on_boundary: Box::new(|_| {}),
         };
         let report = generator::run(&options, &requests, &mut watch).map_err(failure)?;
+
         let total = &report.measured.total;
         if let Some(why) = &report.failure {
             return Err(Failure::new(format!(
@@ -120,7 +120,7 @@ impl Bench<'_> {
         Ok(())
     }
 
-    /// Runs the load, up to `attempts` times until a run is usable.
+    /// Runs the load until a run is usable, at most `attempts` times.
     pub fn run(
         &self,
         system: &System,
@@ -142,7 +142,7 @@ impl Bench<'_> {
         }
     }
 
-    /// Runs the load once. Calls `at_boundary` when the measured time begins, and when it ends.
+    /// Runs the load once, calling `at_boundary` at the start and end of the measurement.
     pub(crate) fn once(
         &self,
         system: &System,
@@ -152,8 +152,9 @@ impl Bench<'_> {
         at_boundary: &mut dyn FnMut(),
     ) -> Result<Trial, Failure> {
         let mut options = self.options(system, pace);
-        // The same schedule could fail in the same way, so every attempt has its own.
+        // Reseed each attempt, because the same schedule could fail the same way.
         options.seed = options.seed.wrapping_add(u64::from(attempt) << 32);
+
         let usages: RefCell<Vec<Usage>> = RefCell::default();
         let on_boundary = |answered| {
             at_boundary();
@@ -168,6 +169,7 @@ impl Bench<'_> {
         let (_, workload) = load.workload()?;
         let requests = |part| workload.requests(&load.operations, load.part(part));
         let report = generator::run(&options, &requests, &mut watch).map_err(failure)?;
+
         drop(watch);
         let costs = match &usages.into_inner()[..] {
             [before, after] => after.since(before),
@@ -189,8 +191,9 @@ impl Bench<'_> {
         if let Some(why) = failure {
             reasons.push(format!("the service reported an error: {why}"));
         }
+
         let total = &measured.total;
-        let all = replies.values().sum::<u64>().max(1) as f64;
+        let reply_count = replies.values().sum::<u64>().max(1) as f64;
         let name = |address| {
             system
                 .node_at(address)
@@ -207,7 +210,7 @@ impl Bench<'_> {
             classes: total
                 .classes
                 .iter()
-                .map(|(class, of)| (*class, of.summary()))
+                .map(|(class, latencies)| (*class, latencies.summary()))
                 .collect(),
             latency_from_sent: total.from_sent.summary(),
             offered: total.offered,
@@ -220,7 +223,7 @@ impl Bench<'_> {
             load_us: processor_time.as_nanos() as f64 / 1e3 / total.completed.max(1) as f64,
             replies: replies
                 .into_iter()
-                .map(|(address, count)| (name(address), count as f64 / all))
+                .map(|(address, count)| (name(address), count as f64 / reply_count))
                 .collect(),
             costs,
             verdict,
@@ -228,8 +231,12 @@ impl Bench<'_> {
     }
 
     fn options(&self, system: &System, pace: Pace) -> Options {
-        // A cluster of this program may be overloaded on purpose.
-        let silence_max = (!system.is_own()).then_some(SILENCE_MAX);
+        // We may be overloading our own cluster on purpose.
+        let silence_max = if system.is_own() {
+            None
+        } else {
+            Some(SILENCE_MAX)
+        };
         Options {
             silence_max,
             ..self
@@ -239,26 +246,32 @@ impl Bench<'_> {
     }
 }
 
-/// Formats a latency with `digits` decimal places. An uncertain latency begins with `~`.
+/// Formats a latency with `digits` decimals, prefixed with `~` if uncertain.
 pub fn marked(latency: f64, digits: usize, is_uncertain: bool) -> String {
     format!("{}{latency:.digits$}", if is_uncertain { "~" } else { "" })
 }
 
-/// Returns the trials whose latencies a report shows, and whether those are uncertain. They are the
-/// usable trials or, if there is none, all that have measured an operation.
-pub(super) fn shown(trials: &[Trial]) -> (Vec<&Trial>, bool) {
-    let is_uncertain = !trials.iter().any(|trial| trial.usable);
-    (
-        trials
-            .iter()
-            .filter(|trial| trial.usable || (is_uncertain && trial.latency.count > 0))
-            .collect(),
-        is_uncertain,
-    )
+/// The trials whose latencies a report shows.
+pub(super) struct Shown<'a> {
+    pub(super) trials: Vec<&'a Trial>,
+    pub(super) is_uncertain: bool,
 }
 
-/// Table of the percentiles of each class, as medians over the [`shown`] trials of each named
-/// group. `None` if the workload has no classes.
+/// Selects the usable trials or, failing that, all that measured an operation.
+pub(super) fn shown(trials: &[Trial]) -> Shown<'_> {
+    let is_uncertain = !trials.iter().any(|trial| trial.usable);
+    let trials = trials
+        .iter()
+        .filter(|trial| trial.usable || (is_uncertain && trial.latency.count > 0))
+        .collect();
+    Shown {
+        trials,
+        is_uncertain,
+    }
+}
+
+/// Tabulates each class's median percentiles over the [`shown`] trials of each group. `None` if the
+/// workload has no classes.
 pub(super) fn class_table<'a>(
     title: &str,
     groups: impl Iterator<Item = (String, &'a [Trial])>,
@@ -266,12 +279,16 @@ pub(super) fn class_table<'a>(
     let mut table = None;
     for (name, trials) in groups {
         let mut classes: BTreeMap<&str, Vec<Summary>> = BTreeMap::new();
-        let (trials, is_uncertain) = shown(trials);
+        let Shown {
+            trials,
+            is_uncertain,
+        } = shown(trials);
         for trial in trials {
             for (class, summary) in &trial.classes {
                 classes.entry(class).or_default().push(*summary);
             }
         }
+
         for (class, rounds) in classes {
             // A percentile needs at least one operation above it.
             let cell = |count_min, value: fn(&Summary) -> f64| {
@@ -286,8 +303,8 @@ pub(super) fn class_table<'a>(
                     marked(median(&values), 1, is_uncertain)
                 }
             };
-            let head = [title, "class", "operations", "p50 µs", "p99 µs", "p99.9 µs"];
-            table.get_or_insert_with(|| Table::new(&head)).row([
+            let header = [title, "class", "operations", "p50 µs", "p99 µs", "p99.9 µs"];
+            table.get_or_insert_with(|| Table::new(&header)).row([
                 name.clone(),
                 class.to_owned(),
                 grouped(rounds.iter().map(|round| round.count).sum()),
@@ -300,11 +317,11 @@ pub(super) fn class_table<'a>(
     table
 }
 
-/// Describes why the load generator failed.
+/// Converts a load generator error into a message for the user.
 pub fn failure(error: GeneratorError) -> Failure {
     match error {
         GeneratorError::GivenUp => Failure::new("interrupted")
-            .means("All processes that it had started are stopped; there is no result."),
+            .means("The benchmark's processes were stopped; there is no result."),
         GeneratorError::Silent { .. } => {
             Failure::new(error).means("The run was stopped; there is no result.")
         }
@@ -314,8 +331,7 @@ pub fn failure(error: GeneratorError) -> Failure {
 
 #[cfg(test)]
 impl Trial {
-    /// Creates a trial for tests, whose p50, p99 and p99.9 latencies are `us`. With `None`, the
-    /// trial has no replies.
+    /// A trial whose p50, p99 and p99.9 are all `us`, or that has no replies.
     pub(crate) fn with_latency(us: Option<f64>, usable: bool) -> Self {
         let summary = |us| Summary {
             count: 1000,
@@ -329,7 +345,11 @@ impl Trial {
             system: "raft".to_owned(),
             pace: Pace::Closed { window: 1 },
             usable,
-            reasons: Vec::from_iter((!usable).then(|| "interval: too wide".to_owned())),
+            reasons: if usable {
+                Vec::new()
+            } else {
+                vec!["interval: too wide".to_owned()]
+            },
             attempts: 1,
             rate: 1000.0,
             latency,

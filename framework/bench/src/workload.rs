@@ -1,4 +1,4 @@
-//! Workloads of `bench`: [`Workload`].
+//! The [`Workload`] trait and the workloads installed in this process.
 
 use std::sync::{LazyLock, OnceLock};
 
@@ -13,33 +13,33 @@ use hovercraft_measure::service_time::ServiceTime;
 #[doc(no_inline)]
 pub use hovercraft_measure::generator::{Ended, Request, Requests};
 
-/// A workload for `bench`: a generator of requests for one service.
+/// A `bench` workload, which generates requests for one service.
 pub trait Workload: Send + Sync {
-    /// Value of `--workload` that selects this workload.
+    /// The `--workload` value that selects this workload.
     fn name(&self) -> &str;
 
-    /// One sentence for the help.
+    /// A one-sentence description for `--help`.
     fn about(&self) -> &str;
 
-    /// Names of the fields of [`WorkloadOptions`] that this workload reads. The help shows only
-    /// options that some workload of the program reads.
+    /// The [`WorkloadOptions`] fields that this workload reads. `--help` hides options that no
+    /// workload reads.
     fn options(&self) -> &'static [&'static str] {
         &[]
     }
 
-    /// Checks the options. The command calls this first, on the main thread.
+    /// Validates the options. Called first, on the main thread.
     ///
     /// # Errors
-    /// The options are invalid for this workload.
+    /// Returns an error if the options are invalid for this workload.
     fn prepare(&self, _: &WorkloadOptions) -> Result<(), BoxError> {
         Ok(())
     }
 
-    /// Creates the request stream of one thread of the load.
+    /// Creates the request stream for one load thread.
     fn requests(&self, options: &WorkloadOptions, part: Part) -> Box<dyn Requests>;
 
-    /// Creates the requests with which a thread writes its part of the records before the load.
-    /// `None` if the workload needs no records.
+    /// Creates the requests that write one thread's share of the initial records, or `None` if the
+    /// workload needs none.
     fn fill(&self, _: &WorkloadOptions, _: Part) -> Option<Box<dyn Requests>> {
         None
     }
@@ -50,56 +50,83 @@ pub trait Workload: Send + Sync {
     }
 }
 
-/// Describes one thread of the load generator, and so its share of the load.
+/// Identifies one load thread and its share of the load.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Part {
-    /// Number of the thread, from 0.
+    /// The thread's index, starting at 0.
     pub number: u64,
     /// Number of threads.
     pub parts: u64,
-    /// Number of clients of all threads.
+    /// Total number of clients across all threads.
     pub clients: u64,
-    /// Seed of the whole load.
+    /// The seed shared by all threads.
     pub seed: u64,
 }
 
 impl Part {
-    /// A seed for the random numbers of this thread.
+    /// Returns a random seed unique to this thread.
     pub fn own_seed(&self) -> u64 {
         self.seed.wrapping_mul(0x2545_f491_4f6c_dd1d) ^ self.number
     }
 }
 
-/// Options that describe single operations. Each workload reads some of them.
+/// Options for individual operations. Each workload reads only some of them.
 #[derive(clap::Args, Clone, Debug)]
 #[non_exhaustive]
 pub struct WorkloadOptions {
     /// Size of a synthetic request in bytes, at least 9.
-    #[arg(long, value_name = "BYTES", default_value_t = WorkloadOptions::DEFAULT.request_size, help_heading = "Load")]
+    #[arg(
+        long,
+        value_name = "BYTES",
+        default_value_t = WorkloadOptions::DEFAULT.request_size,
+        help_heading = "Load"
+    )]
     pub request_size: usize,
     /// Size of a synthetic reply in bytes.
-    #[arg(long, value_name = "BYTES", default_value_t = WorkloadOptions::DEFAULT.reply_size, help_heading = "Load")]
+    #[arg(
+        long,
+        value_name = "BYTES",
+        default_value_t = WorkloadOptions::DEFAULT.reply_size,
+        help_heading = "Load"
+    )]
     pub reply_size: u32,
-    /// Computing time of a synthetic operation in µs, 0 to 100000: `10`, `exp:10` (exponential with
-    /// this mean), or `bimodal:1,100,10%` (10 % take 100 µs, the others 1 µs).
-    #[arg(long, value_name = "TIME", value_parser = parse_service_time, default_value = "0", help_heading = "Load")]
+    /// CPU time of a synthetic operation in µs, 0 to 100000: `10`, `exp:10` (exponential with this
+    /// mean), or `bimodal:1,100,10%` (10 % take 100 µs, the rest 1 µs).
+    #[arg(
+        long,
+        value_name = "TIME",
+        value_parser = parse_service_time,
+        default_value = "0",
+        help_heading = "Load"
+    )]
     #[doc(hidden)]
     pub service_time: ServiceTime,
     /// Share of operations that are reads, such as 50% or 0.5. Some workloads define their own
     /// share.
-    #[arg(long, value_name = "SHARE", value_parser = parse_whole_share, default_value = "0", help_heading = "Load")]
+    #[arg(
+        long,
+        value_name = "SHARE",
+        value_parser = parse_whole_share,
+        default_value = "0",
+        help_heading = "Load"
+    )]
     pub reads: f64,
-    /// Number of records that the service is filled with, 1 to 10000000.
-    #[arg(long, value_name = "N", default_value_t = WorkloadOptions::DEFAULT.records, value_parser = clap::value_parser!(u64).range(1..=RECORDS_MAX), help_heading = "Load")]
+    /// Number of records to preload, 1 to 10000000.
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = WorkloadOptions::DEFAULT.records,
+        value_parser = clap::value_parser!(u64).range(1..=RECORDS_MAX),
+        help_heading = "Load"
+    )]
     pub records: u64,
     /// Size of a value in bytes, at most 61440 [default: 24, unless the workload has its own].
     #[arg(long, value_name = "BYTES", help_heading = "Load")]
     pub value_size: Option<usize>,
 }
 
-/// Maximum number of records that are written before a run.
 const RECORDS_MAX: u64 = 10_000_000;
-/// Size of a value without `--value-size`, in bytes. The YCSB workloads have their own default.
+/// The default `--value-size`. The YCSB workloads have their own.
 const VALUE_SIZE: usize = 24;
 
 impl Default for WorkloadOptions {
@@ -109,7 +136,7 @@ impl Default for WorkloadOptions {
 }
 
 impl WorkloadOptions {
-    /// The options of an empty command line.
+    /// The command line's defaults.
     #[doc(hidden)]
     pub const DEFAULT: Self = Self {
         request_size: 24,
@@ -120,7 +147,6 @@ impl WorkloadOptions {
         value_size: None,
     };
 
-    /// Returns these options with the size of a value set to `bytes`.
     #[doc(hidden)]
     pub const fn with_value_size(self, bytes: usize) -> Self {
         Self {
@@ -129,71 +155,70 @@ impl WorkloadOptions {
         }
     }
 
-    /// Size of a value in bytes.
+    /// Returns the value size in bytes, applying the default.
     pub fn value_len(&self) -> usize {
         self.value_size.unwrap_or(VALUE_SIZE)
     }
 }
 
-/// The workloads of a program.
+/// A set of workloads.
 #[derive(Default)]
 pub struct Workloads {
-    /// Name of the workload that `bench` uses without `--workload`. `None` selects the first
-    /// workload.
+    /// The default `--workload`, or `None` for the first.
     pub default: Option<String>,
-    /// Every workload, as (name of the service that executes it, workload).
+    /// Each workload with the name of its service.
     pub of_apps: Vec<(String, Box<dyn Workload>)>,
 }
 
-/// The workloads of this process. The parser of `--workload` needs them before any command runs.
+/// Global because the `--workload` parser needs it before any command runs.
 static WORKLOADS: OnceLock<Workloads> = OnceLock::new();
 
-/// Returns the workloads of this process.
+/// Returns the installed workloads.
 pub fn workloads() -> &'static Workloads {
-    // A host's parser defines the commands before the program starts, and unit tests have none.
+    // An embedding application defines its commands before installing any, and unit tests never do.
     static EMPTY: LazyLock<Workloads> = LazyLock::new(Workloads::default);
     WORKLOADS.get().unwrap_or_else(|| &EMPTY)
 }
 
 impl Workloads {
-    /// Makes these the workloads of this process.
+    /// Installs these workloads for the whole process.
     ///
     /// # Panics
-    /// If it is called a second time in this process.
+    /// Panics if called twice.
     pub fn install(self) {
-        assert!(WORKLOADS.set(self).is_ok(), "a process runs one program");
+        assert!(
+            WORKLOADS.set(self).is_ok(),
+            "workloads are already installed"
+        );
     }
 
-    /// Returns all workloads, each with the service that executes it.
+    /// Iterates over the workloads and their services.
     pub fn iter(&'static self) -> impl Iterator<Item = (&'static AnyApp, &'static dyn Workload)> {
         self.of_apps
             .iter()
             .filter_map(|(app, workload)| Some((catalog().find_app(app)?, &**workload)))
     }
 
-    /// Returns the parser of `--workload`.
-    pub(crate) fn names(&'static self) -> PossibleValuesParser {
+    pub(crate) fn name_parser(&'static self) -> PossibleValuesParser {
         PossibleValuesParser::new(
             self.iter()
                 .map(|(_, workload)| PossibleValue::new(workload.name()).help(workload.about())),
         )
     }
 
-    /// Returns the name of the workload that is used without `--workload`.
     pub(crate) fn default_name(&'static self) -> Option<&'static str> {
         self.default
             .as_deref()
             .or_else(|| self.iter().next().map(|(_, workload)| workload.name()))
     }
 
-    /// Returns whether any workload reads the option with this name.
     pub(crate) fn has_option(&'static self, name: &str) -> bool {
         self.iter()
             .any(|(_, workload)| workload.options().contains(&name))
     }
 }
 
-/// The workload `requests`: the random requests that a program draws for its service.
+/// The `requests` workload, which sends the application's own random requests.
 pub struct Drawn(pub Draw);
 
 impl Workload for Drawn {
@@ -202,7 +227,7 @@ impl Workload for Drawn {
     }
 
     fn about(&self) -> &str {
-        "Random requests, drawn by this program"
+        "Random requests generated by this application"
     }
 
     fn requests(&self, _: &WorkloadOptions, part: Part) -> Box<dyn Requests> {
@@ -214,7 +239,7 @@ impl Workload for Drawn {
     }
 }
 
-/// Parses a share, which may be 100 %.
+/// Unlike `parse_share`, accepts 100%.
 fn parse_whole_share(text: &str) -> Result<f64, String> {
     if matches!(text.trim(), "1" | "100%") {
         Ok(1.0)
@@ -224,13 +249,9 @@ fn parse_whole_share(text: &str) -> Result<f64, String> {
 }
 
 fn parse_service_time(text: &str) -> Result<ServiceTime, String> {
-    let number = |text: &str| {
-        let number = text
-            .trim()
-            .parse::<f64>()
-            .ok()
-            .filter(|number| (0.0..=100_000.0).contains(number));
-        number.ok_or_else(|| format!("{text:?} is not a time in µs from 0 to 100000"))
+    let number = |text: &str| match text.trim().parse::<f64>() {
+        Ok(us) if (0.0..=100_000.0).contains(&us) => Ok(us),
+        _ => Err(format!("{text:?} is not a time in µs from 0 to 100000")),
     };
     match text.split_once(':') {
         None => Ok(ServiceTime::Fixed { us: number(text)? }),

@@ -1,5 +1,4 @@
-//! Schedule of an open loop: operations are due at fixed times, whether or not earlier operations
-//! have ended.
+//! Open-loop schedules, where operations are due whether or not earlier ones have completed.
 
 use std::time::Duration;
 
@@ -7,11 +6,11 @@ use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-/// Distribution of the gaps between operations.
+/// The distribution of inter-arrival times.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Process {
-    /// Exponential gaps, as produced by very many independent clients.
+    /// Exponential gaps, as from many independent clients.
     Poisson,
     /// Equal gaps.
     Fixed,
@@ -23,20 +22,19 @@ pub struct Arrivals {
     process: Process,
     /// Mean gap in nanoseconds.
     mean: f64,
-    /// Time at which the next operation is due, in nanoseconds since the clock's zero. The fraction
-    /// is kept so that the rate is exact.
+    /// The next due time in nanoseconds, fractional so that the rate stays exact.
     next: f64,
     rng: SmallRng,
 }
 
 impl Arrivals {
-    /// Returns part number `part` of `parts` of a schedule that starts at `start`, with `rate`
-    /// operations per second over all parts. Together the parts form one such schedule: the sum of
-    /// Poisson processes is a Poisson process, and parts with fixed gaps are offset from each
-    /// other.
+    /// Creates one of `parts` schedules that together run at `rate` operations per second.
+    ///
+    /// This works because Poisson processes add up to a Poisson process, and fixed schedules are
+    /// staggered.
     ///
     /// # Panics
-    /// If the rate is not a positive number, or `part` is not less than `parts`.
+    /// Panics unless `rate` is positive and finite, and `part < parts`.
     pub fn new(
         process: Process,
         rate: f64,
@@ -50,6 +48,7 @@ impl Arrivals {
             "the rate must be a positive number"
         );
         assert!(part < parts, "part {part} of {parts} does not exist");
+
         let mean = 1e9 * parts as f64 / rate;
         let mut arrivals = Self {
             process,
@@ -64,18 +63,17 @@ impl Arrivals {
         arrivals
     }
 
-    /// Time at which the next operation is due.
+    /// Returns when the next operation is due.
     pub fn due(&self) -> Instant {
         Instant::from_nanos(self.next as u64)
     }
 
-    /// Mean time between two operations of this schedule, which may be one thread's part of the
-    /// load.
+    /// Returns the mean gap within this part of the schedule.
     pub fn mean_gap(&self) -> Duration {
         Duration::from_nanos(self.mean as u64)
     }
 
-    /// Moves on to the next operation.
+    /// Advances to the next operation.
     pub fn advance(&mut self) {
         self.next += self.gap();
     }
@@ -122,7 +120,7 @@ mod tests {
             }
         }
         due.sort_unstable();
-        // 10 000 arrivals are expected; four standard deviations are 400.
+        // We expect 10,000 arrivals, and allow four standard deviations.
         assert!((9600..=10_400).contains(&due.len()), "{}", due.len());
         let gaps: Vec<f64> = due
             .windows(2)

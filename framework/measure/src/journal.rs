@@ -1,8 +1,7 @@
-//! Records when each operation of a load was answered, and the result of each increment of a
-//! counter.
+//! Records reply times and counter increments for `bench failover`.
 //!
-//! `bench failover` computes the outage from the times. It compares the increments with the
-//! counter's final value to find writes that were lost or executed twice.
+//! The times give the outage. Comparing the increments with the counter's final value reveals lost
+//! and duplicated writes.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -17,12 +16,12 @@ use crate::outage::Answered;
 pub enum Source {
     /// Increments of one counter.
     Counter {
-        /// The encoded request that adds one to the counter.
+        /// The encoded request that increments the counter.
         increment: Bytes,
         /// Decodes the counter's new value from a reply.
         value: fn(&Bytes) -> Option<i128>,
     },
-    /// Any other requests. Only the times of their replies are recorded.
+    /// Any other requests, for which only reply times are recorded.
     Any(Box<dyn Requests>),
 }
 
@@ -30,14 +29,14 @@ pub enum Source {
 #[derive(Clone, Debug, Default)]
 pub struct Journal(Arc<Mutex<Entries>>);
 
-/// The records of a load's operations.
+/// What a load has recorded.
 #[derive(Clone, Debug, Default)]
 pub struct Entries {
-    /// The times of the operations that got a reply.
+    /// The times of the answered operations.
     pub answered: Vec<Answered>,
     /// The increments that were executed, or may have been.
     pub increments: Vec<Increment>,
-    /// Description of the first unexpected reply or error.
+    /// The first unexpected reply or error.
     pub wrong: Option<String>,
 }
 
@@ -48,7 +47,7 @@ impl Journal {
     }
 }
 
-/// The requests of one thread. Dropping this value adds their results to the [`Journal`].
+/// One thread's requests, whose results are added to the [`Journal`] on drop.
 pub struct Recorded {
     source: Source,
     entries: Entries,
@@ -56,7 +55,7 @@ pub struct Recorded {
 }
 
 impl Recorded {
-    /// Creates a load that sends the requests of `source`, and records their results in `journal`.
+    /// Wraps `source` to record its results in `journal`.
     pub fn new(source: Source, journal: &Journal) -> Self {
         Self {
             source,
@@ -102,7 +101,7 @@ impl Requests for Recorded {
                 if !is_caused_by_faults(error) {
                     self.entries
                         .wrong
-                        .get_or_insert_with(|| format!("an increment has failed: {error}"));
+                        .get_or_insert_with(|| format!("an increment failed: {error}"));
                 }
                 match error.executed() {
                     Executed::No => return,
@@ -115,8 +114,7 @@ impl Requests for Recorded {
     }
 }
 
-/// Whether the faults of a benchmark can cause `error`. Any other error shows a mistake in its
-/// setup.
+/// Any other error points to a mistake in the benchmark's setup.
 fn is_caused_by_faults(error: &CallError) -> bool {
     let is_transient = matches!(
         error.kind(),
@@ -171,6 +169,7 @@ mod tests {
             });
         }
         drop(increments);
+
         let entries = journal.take();
         assert_eq!(entries.answered, [Answered { sent, at }]);
         let totals = Totals::new(0, 2, entries.increments);

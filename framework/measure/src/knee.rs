@@ -1,38 +1,37 @@
-//! Search for the highest rate that meets a latency objective (SLO). It raises the rate in steps,
-//! then bisects.
+//! Finds the highest rate that meets a latency objective (SLO), by ramping up and then bisecting.
 
-/// Result of measuring one rate.
+/// The result of measuring one rate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Finding {
     /// The SLO was met.
-    Kept,
-    /// The SLO was missed, or the system could not keep up with the rate.
-    Broken,
-    /// The run was not valid. The rate is not necessarily the cause.
+    Met,
+    /// The SLO was missed, or the system couldn't keep up.
+    Missed,
+    /// The run was invalid, not necessarily because of the rate.
     Unusable,
 }
 
-/// Maximum number of rates to try. The usual steps never reach it.
+/// A safety limit that typical searches never reach.
 const TRIES_MAX: usize = 40;
 
-/// A search. The caller measures at [`Search::next`] and reports the result to [`Search::found`].
+/// A search in progress. Measure at [`Search::next`] and pass the result to [`Search::found`].
 #[derive(Debug)]
 pub struct Search {
     next: Option<f64>,
     factor: f64,
     precision: f64,
-    kept: Option<f64>,
-    broken: Option<f64>,
+    met: Option<f64>,
+    missed: Option<f64>,
     unusable: usize,
     tries: usize,
 }
 
 impl Search {
-    /// Starts at rate `first` and multiplies it by `factor` until the SLO is missed. Then bisects
-    /// until the remaining interval is at most `precision` of the rate.
+    /// Starts at `first` and multiplies by `factor` until the SLO is missed, then bisects down to a
+    /// relative width of `precision`.
     ///
     /// # Panics
-    /// If the rate is not positive, the factor is not above 1, or the precision is not above 0.
+    /// Panics unless `first > 0`, `factor > 1` and `precision > 0`.
     pub fn new(first: f64, factor: f64, precision: f64) -> Self {
         assert!(
             first > 0.0 && factor > 1.0 && precision > 0.0,
@@ -42,50 +41,52 @@ impl Search {
             next: Some(first),
             factor,
             precision,
-            kept: None,
-            broken: None,
+            met: None,
+            missed: None,
             unusable: 0,
             tries: 0,
         }
     }
 
-    /// Rate to measure next; `None` once the search is complete.
+    /// Returns the next rate to measure, or `None` when done.
     pub fn next(&self) -> Option<f64> {
         self.next
     }
 
-    /// Reports the result at the rate that [`Search::next`] returned.
+    /// Records the result for the rate from [`Search::next`].
     pub fn found(&mut self, finding: Finding) {
         let Some(rate) = self.next else { return };
+
         self.tries += 1;
         match finding {
-            Finding::Kept => {
-                self.kept = Some(rate);
+            Finding::Met => {
+                self.met = Some(rate);
                 self.unusable = 0;
             }
-            Finding::Broken => self.broken = Some(rate),
-            // One invalid run may be chance. After two in a row, the rate counts as too high.
+            Finding::Missed => self.missed = Some(rate),
+            // One invalid run may be chance, but two in a row mean the rate is too high.
             Finding::Unusable => {
                 self.unusable += 1;
-                if self.unusable >= 2 || self.broken.is_some() {
-                    self.broken = Some(rate);
+                if self.unusable >= 2 || self.missed.is_some() {
+                    self.missed = Some(rate);
                 }
             }
         }
-        self.next = match (self.kept, self.broken) {
+
+        self.next = match (self.met, self.missed) {
             _ if self.tries >= TRIES_MAX => None,
             (_, None) => Some(rate * self.factor),
-            (Some(kept), Some(broken)) if broken / kept <= 1.0 + self.precision => None,
-            (Some(kept), Some(broken)) => Some(f64::midpoint(kept, broken)),
-            // Even the first rate was too high: lower the rate, a limited number of times.
-            (None, Some(broken)) if self.tries < TRIES_MAX / 4 => Some(broken / self.factor),
+            (Some(met), Some(missed)) if missed / met <= 1.0 + self.precision => None,
+            (Some(met), Some(missed)) => Some(f64::midpoint(met, missed)),
+            // Even the first rate was too high, so back off a limited number of times.
+            (None, Some(missed)) if self.tries < TRIES_MAX / 4 => Some(missed / self.factor),
             (None, Some(_)) => None,
         };
     }
 
-    /// Highest rate that met the SLO.
+    /// Returns the highest rate that met the SLO.
     pub fn knee(&self) -> Option<f64> {
-        self.kept
+        self.met
     }
 }
 
@@ -108,7 +109,9 @@ mod tests {
         #[test]
         fn search_finds_the_knee_within_its_precision(knee in 1000.0..1e7, first in 100.0..1e5) {
             let mut search = Search::new(first, 1.5, 0.05);
-            let tries = run(&mut search, |rate| if rate <= knee { Finding::Kept } else { Finding::Broken });
+            let tries = run(&mut search, |rate| {
+                if rate <= knee { Finding::Met } else { Finding::Missed }
+            });
             prop_assert!(tries <= TRIES_MAX);
             if let Some(found) = search.knee() {
                 prop_assert!(found <= knee && found * 1.06 >= knee, "{} for {}", found, knee);
@@ -126,9 +129,9 @@ mod tests {
             if rate == 4000.0 && std::mem::take(&mut first) {
                 Finding::Unusable
             } else if rate <= 10_000.0 {
-                Finding::Kept
+                Finding::Met
             } else {
-                Finding::Broken
+                Finding::Missed
             }
         });
         assert!(search.knee().is_some_and(|knee| knee > 9500.0));
@@ -140,6 +143,6 @@ mod tests {
         assert!(run(&mut search, |_| Finding::Unusable) <= TRIES_MAX);
         assert_eq!(search.knee(), None);
         let mut search = Search::new(1000.0, 2.0, 0.05);
-        assert_eq!(run(&mut search, |_| Finding::Kept), TRIES_MAX);
+        assert_eq!(run(&mut search, |_| Finding::Met), TRIES_MAX);
     }
 }

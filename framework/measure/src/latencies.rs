@@ -1,4 +1,4 @@
-//! Latency histogram that records every operation.
+//! Latency histograms.
 
 use std::time::Duration;
 
@@ -6,12 +6,11 @@ use hdrhistogram::Histogram;
 use r2p2::Instant;
 use serde::Serialize;
 
-/// Histogram of durations of any length in nanoseconds, accurate to 0.1 %. Merging histograms loses
-/// no information.
+/// A histogram of durations with unlimited range and 0.1% precision. Merging is lossless.
 #[derive(Clone, Debug)]
 pub struct Latencies(Histogram<u64>);
 
-/// Summary of a histogram for reports.
+/// A histogram's key figures.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize)]
 pub struct Summary {
     /// Number of operations.
@@ -33,26 +32,25 @@ pub struct Summary {
 impl Default for Latencies {
     fn default() -> Self {
         let mut histogram = Histogram::new(3).expect("a precision of three digits is valid");
-        // The histogram grows as needed, so it neither truncates nor rejects a value.
+        // Resize automatically, so that no value is clamped or rejected.
         histogram.auto(true);
         Self(histogram)
     }
 }
 
 impl Latencies {
-    /// Adds a duration.
+    /// Records a duration.
     pub fn record(&mut self, latency: Duration) {
-        self.record_times(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX), 1);
+        self.record_n(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX), 1);
     }
 
-    /// Records the duration `nanos`, in nanoseconds, `times` times.
-    fn record_times(&mut self, nanos: u64, times: u64) {
+    fn record_n(&mut self, nanos: u64, count: u64) {
         self.0
-            .record_n(nanos, times)
+            .record_n(nanos, count)
             .expect("the histogram grows as needed");
     }
 
-    /// Adds all durations of another histogram.
+    /// Merges `other` into this histogram.
     pub fn merge(&mut self, other: &Self) {
         self.0.add(&other.0).expect("the histogram grows as needed");
     }
@@ -62,12 +60,12 @@ impl Latencies {
         self.0.len()
     }
 
-    /// Duration that the given share of operations did not exceed; zero if the histogram is empty.
+    /// Returns the `share` quantile, or zero if the histogram is empty.
     pub fn quantile(&self, share: f64) -> Duration {
         Duration::from_nanos(self.0.value_at_quantile(share))
     }
 
-    /// Summary for reports.
+    /// Summarizes the histogram.
     pub fn summary(&self) -> Summary {
         let us = |share| self.quantile(share).as_nanos() as f64 / 1e3;
         Summary {
@@ -81,45 +79,41 @@ impl Latencies {
         }
     }
 
-    /// Upper bound in µs and count of every non-empty bucket, which is the complete content of the
-    /// histogram.
+    /// Returns the upper bound in µs and the count of each non-empty bucket.
     pub fn buckets(&self) -> Vec<(f64, u64)> {
         self.0
             .iter_recorded()
             .map(|bucket| {
-                (
-                    bucket.value_iterated_to() as f64 / 1e3,
-                    bucket.count_at_value(),
-                )
+                let upper_us = bucket.value_iterated_to() as f64 / 1e3;
+                (upper_us, bucket.count_at_value())
             })
             .collect()
     }
 }
 
-/// A run of equal durations that are recorded in the histogram together. Such runs are common,
-/// because operations that share one request (a bundle) begin and end at the same time.
+/// Batches consecutive equal durations into one histogram update. They're common, because the
+/// operations in a bundle start and end together.
 #[derive(Debug, Default)]
 pub(super) struct Run {
     nanos: u64,
-    times: u64,
+    count: u64,
 }
 
 impl Run {
-    /// Adds the time from `begin` to `end` to the run. If that time differs from the run's
-    /// duration, first flushes the run to `latencies`.
+    /// Extends the run, flushing it to `latencies` first if the duration differs.
     #[inline]
     pub(super) fn record(&mut self, begin: Instant, end: Instant, latencies: &mut Latencies) {
         let nanos = end.as_nanos().saturating_sub(begin.as_nanos());
         if nanos != self.nanos {
             self.flush(latencies);
         }
-        (self.nanos, self.times) = (nanos, self.times + 1);
+        self.nanos = nanos;
+        self.count += 1;
     }
 
-    /// Records the durations of this run in `latencies`, and empties the run.
     pub(super) fn flush(&mut self, latencies: &mut Latencies) {
-        if self.times > 0 {
-            latencies.record_times(self.nanos, std::mem::take(&mut self.times));
+        if self.count > 0 {
+            latencies.record_n(self.nanos, std::mem::take(&mut self.count));
         }
     }
 }
@@ -152,25 +146,40 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(256, 32)))]
 
         #[test]
-        fn a_merged_histogram_equals_one_that_recorded_all_values(one in durations(), two in durations()) {
+        fn a_merged_histogram_equals_one_that_recorded_all_values(
+            one in durations(),
+            two in durations(),
+        ) {
             let mut a = Latencies::default();
             let mut b = Latencies::default();
             let mut both = Latencies::default();
-            one.iter().for_each(|&latency| a.record(latency));
-            two.iter().for_each(|&latency| b.record(latency));
-            one.iter().chain(&two).for_each(|&latency| both.record(latency));
+            for &latency in &one {
+                a.record(latency);
+                both.record(latency);
+            }
+            for &latency in &two {
+                b.record(latency);
+                both.record(latency);
+            }
             a.merge(&b);
             prop_assert_eq!(a.buckets(), both.buckets());
         }
 
         #[test]
-        fn quantiles_match_the_sorted_values(mut all in prop::collection::vec(1..1_000_000_000_u64, 1..300), share in 0.0..=1.0_f64) {
+        fn quantiles_match_the_sorted_values(
+            mut all in prop::collection::vec(1..1_000_000_000_u64, 1..300),
+            share in 0.0..=1.0_f64,
+        ) {
             let mut latencies = Latencies::default();
-            all.iter().for_each(|&nanos| latencies.record(Duration::from_nanos(nanos)));
+            for &nanos in &all {
+                latencies.record(Duration::from_nanos(nanos));
+            }
+
             all.sort_unstable();
-            let place = ((share * all.len() as f64).ceil() as usize).clamp(1, all.len()) - 1;
+            let index = ((share * all.len() as f64).ceil() as usize).clamp(1, all.len()) - 1;
+            let expected = all[index] as f64;
             let found = latencies.quantile(share).as_nanos() as f64;
-            prop_assert!((found / all[place] as f64 - 1.0).abs() <= 1e-3, "{} for {}", found, all[place]);
+            prop_assert!((found / expected - 1.0).abs() <= 1e-3, "{} for {}", found, expected);
         }
     }
 

@@ -1,21 +1,20 @@
-//! Load generation, latency measurement, and statistics that decide whether a result is valid.
+//! Load generation, latency measurement, and statistical validation of the results.
 //!
-//! `hovercraft bench` drives this crate, which has the loops that it runs per request. The deciding
-//! modules are sans-IO: they take time, seeds and samples as arguments.
-//! - [`arrivals`] and [`load`] decide when each operation is sent.
-//! - [`operations`] and [`popularity`] decide what it does, and to which record.
-//! - [`random_requests`] generates the requests of a service that has no workload of its own.
-//! - [`service_time`] decides how long a synthetic operation computes.
-//! - [`latencies`] and [`samples`] hold the measured values.
+//! This crate holds the per-request code of `hovercraft bench`. Most modules are sans-IO, taking
+//! time, seeds and samples as arguments:
+//! - [`arrivals`] and [`load`] schedule operations.
+//! - [`operations`] and [`popularity`] choose each operation and its record.
+//! - [`random_requests`] serves services that have no workload of their own.
+//! - [`service_time`] sets how long a synthetic operation computes.
+//! - [`latencies`] and [`samples`] store measurements.
 //! - [`statistics`] and [`verdict`] decide whether a run is valid.
-//! - [`knee`] chooses the next rate to measure.
-//! - [`journal`] records the operations during a fault, and [`outage`] computes how the fault
-//!   affected clients.
+//! - [`knee`] picks the next rate to measure.
+//! - [`journal`] records operations during a fault, and [`outage`] computes its effect on clients.
 //!
-//! The other modules do I/O: [`generator`] owns sockets and threads, [`tcp`] loads systems that do
-//! not speak R2P2, and [`machine`] describes the machine.
+//! The rest do I/O: [`generator`] owns the sockets and threads, [`tcp`] drives systems that don't
+//! speak R2P2, and [`machine`] describes the host.
 //!
-//! This crate prints nothing, and leaves it to the caller to choose what a result is compared with.
+//! Reporting and comparing results is left to the caller.
 
 #![deny(unsafe_code)]
 

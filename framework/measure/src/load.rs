@@ -1,19 +1,15 @@
-//! Load of one thread, sans-IO: decides when each logical client submits an operation, and records
-//! the results.
+//! One thread's load, sans-IO: schedules operations and records their results.
 //!
-//! The caller takes operations from [`Load::due`] until it returns `None`, submits them, and
-//! reports [`Load::submitted`] or [`Load::refused`] for each. When an operation ends, the caller
-//! reports [`Load::ended`]. It calls [`Load::due`] again at [`Load::wake`] at the latest. Once
-//! [`Load::finished`] returns true, [`Load::into_part`] returns the results.
+//! Submit each operation from [`Load::due`], report it with [`Load::submitted`] or
+//! [`Load::refused`], and call [`Load::ended`] when it completes. Poll again no later than
+//! [`Load::wake`]. Once [`Load::finished`], collect the results with [`Load::into_part`].
 //!
-//! In an open loop, a schedule decides when operations are due, regardless of the system's speed.
-//! Latency counts from the due time. An operation that is sent late because the generator or the
-//! system is slow has therefore waited, as it would have at a real client. In a closed loop, every
-//! logical client keeps a window of operations in flight, so latency says little more than
-//! throughput does.
+//! In an open loop, latency is measured from the due time, so a slow generator or system can't hide
+//! the wait that a real client would have seen. In a closed loop, each client keeps a window of
+//! operations in flight, so latency says little more than throughput.
 //!
-//! An operation counts if it was due in the measured time, not in the warm-up. An operation without
-//! a reply counts with the time until the client gave up.
+//! Only operations due during the measurement count. An unanswered one counts with the time until
+//! it was abandoned.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,18 +23,18 @@ use crate::arrivals::{Arrivals, Process};
 use crate::latencies::{Latencies, Run};
 use crate::samples::{Sample, Samples};
 
-/// How operations are paced: by a schedule, or by the completion of earlier operations.
+/// What makes an operation due.
 #[derive(Clone, Copy, PartialEq, Debug, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Pace {
-    /// Open loop: operations are due on a schedule, whether or not earlier operations have ended.
+    /// Open loop: a schedule, regardless of earlier operations.
     Open {
-        /// Distribution of the gaps between operations.
+        /// The distribution of inter-arrival times.
         process: Process,
-        /// Operations per second, over all threads.
+        /// Operations per second across all threads.
         rate: f64,
     },
-    /// Closed loop: an operation is due when an earlier operation of the same client has ended.
+    /// Closed loop: the completion of one of the client's earlier operations.
     Closed {
         /// Operations in flight per client.
         window: usize,
@@ -48,39 +44,34 @@ pub enum Pace {
 impl fmt::Display for Pace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Open {
-                process: Process::Poisson,
-                rate,
-            } => {
-                write!(f, "open loop, poisson arrivals, {rate:.0} operations/s")
-            }
-            Self::Open {
-                process: Process::Fixed,
-                rate,
-            } => {
-                write!(f, "open loop, fixed arrivals, {rate:.0} operations/s")
+            Self::Open { process, rate } => {
+                let process = match process {
+                    Process::Poisson => "poisson",
+                    Process::Fixed => "fixed",
+                };
+                write!(f, "open loop, {process} arrivals, {rate:.0} operations/s")
             }
             Self::Closed { window } => write!(f, "closed loop, window {window}"),
         }
     }
 }
 
-/// Parameters of the load of one thread.
+/// Parameters of one thread's load.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// How operations are paced: in an open loop at a fixed rate, or in a closed loop.
+    /// Open or closed loop.
     pub pace: Pace,
-    /// Logical clients of this thread.
+    /// Logical clients on this thread.
     pub clients: usize,
-    /// Number of this thread, from 0.
+    /// This thread's index.
     pub part: usize,
     /// Number of threads.
     pub parts: usize,
     /// Time under load before measuring starts.
     pub warm_up: Duration,
-    /// Duration of the measurement, after the warm-up.
+    /// Duration of the measurement.
     pub duration: Duration,
-    /// Number of operations after which this thread stops early.
+    /// Stop this thread early after this many operations.
     pub operations_max: Option<u64>,
     /// Seed for arrivals and for the choice of clients.
     pub seed: u64,
@@ -89,13 +80,13 @@ pub struct Plan {
 /// An operation that is due.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Due {
-    /// Index of the logical client that submits the operation.
+    /// Index of the client that submits it.
     pub client: usize,
-    /// Time at which the operation became due.
+    /// When it became due.
     pub at: Instant,
 }
 
-/// A submitted operation that has not ended.
+/// An operation in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct InFlight {
     due: Due,
@@ -104,13 +95,13 @@ pub struct InFlight {
 }
 
 impl InFlight {
-    /// Sets the class of the operation. Its latency is then also recorded for that class.
+    /// Additionally records the operation's latency under `class`.
     #[must_use]
     pub fn in_class(self, class: Option<&'static str>) -> Self {
         Self { class, ..self }
     }
 
-    /// Time at which the operation was submitted to its client.
+    /// Returns when the operation was submitted.
     pub fn sent(&self) -> Instant {
         self.sent
     }
@@ -119,33 +110,31 @@ impl InFlight {
 /// How an operation ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
-    /// The client received a reply.
+    /// A reply arrived.
     Answered,
-    /// The client received no reply and gave up.
+    /// No reply arrived in time.
     TimedOut,
-    /// The operation was not executed, because it was refused or never sent.
+    /// It was rejected or never sent.
     Refused,
-    /// Any other response: a service error, an expired session, or a reply that is no longer
-    /// cached.
+    /// A service error, an expired session, or a reply that is no longer cached.
     Failed,
 }
 
-/// Maximum number of gaps between requests that a thread keeps, for the statistical check of their
-/// distribution.
+/// How many inter-arrival gaps each thread keeps for checking their distribution.
 pub const GAPS_MAX: usize = 1 << 16;
 
-/// Assumed gap between two requests that are sent in one batch, and so get the same timestamp. The
-/// statistical check of the arrivals would treat a gap of zero as nearly impossible.
+/// Requests in one batch share a timestamp, but the arrival check would treat a zero gap as nearly
+/// impossible.
 const GAP_MIN: Duration = Duration::from_micros(1);
 
-/// Results of one thread.
+/// One thread's results.
 #[derive(Debug, Default)]
 pub struct Part {
-    /// Operations that were due in the measured time.
+    /// Operations due during the measurement.
     pub offered: u64,
-    /// Offered operations that their client rejected because its queue was full.
+    /// Offered operations that found their client's queue full.
     pub overrun: u64,
-    /// Offered operations that ended with a reply.
+    /// Offered operations that were answered.
     pub answered: u64,
     /// Offered operations that timed out.
     pub timed_out: u64,
@@ -153,43 +142,38 @@ pub struct Part {
     pub refused: u64,
     /// Offered operations that failed in any other way.
     pub failed: u64,
-    /// Operations whose reply arrived in the measured time, whenever they were due.
+    /// Replies received during the measurement, whenever their operations were due.
     pub completed: u64,
     /// Latency from the due time.
     pub from_due: Latencies,
-    /// Latency from the due time for each class of operations.
+    /// The same, per class.
     pub classes: BTreeMap<&'static str, Latencies>,
-    /// Latency from submission to the client, which sends the request at once unless its window is
-    /// full.
+    /// Latency from submission, which is the send time unless the client's window is full.
     pub from_sent: Latencies,
-    /// Delay between the due time and submission to the client.
+    /// Delay from the due time to submission.
     pub lag: Latencies,
-    /// Individual latencies, measured from the due time, in the order in which the operations
-    /// ended.
+    /// Individual latencies from the due time, in completion order.
     pub samples: Samples,
-    /// Gaps between consecutive requests of a client, as multiples of the expected mean. Open loop
-    /// only.
+    /// Gaps between each client's requests, relative to the expected mean. Open loop only.
     pub gaps: Vec<f64>,
 }
 
-/// The load of one generator thread. It decides when each logical client submits an operation, and
-/// records the results. See the module documentation.
+/// One thread's load. See the [module documentation](self).
 #[derive(Debug)]
 pub struct Load {
     plan: Plan,
     arrivals: Option<Arrivals>,
     rng: SmallRng,
-    /// Time at which each client last sent an operation of an open loop.
+    /// When each client last sent. Open loop only.
     last_sent: Vec<Option<Instant>>,
-    /// Clients with room in their window; one element per free slot. Closed loop only.
+    /// A client index for each free window slot. Closed loop only.
     idle: Vec<usize>,
     in_flight: usize,
     issued: u64,
     measured_from: Instant,
     measured_until: Instant,
     part: Part,
-    /// The latest run of equal latencies, not yet recorded in `part.from_due`. The next two fields
-    /// do the same for their histograms.
+    /// This and the next two are pending updates to the histograms in `part`.
     from_due: Run,
     from_sent: Run,
     lag: Run,
@@ -199,27 +183,24 @@ impl Load {
     /// Creates a load that starts at `start`.
     ///
     /// # Panics
-    /// If there are no clients, the window is empty, or the rate is not positive.
+    /// Panics if there are no clients, the window is zero, or the rate isn't positive.
     pub fn new(plan: Plan, start: Instant) -> Self {
         assert!(plan.clients > 0, "a load needs at least one client");
-        let (arrivals, idle) = match plan.pace {
-            Pace::Open { process, rate } => (
-                Some(Arrivals::new(
+
+        let mut arrivals = None;
+        let mut idle = Vec::new();
+        match plan.pace {
+            Pace::Open { process, rate } => {
+                arrivals = Some(Arrivals::new(
                     process, rate, start, plan.seed, plan.part, plan.parts,
-                )),
-                Vec::new(),
-            ),
+                ));
+            }
             Pace::Closed { window } => {
                 assert!(window > 0, "the window must hold at least one operation");
-                (
-                    None,
-                    (0..plan.clients * window)
-                        .map(|slot| slot % plan.clients)
-                        .rev()
-                        .collect(),
-                )
+                let slots = 0..plan.clients * window;
+                idle = slots.map(|slot| slot % plan.clients).rev().collect();
             }
-        };
+        }
         let measured_from = start + plan.warm_up;
         Self {
             arrivals,
@@ -244,6 +225,7 @@ impl Load {
         if self.all_issued() {
             return None;
         }
+
         let due = match &mut self.arrivals {
             Some(arrivals) => {
                 let at = arrivals.due();
@@ -252,7 +234,7 @@ impl Load {
                 }
                 arrivals.advance();
                 let client = match self.plan.pace {
-                    // This makes the arrivals of each client a Poisson process as well.
+                    // A random choice makes each client's arrivals Poisson too.
                     Pace::Open {
                         process: Process::Poisson,
                         ..
@@ -267,8 +249,11 @@ impl Load {
                 at: now,
             },
         };
+
         self.issued += 1;
-        self.part.offered += u64::from(self.counts(due.at));
+        if self.is_measured(due.at) {
+            self.part.offered += 1;
+        }
         Some(due)
     }
 
@@ -276,20 +261,21 @@ impl Load {
     #[inline]
     pub fn submitted(&mut self, due: Due, now: Instant) -> InFlight {
         self.in_flight += 1;
-        if self.counts(due.at) {
+        if self.is_measured(due.at) {
             self.lag.record(due.at, now, &mut self.part.lag);
         }
+
         if let Some(arrivals) = &self.arrivals {
-            let gap = arrivals.mean_gap().as_nanos() as f64 * self.plan.clients as f64;
-            let last = self.last_sent[due.client].replace(now);
-            if let (Some(last), true) =
-                (last, self.counts(due.at) && self.part.gaps.len() < GAPS_MAX)
+            let mean_gap = arrivals.mean_gap().as_nanos() as f64 * self.plan.clients as f64;
+            if let Some(last) = self.last_sent[due.client].replace(now)
+                && self.is_measured(due.at)
+                && self.part.gaps.len() < GAPS_MAX
             {
-                self.part
-                    .gaps
-                    .push(now.since(last).max(GAP_MIN).as_nanos() as f64 / gap);
+                let gap = now.since(last).max(GAP_MIN);
+                self.part.gaps.push(gap.as_nanos() as f64 / mean_gap);
             }
         }
+
         InFlight {
             due,
             sent: now,
@@ -299,26 +285,33 @@ impl Load {
 
     /// Reports that the client rejected an operation because its queue was full.
     pub fn refused(&mut self, due: Due) {
-        self.part.overrun += u64::from(self.counts(due.at));
-        self.free(due.client);
+        if self.is_measured(due.at) {
+            self.part.overrun += 1;
+        }
+        self.free_slot(due.client);
     }
 
-    /// Reports the end of an operation.
+    /// Reports that an operation completed.
     #[inline]
     pub fn ended(&mut self, operation: InFlight, now: Instant, end: End) {
         self.in_flight -= 1;
-        self.free(operation.due.client);
+        self.free_slot(operation.due.client);
+        if end == End::Answered && self.is_measured(now) {
+            self.part.completed += 1;
+        }
+
         let due = operation.due.at;
-        self.part.completed += u64::from(end == End::Answered && self.counts(now));
-        if !self.counts(due) {
+        if !self.is_measured(due) {
             return;
         }
+
         match end {
             End::Answered => self.part.answered += 1,
             End::TimedOut => self.part.timed_out += 1,
             End::Refused => self.part.refused += 1,
             End::Failed => self.part.failed += 1,
         }
+
         self.from_due.record(due, now, &mut self.part.from_due);
         if let Some(class) = operation.class {
             self.part
@@ -335,7 +328,7 @@ impl Load {
         });
     }
 
-    /// Latest time for the next call of [`Load::due`], unless an operation ends earlier.
+    /// Returns the deadline for the next call to [`Load::due`].
     pub fn wake(&self) -> Instant {
         match &self.arrivals {
             Some(arrivals) if !self.all_issued() => arrivals.due().min(self.measured_until),
@@ -343,12 +336,12 @@ impl Load {
         }
     }
 
-    /// Whether the load is complete: all operations were issued and have ended.
+    /// Whether all operations have been issued and completed.
     pub fn finished(&self, now: Instant) -> bool {
         (now >= self.measured_until || self.all_issued()) && self.in_flight == 0
     }
 
-    /// Results of this thread.
+    /// Returns the results.
     pub fn into_part(mut self) -> Part {
         self.from_due.flush(&mut self.part.from_due);
         self.from_sent.flush(&mut self.part.from_sent);
@@ -362,11 +355,11 @@ impl Load {
             .is_some_and(|max| self.issued >= max)
     }
 
-    fn counts(&self, at: Instant) -> bool {
+    fn is_measured(&self, at: Instant) -> bool {
         self.measured_from <= at && at < self.measured_until
     }
 
-    fn free(&mut self, client: usize) {
+    fn free_slot(&mut self, client: usize) {
         if self.arrivals.is_none() {
             self.idle.push(client);
         }
@@ -405,23 +398,24 @@ mod tests {
             }),
             Instant::ZERO,
         );
-        let mut under_way = Vec::new();
+        let mut in_flight = Vec::new();
         // A single late call returns all operations that were due by then.
         while let Some(due) = load.due(at(50)) {
-            under_way.push(load.submitted(due, at(50)));
+            in_flight.push(load.submitted(due, at(50)));
         }
-        assert_eq!(under_way.len(), 50);
+        assert_eq!(in_flight.len(), 50);
         assert_eq!(load.wake(), at(51));
-        for operation in under_way {
+        for operation in in_flight {
             load.ended(operation, at(60), End::Answered);
         }
+
         let part = load.into_part();
         // Due at 10, 11, ... 50 ms.
         assert_eq!((part.offered, part.answered, part.completed), (41, 41, 50));
-        let us = |millis: u64| Duration::from_millis(millis).as_nanos() as f64;
-        assert!((part.from_due.quantile(1.0).as_nanos() as f64 / us(50) - 1.0).abs() < 1e-3);
-        assert!((part.from_sent.quantile(1.0).as_nanos() as f64 / us(10) - 1.0).abs() < 1e-3);
-        assert!((part.lag.quantile(1.0).as_nanos() as f64 / us(40) - 1.0).abs() < 1e-3);
+        let nanos = |millis: u64| Duration::from_millis(millis).as_nanos() as f64;
+        assert!((part.from_due.quantile(1.0).as_nanos() as f64 / nanos(50) - 1.0).abs() < 1e-3);
+        assert!((part.from_sent.quantile(1.0).as_nanos() as f64 / nanos(10) - 1.0).abs() < 1e-3);
+        assert!((part.lag.quantile(1.0).as_nanos() as f64 / nanos(40) - 1.0).abs() < 1e-3);
     }
 
     #[test]
@@ -430,8 +424,8 @@ mod tests {
         let all: Vec<Due> = std::iter::from_fn(|| load.due(at(20))).collect();
         let of_client = |client| all.iter().filter(|due| due.client == client).count();
         assert_eq!((of_client(0), of_client(1)), (3, 3));
-        let under_way: Vec<InFlight> = all.iter().map(|&due| load.submitted(due, at(20))).collect();
-        load.ended(under_way[0], at(21), End::Answered);
+        let in_flight: Vec<InFlight> = all.iter().map(|&due| load.submitted(due, at(20))).collect();
+        load.ended(in_flight[0], at(21), End::Answered);
         assert_eq!(
             load.due(at(21)),
             Some(Due {
@@ -454,6 +448,7 @@ mod tests {
         assert!(!load.finished(at(110)), "one operation is still in flight");
         load.ended(late, at(500), End::TimedOut);
         assert!(load.finished(at(500)));
+
         let part = load.into_part();
         assert_eq!(
             (part.offered, part.answered, part.timed_out, part.completed),
@@ -501,6 +496,7 @@ mod tests {
                 load.ended(operation, now, End::Answered);
             }
         }
+
         let part = load.into_part();
         let mean = part.gaps.iter().sum::<f64>() / part.gaps.len() as f64;
         assert!(

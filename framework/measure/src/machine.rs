@@ -1,4 +1,4 @@
-//! Description of the machine that a result was measured on.
+//! Describes the machine that a result was measured on.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -10,21 +10,20 @@ use serde::Serialize;
 /// A machine and its load.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Machine {
-    /// Model name of the processor.
+    /// The CPU model.
     pub processor: String,
-    /// Number of cores that this program may use.
+    /// Cores available to this process.
     pub cores: usize,
-    /// Name of the kernel, such as `Linux`.
+    /// The kernel name, such as `Linux`.
     pub system: String,
-    /// Release of the kernel.
+    /// The kernel release.
     pub kernel: String,
-    /// Load average over the last minute, read when this value was created: an indication of other
-    /// activity on the machine.
+    /// The one-minute load average at creation, which hints at other activity.
     pub load: f64,
 }
 
 impl Machine {
-    /// Describes this machine now. Values that the system does not provide are empty or zero.
+    /// Describes this machine, leaving unavailable values empty or zero.
     pub fn this() -> Self {
         let Names {
             system, release, ..
@@ -55,10 +54,10 @@ impl std::fmt::Display for Machine {
     }
 }
 
-/// Disk space in bytes that all files below a directory occupy. A file that disappears meanwhile
-/// counts as zero.
+/// Returns the disk space used under `directory`, in bytes. Files that vanish meanwhile count as
+/// zero.
 pub fn disk_taken(directory: &Path) -> u64 {
-    // These blocks have 512 bytes, whatever the block size of the file system.
+    // `blocks` is always in units of 512 bytes.
     let taken = |entry: fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => disk_taken(&entry.path()),
         metadata => metadata.map_or(0, |metadata| metadata.blocks() * 512),
@@ -71,7 +70,7 @@ pub fn disk_taken(directory: &Path) -> u64 {
         .sum()
 }
 
-/// Whether a directory of the PATH has this program.
+/// Whether `program` is on the `PATH`.
 pub fn installed(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|directory| directory.join(program).is_file())

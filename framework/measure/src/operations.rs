@@ -1,39 +1,39 @@
-//! Operations that a load consists of, independent of their encoding.
+//! Abstract operations on records, independent of any encoding.
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use crate::popularity::{Keys, Popularity, THETA_DEFAULT};
 
-/// Shares of the kinds of operations on records.
+/// The relative frequency of each kind of operation.
 #[derive(Clone, Copy, PartialEq, Debug, Default, serde::Serialize)]
 pub struct Mix {
-    /// Share of reads of a single record.
+    /// Single-record reads.
     pub read: f64,
-    /// Share of writes to existing records.
+    /// Writes to existing records.
     pub update: f64,
-    /// Share of writes that create a record.
+    /// Writes that create a record.
     pub insert: f64,
-    /// Share of reads of several consecutive records.
+    /// Reads of consecutive records.
     pub scan: f64,
-    /// Share of operations that read a record and then write it.
+    /// Reads followed by a write of the same record.
     pub read_modify_write: f64,
 }
 
-/// One operation on records.
+/// An operation on records, which are identified by number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Operation {
-    /// Read the record with this number.
+    /// Reads a record.
     Read(u64),
-    /// Write the record with this number.
+    /// Writes a record.
     Write(u64),
-    /// Starting at a record, read a number of consecutive records.
+    /// Reads a range, given as first record and length.
     Scan(u64, u64),
-    /// Read the record with this number, then write it.
+    /// Reads a record, then writes it.
     ReadModifyWrite(u64),
 }
 
-/// Core workloads of YCSB.
+/// The YCSB core workloads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ycsb {
     /// 50 % reads, 50 % updates, Zipf.
@@ -54,7 +54,7 @@ pub enum Ycsb {
 pub const SCAN_MAX: u64 = 100;
 
 impl Ycsb {
-    /// Shares of the kinds of operations.
+    /// Returns the workload's operation mix.
     pub fn mix(self) -> Mix {
         let none = Mix::default();
         match self {
@@ -87,7 +87,7 @@ impl Ycsb {
         }
     }
 
-    /// Popularity of records.
+    /// Returns the workload's key distribution.
     pub fn popularity(self) -> Popularity {
         match self {
             Self::D => Popularity::Latest {
@@ -106,18 +106,17 @@ pub struct Operations {
     mix: Mix,
     keys: Keys,
     rng: SmallRng,
-    /// Number of the first record that this stream inserts. Its further records follow at intervals
-    /// of `step`, so that no two streams create the same record.
+    /// Inserts start here and advance by `step`, so that streams never collide.
     first_new: u64,
     step: u64,
     inserted: u64,
 }
 
 impl Operations {
-    /// Creates stream number `part` of `parts` over `records` records.
+    /// Creates stream `part` of `parts`, with `records` initial records.
     ///
     /// # Panics
-    /// If `records` is 0, or `part` is not less than `parts`.
+    /// Panics if `records` is 0 or `part >= parts`.
     pub fn new(
         mix: Mix,
         popularity: Popularity,
@@ -137,7 +136,7 @@ impl Operations {
         }
     }
 
-    /// Draws the next operation.
+    /// Generates the next operation.
     pub fn draw(&mut self) -> Operation {
         let Mix {
             read,
@@ -146,17 +145,17 @@ impl Operations {
             scan,
             read_modify_write,
         } = self.mix;
-        let all = read + update + insert + scan + read_modify_write;
-        let dice = self.rng.random::<f64>() * all;
-        if dice < read {
+        let total = read + update + insert + scan + read_modify_write;
+        let roll = self.rng.random::<f64>() * total;
+        if roll < read {
             Operation::Read(self.choose())
-        } else if dice < read + update {
+        } else if roll < read + update {
             Operation::Write(self.choose())
-        } else if dice < read + update + insert {
+        } else if roll < read + update + insert {
             self.inserted += 1;
             let number = self.keys.insert();
             Operation::Write(self.record(number))
-        } else if dice < read + update + insert + scan {
+        } else if roll < read + update + insert + scan {
             let first = self.choose();
             Operation::Scan(first, self.rng.random_range(1..=SCAN_MAX))
         } else {
@@ -164,7 +163,7 @@ impl Operations {
         }
     }
 
-    /// Random generator of the stream, for the content of operations.
+    /// Returns the stream's RNG, for generating payloads.
     pub fn rng(&mut self) -> &mut SmallRng {
         &mut self.rng
     }
@@ -174,14 +173,13 @@ impl Operations {
         self.record(number)
     }
 
-    /// Global number of the record that this stream knows as `number`. Records that the stream
-    /// created are numbered apart from those of other streams.
+    /// Maps a record number local to this stream to the global one.
     fn record(&self, number: u64) -> u64 {
-        let old = self.keys.records() - self.inserted;
-        if number < old {
+        let initial = self.keys.records() - self.inserted;
+        if number < initial {
             number
         } else {
-            self.first_new + (number - old) * self.step
+            self.first_new + (number - initial) * self.step
         }
     }
 }
@@ -213,7 +211,7 @@ mod tests {
         let writes = (0..10_000)
             .filter(|_| matches!(stream.draw(), Operation::Write(_)))
             .count();
-        // 500 expected; four standard deviations are 87.
+        // We expect 500, and allow four standard deviations.
         assert!((413..=587).contains(&writes), "{writes}");
     }
 

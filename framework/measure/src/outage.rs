@@ -1,53 +1,52 @@
-//! Effect of a fault on clients, computed from the times of their operations.
+//! Computes a fault's effect on clients from the times of their operations.
 //!
-//! A leader that has been stopped cannot order an operation that is sent afterwards. So the first
-//! reply to such an operation proves that a new leader is ordering, whichever node sends the reply.
+//! A stopped leader can't order operations sent after the fault, so the first reply to one, from
+//! any node, proves that a new leader has taken over.
 
 use std::time::Duration;
 
 use r2p2::Instant;
 use serde::{Serialize, Serializer};
 
-/// Times of an operation that was answered.
+/// The times of an answered operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Answered {
-    /// Time at which the operation was first sent.
+    /// When it was first sent.
     pub sent: Instant,
-    /// Time at which the operation's reply arrived.
+    /// When its reply arrived.
     pub at: Instant,
 }
 
-/// Times of a fault.
+/// The times of a fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Fault {
-    /// Earliest time at which the fault can have taken effect.
+    /// The earliest it can have taken effect.
     pub began: Instant,
-    /// Time by which the fault had taken effect.
+    /// The latest it can have taken effect.
     pub done: Instant,
-    /// End of the load. A period without replies after this time does not count as an outage.
+    /// The end of the load. Silence after this isn't an outage.
     pub until: Instant,
 }
 
-/// Effect of a fault, as seen by clients.
+/// A fault's effect on clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct Outage {
-    /// Time from the fault to the first reply to an operation that was sent after the fault.
+    /// From the fault to the first reply to an operation sent after it.
     #[serde(rename = "until_answered_us", serialize_with = "serialize_us")]
     pub until_answered: Duration,
-    /// Longest period without a reply that ended after the fault began.
+    /// The longest gap between replies that ended after the fault began.
     #[serde(rename = "silence_us", serialize_with = "serialize_us")]
     pub silence: Duration,
-    /// Longest period without a reply before the fault: the normal value for this load and machine.
+    /// The longest gap before the fault, as a baseline.
     #[serde(rename = "silence_before_us", serialize_with = "serialize_us")]
     pub silence_before: Duration,
-    /// Duration of the slowest operation that was in flight at the fault or sent after it.
+    /// The slowest operation in flight during the fault or sent after it.
     #[serde(rename = "slowest_us", serialize_with = "serialize_us")]
     pub slowest: Duration,
 }
 
 impl Outage {
-    /// Computes the effect of a fault from all `replies`. Returns `None` if no operation that was
-    /// sent after the fault was answered.
+    /// Returns `None` if no operation sent after the fault was answered.
     pub fn new(replies: &[Answered], fault: Fault) -> Option<Self> {
         let Fault { began, done, until } = fault;
         let first = replies
@@ -55,21 +54,26 @@ impl Outage {
             .filter(|reply| reply.sent >= done)
             .map(|reply| reply.at)
             .min()?;
+
         let mut times: Vec<Instant> = replies.iter().map(|reply| reply.at).collect();
         times.sort_unstable();
-        let longest = |after: bool| {
-            let pairs = times.windows(2).filter(|pair| (pair[1] > began) == after);
-            // Some replies may arrive long after the load has ended.
-            pairs
-                .map(|pair| pair[1].min(until.max(first)).since(pair[0]))
-                .max()
-                .unwrap_or_default()
-        };
+        let mut silence = Duration::ZERO;
+        let mut silence_before = Duration::ZERO;
+        for pair in times.windows(2) {
+            // Ignore the wait for stragglers after the load has ended.
+            let gap = pair[1].min(until.max(first)).since(pair[0]);
+            if pair[1] > began {
+                silence = silence.max(gap);
+            } else {
+                silence_before = silence_before.max(gap);
+            }
+        }
+
         let affected = replies.iter().filter(|reply| reply.at > began);
         Some(Self {
             until_answered: first.since(began),
-            silence: longest(true),
-            silence_before: longest(false),
+            silence,
+            silence_before,
             slowest: affected
                 .map(|reply| reply.at.since(reply.sent))
                 .max()
@@ -78,7 +82,7 @@ impl Outage {
     }
 }
 
-/// Serializes a time as µs.
+/// Serializes a duration in µs.
 pub fn serialize_us<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_f64(time.as_nanos() as f64 / 1e3)
 }
@@ -116,8 +120,7 @@ mod tests {
 
     #[test]
     fn answers_to_earlier_operations_do_not_end_the_outage() {
-        // Killed at 1000, dead at 1010. The remaining nodes still answer entries that were
-        // committed before.
+        // Killed at 1000, dead at 1010. The other nodes still answer entries committed earlier.
         let replies = [
             (800, 900),
             (850, 930),

@@ -1,32 +1,31 @@
-//! Choice of the record that an operation uses, with the distributions of the Yahoo! Cloud Serving
-//! Benchmark (YCSB).
+//! The key distributions of the Yahoo! Cloud Serving Benchmark (YCSB).
 
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-/// Popularity of records.
+/// How likely each record is to be chosen.
 #[derive(Clone, Copy, PartialEq, Debug, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Popularity {
     /// All records are equally popular.
     Uniform,
-    /// The k-th most popular record is chosen with a probability proportional to 1 / k^theta.
-    /// Popular records are scattered over the whole key space.
+    /// The k-th most popular record has weight 1 / k^theta. Popular records are scattered across
+    /// the key space.
     Zipf {
-        /// Skew, from 0 (uniform) to below 1.
+        /// Skew in `[0, 1)`, where 0 is uniform.
         theta: f64,
     },
     /// Like `Zipf`, but the newest records are the most popular.
     Latest {
-        /// Skew, from 0 (uniform) to below 1.
+        /// Skew in `[0, 1)`, where 0 is uniform.
         theta: f64,
     },
 }
 
-/// Default skew of YCSB.
+/// YCSB's default skew.
 pub const THETA_DEFAULT: f64 = 0.99;
 
-/// Chooses records. The number of records can grow.
+/// Chooses from a growing set of records.
 #[derive(Clone, Debug)]
 pub struct Keys {
     popularity: Popularity,
@@ -35,10 +34,10 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Creates a chooser over `records` records, numbered from 0.
+    /// Starts with records `0..records`.
     ///
     /// # Panics
-    /// If `records` is 0, or if theta is not in the range 0 to below 1.
+    /// Panics if `records` is 0 or theta is outside `[0, 1)`.
     pub fn new(popularity: Popularity, records: u64) -> Self {
         assert!(records > 0, "there must be at least one record");
         let zipf = match popularity {
@@ -81,7 +80,7 @@ impl Keys {
     }
 }
 
-/// Draws ranks in constant time, with the method of Gray et al., "Quickly generating billion-record
+/// Samples ranks in constant time, following Gray et al., "Quickly generating billion-record
 /// synthetic databases".
 #[derive(Clone, Debug)]
 struct Zipf {
@@ -107,7 +106,7 @@ impl Zipf {
             alpha: 1.0 / (1.0 - theta),
             eta: 0.0,
         };
-        zipf.derive();
+        zipf.update_eta();
         zipf
     }
 
@@ -116,10 +115,10 @@ impl Zipf {
             .map(|rank| (rank as f64).powf(-self.theta))
             .sum::<f64>();
         self.ranks = ranks;
-        self.derive();
+        self.update_eta();
     }
 
-    fn derive(&mut self) {
+    fn update_eta(&mut self) {
         let zeta_two = 1.0 + 0.5_f64.powf(self.theta);
         self.eta =
             (1.0 - (2.0 / self.ranks as f64).powf(1.0 - self.theta)) / (1.0 - zeta_two / self.zeta);
@@ -138,7 +137,7 @@ impl Zipf {
     }
 }
 
-/// FNV-1a hash of a rank. Spreads popular records over the key space.
+/// Spreads popular records across the key space with FNV-1a.
 fn scatter(rank: u64) -> u64 {
     rank.to_le_bytes()
         .iter()
@@ -209,7 +208,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn chosen_records_exist(records in 1..2000_u64, theta in 0.0..0.999, seed: u64, which in 0..3) {
+        fn chosen_records_exist(
+            records in 1..2000_u64,
+            theta in 0.0..0.999,
+            seed: u64,
+            which in 0..3,
+        ) {
             let popularity = match which {
                 0 => Popularity::Uniform,
                 1 => Popularity::Zipf { theta },

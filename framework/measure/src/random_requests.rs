@@ -1,4 +1,4 @@
-//! [`RandomRequests`]: the load on a service whose program only knows how to generate one request.
+//! The load for a service that only provides a random request generator.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng};
 
 use crate::generator::{Request, Requests};
 
-/// Generates a random request for the client with the given number.
+/// Generates a random request for the given client.
 pub type Generate = Arc<dyn Fn(&mut SmallRng, u64) -> (Class, Bytes) + Send + Sync>;
 
 /// Random requests, each on behalf of a random client.
@@ -20,7 +20,7 @@ pub struct RandomRequests {
 }
 
 impl RandomRequests {
-    /// Creates the requests of one thread, for a load with `clients` clients in total.
+    /// Creates one thread's stream. `clients` is the total across all threads.
     pub fn new(generate: Generate, seed: u64, clients: u64) -> Self {
         Self {
             generate,

@@ -1,28 +1,28 @@
-//! Single latencies in the order of their operations. A histogram loses this order, but the tests
-//! for independence and stationarity need it.
+//! Latency samples in their original order, which the independence and stationarity tests need but
+//! a histogram loses.
 
 use r2p2::Instant;
 
-/// Maximum number of samples per thread, 16 bytes each.
+/// The limit on samples per thread, at 16 bytes each.
 pub const SAMPLES_MAX: usize = 1 << 20;
 
-/// Due time and latency of an operation.
+/// One operation's latency.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Sample {
-    /// Time at which the operation was due.
+    /// When the operation was due.
     pub due: Instant,
-    /// Nanoseconds from the due time to the end of the operation.
+    /// Nanoseconds from then until it completed.
     pub nanos: u64,
 }
 
-/// Latency samples of every `stride`-th operation, in bounded memory. When the buffer is full,
-/// every second sample is dropped and the stride doubles.
+/// Samples every `stride`-th operation. To bound memory, a full buffer drops every other sample and
+/// doubles the stride.
 #[derive(Debug)]
 pub struct Samples {
     kept: Vec<Sample>,
     max: usize,
     stride: u64,
-    /// Number of operations to skip before the next sample.
+    /// Operations to skip before the next sample.
     skip: u64,
 }
 
@@ -36,7 +36,7 @@ impl Samples {
     /// Keeps at most `max` samples.
     ///
     /// # Panics
-    /// If `max` is less than two.
+    /// Panics if `max` is less than two.
     pub fn new(max: usize) -> Self {
         assert!(max >= 2, "at least two samples must be kept");
         Self {
@@ -47,12 +47,13 @@ impl Samples {
         }
     }
 
-    /// Adds the next operation. Operations must be added in the order in which they end.
+    /// Adds an operation. Call this in completion order.
     pub fn push(&mut self, sample: Sample) {
         if self.skip > 0 {
             self.skip -= 1;
             return;
         }
+
         if self.kept.len() == self.max {
             let mut number = 0_usize;
             self.kept.retain(|_| {
@@ -61,17 +62,17 @@ impl Samples {
             });
             self.stride *= 2;
         }
+
         self.kept.push(sample);
         self.skip = self.stride - 1;
     }
 
-    /// Number of operations per sample.
+    /// Returns the number of operations per sample.
     pub fn stride(&self) -> u64 {
         self.stride
     }
 
-    /// Merges samples of all threads, ordered by due time. Threads with a smaller stride are
-    /// thinned to the largest one.
+    /// Merges all threads' samples by due time, thinning them to the largest stride.
     pub fn merge(parts: Vec<Self>) -> Vec<Sample> {
         let stride = parts.iter().map(Self::stride).max().unwrap_or(1);
         let mut all: Vec<Sample> = Vec::new();
@@ -79,6 +80,7 @@ impl Samples {
             let step = usize::try_from(stride / part.stride).unwrap_or(usize::MAX);
             all.extend(part.kept.into_iter().step_by(step));
         }
+
         all.sort_unstable();
         all
     }
@@ -98,7 +100,9 @@ mod tests {
     #[test]
     fn all_samples_are_kept_up_to_the_limit_and_half_beyond_it() {
         let mut samples = Samples::new(8);
-        (0..8).for_each(|number| samples.push(sample(number)));
+        for number in 0..8 {
+            samples.push(sample(number));
+        }
         assert_eq!((samples.kept.len(), samples.stride()), (8, 1));
         samples.push(sample(8));
         let kept: Vec<u64> = samples.kept.iter().map(|sample| sample.nanos).collect();
@@ -108,7 +112,9 @@ mod tests {
     #[test]
     fn samples_are_evenly_spaced_however_many_are_added() {
         let mut samples = Samples::new(100);
-        (0..100_000).for_each(|number| samples.push(sample(number)));
+        for number in 0..100_000 {
+            samples.push(sample(number));
+        }
         let stride = samples.stride();
         assert!(samples.kept.len() > 40);
         assert!(
@@ -124,8 +130,12 @@ mod tests {
     fn merged_samples_are_ordered_and_have_one_stride() {
         let mut one = Samples::new(4);
         let mut two = Samples::new(4);
-        (0..8).for_each(|number| one.push(sample(2 * number)));
-        (0..4).for_each(|number| two.push(sample(2 * number + 1)));
+        for number in 0..8 {
+            one.push(sample(2 * number));
+        }
+        for number in 0..4 {
+            two.push(sample(2 * number + 1));
+        }
         let merged: Vec<u64> = Samples::merge(vec![one, two])
             .iter()
             .map(|sample| sample.nanos)

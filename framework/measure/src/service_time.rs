@@ -1,9 +1,9 @@
-//! The computing time of synthetic operations.
+//! The CPU time of synthetic operations.
 
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-/// Distribution of the computing time of a synthetic operation, in microseconds.
+/// The distribution of a synthetic operation's CPU time.
 #[derive(Clone, Copy, PartialEq, Debug, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ServiceTime {
@@ -29,7 +29,7 @@ pub enum ServiceTime {
 }
 
 impl ServiceTime {
-    /// Draws the time of one operation in µs.
+    /// Samples a time in µs.
     pub fn draw(self, rng: &mut SmallRng) -> f64 {
         match self {
             Self::Fixed { us } => us,
@@ -44,17 +44,17 @@ impl ServiceTime {
         }
     }
 
-    /// The class of an operation that has drawn this time: `long` above the mean, else `short`. A
-    /// fixed time has no classes.
+    /// Labels a sampled time `long` if it's above the mean, and otherwise `short`. Fixed times have
+    /// no classes.
     pub fn class_of(self, us: f64) -> Option<&'static str> {
-        (!matches!(self, Self::Fixed { .. })).then_some(if us > self.mean() {
-            "long"
-        } else {
-            "short"
-        })
+        match self {
+            Self::Fixed { .. } => None,
+            _ if us > self.mean() => Some("long"),
+            _ => Some("short"),
+        }
     }
 
-    /// Mean of the distribution in µs.
+    /// Returns the mean in µs.
     pub fn mean(self) -> f64 {
         match self {
             Self::Fixed { us } | Self::Exponential { us } => us,

@@ -1,5 +1,5 @@
-//! Closed loop over TCP, for systems that do not speak R2P2. Each connection has one request in
-//! flight, and one thread serves all connections.
+//! A single-threaded closed loop over TCP, for systems that don't speak R2P2. Each connection has
+//! one request in flight.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -12,42 +12,40 @@ use r2p2_udp::Clock;
 use crate::generator::{GeneratorError, Observer};
 use crate::latencies::Latencies;
 
-/// Maximum length of a reply in bytes. A longer one means that the server speaks another protocol.
+/// A larger reply means that the server speaks some other protocol.
 const REPLY_MAX: usize = 1 << 20;
-/// Interval between progress reports to the observer.
-const PROGRESS: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Protocol of a connection.
+/// A request-reply protocol.
 pub trait RequestProtocol {
     /// Writes the next request.
     fn request(&mut self, to: &mut Vec<u8>);
-    /// Whether these bytes are a complete reply.
+    /// Returns whether `bytes` is a complete reply.
     ///
     /// # Errors
-    /// A description of the reply, if it is not the expected one.
+    /// Returns a description of the reply if it's unexpected.
     fn answered(&self, bytes: &[u8]) -> Result<bool, String>;
 }
 
 /// Results of a run.
 #[derive(Debug, Default)]
 pub struct TcpReport {
-    /// Number of requests that were both sent and answered in the measured time.
+    /// Requests both sent and answered during the measurement.
     pub answered: u64,
-    /// Latencies of the requests that `answered` counts.
+    /// Their latencies.
     pub latencies: Latencies,
 }
 
-/// Opens `connections` connections, distributed evenly over `servers`, and puts load on them for
-/// the warm-up and the measured time.
+/// Runs a closed loop over `connections` connections, spread evenly across `servers`.
 ///
 /// # Errors
-/// If a connection fails, the server sends an unexpected reply, or `observer` aborts the run.
+/// Fails if a connection fails, a reply is unexpected, or `observer` aborts the run.
 pub fn closed_loop(
     servers: &[Address],
     connections: usize,
     warm_up: Duration,
     duration: Duration,
-    dialogue: &mut dyn RequestProtocol,
+    protocol: &mut dyn RequestProtocol,
     observer: &mut dyn Observer,
 ) -> Result<TcpReport, GeneratorError> {
     let clock = Clock::new();
@@ -58,22 +56,24 @@ pub fn closed_loop(
         stream.set_nonblocking(true)?;
         open.push(Connection {
             stream,
-            asked: clock.now(),
-            answer: Vec::new(),
+            sent_at: clock.now(),
+            reply: Vec::new(),
         });
     }
+
     let start = clock.now();
     let begin = start + warm_up;
-    let end = start + warm_up + duration;
+    let end = begin + duration;
     let mut report = TcpReport::default();
     let mut answered = 0_u64;
     let mut begun = false;
-    let mut told = start;
+    let mut last_progress = start;
     let mut request = Vec::new();
+
     for connection in &mut open {
-        connection.ask(clock.now(), dialogue, &mut request)?;
+        connection.send(clock.now(), protocol, &mut request)?;
     }
-    let mut ready: Vec<libc::pollfd> = open
+    let mut fds: Vec<libc::pollfd> = open
         .iter()
         .map(|connection| libc::pollfd {
             fd: connection.stream.as_raw_fd(),
@@ -81,32 +81,21 @@ pub fn closed_loop(
             revents: 0,
         })
         .collect();
+
     loop {
-        let millis = PROGRESS.as_millis() as libc::c_int;
-        #[expect(
-            unsafe_code,
-            reason = "the standard library cannot wait for several sockets"
-        )]
-        // SAFETY: the pointer and the length are those of the vector.
-        let polled = unsafe { libc::poll(ready.as_mut_ptr(), ready.len() as libc::nfds_t, millis) };
-        if polled < 0 && io::Error::last_os_error().kind() != io::ErrorKind::Interrupted {
-            return Err(io::Error::last_os_error().into());
-        }
-        for (connection, _) in open
-            .iter_mut()
-            .zip(&ready)
-            .filter(|(_, ready)| ready.revents != 0)
-        {
-            if !connection.read(dialogue)? {
+        poll(&mut fds, PROGRESS_INTERVAL)?;
+        for (connection, fd) in open.iter_mut().zip(&fds) {
+            if fd.revents == 0 || !connection.read(protocol)? {
                 continue;
             }
+
             let now = clock.now();
             answered += 1;
-            if begin <= connection.asked && now < end {
+            if begin <= connection.sent_at && now < end {
                 report.answered += 1;
-                report.latencies.record(now.since(connection.asked));
+                report.latencies.record(now.since(connection.sent_at));
             }
-            connection.ask(now, dialogue, &mut request)?;
+            connection.send(now, protocol, &mut request)?;
         }
         let now = clock.now();
         if !begun && now >= begin {
@@ -117,12 +106,10 @@ pub fn closed_loop(
             observer.ends(answered);
             return Ok(report);
         }
-        if now.since(told) >= PROGRESS {
-            told = now;
-            observer.progress(
-                now.since(start).as_secs_f64() / end.since(start).as_secs_f64(),
-                answered,
-            );
+        if now.since(last_progress) >= PROGRESS_INTERVAL {
+            last_progress = now;
+            let share = now.since(start).as_secs_f64() / end.since(start).as_secs_f64();
+            observer.progress(share, answered);
             if observer.give_up() {
                 return Err(GeneratorError::GivenUp);
             }
@@ -130,29 +117,46 @@ pub fn closed_loop(
     }
 }
 
+fn poll(fds: &mut [libc::pollfd], timeout: Duration) -> io::Result<()> {
+    let millis = timeout.as_millis() as libc::c_int;
+    #[expect(
+        unsafe_code,
+        reason = "the standard library cannot wait for several sockets"
+    )]
+    // SAFETY: the pointer and length come from the same slice.
+    let polled = unsafe { libc::poll(fds.as_mut_ptr(), fds.len() as libc::nfds_t, millis) };
+    if polled < 0 {
+        let error = io::Error::last_os_error();
+        if error.kind() != io::ErrorKind::Interrupted {
+            return Err(error);
+        }
+    }
+    Ok(())
+}
+
 struct Connection {
     stream: TcpStream,
-    asked: Instant,
-    answer: Vec<u8>,
+    sent_at: Instant,
+    reply: Vec<u8>,
 }
 
 impl Connection {
-    fn ask(
+    fn send(
         &mut self,
         now: Instant,
-        dialogue: &mut dyn RequestProtocol,
+        protocol: &mut dyn RequestProtocol,
         request: &mut Vec<u8>,
     ) -> io::Result<()> {
         request.clear();
-        dialogue.request(request);
-        self.asked = now;
-        self.answer.clear();
-        // A single request always fits into the socket's buffer.
+        protocol.request(request);
+        self.sent_at = now;
+        self.reply.clear();
+        // A single request always fits in the socket buffer.
         self.stream.write_all(request)
     }
 
-    /// Reads what has arrived. Returns whether the reply is complete.
-    fn read(&mut self, dialogue: &dyn RequestProtocol) -> io::Result<bool> {
+    /// Returns whether the reply is complete.
+    fn read(&mut self, protocol: &dyn RequestProtocol) -> io::Result<bool> {
         let mut bytes = [0; 4096];
         match self.stream.read(&mut bytes) {
             Ok(0) => {
@@ -161,16 +165,16 @@ impl Connection {
                     "the server closed the connection",
                 ));
             }
-            Ok(len) => self.answer.extend_from_slice(&bytes[..len]),
+            Ok(len) => self.reply.extend_from_slice(&bytes[..len]),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
             Err(error) => return Err(error),
         }
-        if self.answer.len() > REPLY_MAX {
+        if self.reply.len() > REPLY_MAX {
             return Err(io::Error::other(format!(
                 "the reply is longer than {REPLY_MAX} bytes"
             )));
         }
-        dialogue.answered(&self.answer).map_err(io::Error::other)
+        protocol.answered(&self.reply).map_err(io::Error::other)
     }
 }
 

@@ -1,21 +1,20 @@
 //! Decides whether the percentiles of a run are valid.
 //!
-//! [`judge`] applies these checks to the measurements. If a run fails one of them, the caller
-//! repeats the run or marks it as unusable with the reasons. It prints the percentiles of such a
-//! run only with the mark for uncertain values.
+//! [`judge`] applies the checks below. If one fails, the caller should repeat the run or mark its
+//! percentiles as uncertain.
 //!
-//! - `rate` (open loop): replies per second match the offered rate, within 2 % plus three standard
-//!   deviations (one operation with fixed gaps).
-//! - `arrivals` (open loop): the gaps between the requests of a client have the requested
-//!   distribution. Exponential gaps must pass an Anderson-Darling test at 1 %. Of fixed gaps, 90 %
-//!   must lie within a quarter of their mean.
-//! - `lag` (open loop): the generator sent in time, and no client's queue overflowed. The 99th
-//!   percentile of the generator's delay is at most half of the 99th percentile of the latency.
-//! - `stationarity`: the medians of 200 consecutive stretches return to their mean (augmented
-//!   Dickey-Fuller test at 5 %), and the medians of the four quarters lie within a factor of 1.5.
-//! - `independence`: after thinning, no rank correlation remains at any of 10 lags (Spearman at 1
-//!   %), and enough samples are left for the confidence interval.
-//! - `interval`: the 95 % confidence interval of the percentile is not wider than demanded.
+//! - `rate` (open loop): replies match the offered rate to within 2% plus three standard deviations
+//!   (or one operation, with fixed gaps).
+//! - `arrivals` (open loop): the gaps between each client's requests have the requested
+//!   distribution. Exponential gaps must pass an Anderson-Darling test at 1%, and 90% of fixed gaps
+//!   must be within a quarter of their mean.
+//! - `lag` (open loop): no client's queue overflowed, and the generator's p99 delay is at most half
+//!   the p99 latency.
+//! - `stationarity`: the medians of 200 consecutive stretches revert to their mean (augmented
+//!   Dickey-Fuller at 5%), and those of the four quarters are within a factor of 1.5.
+//! - `independence`: after thinning, none of 10 lags shows a rank correlation (Spearman at 1%), and
+//!   enough samples remain for a confidence interval.
+//! - `interval`: the percentile's 95% confidence interval is narrow enough.
 
 use serde::Serialize;
 
@@ -24,25 +23,23 @@ use crate::load::{Pace, Part};
 use crate::samples::{Sample, Samples};
 use crate::statistics::{anderson_darling, dickey_fuller, interval, median, spearman};
 
-/// Number of gaps between requests whose distribution is tested. With very many gaps, the test
-/// would fail because of the clock's granularity.
+/// With many more gaps, the clock's granularity would fail the test.
 const GAPS_TESTED: usize = 500;
-/// Number of consecutive slices into which a run's samples are divided. The slices' median
-/// latencies are tested for stationarity.
+/// The stationarity test uses the medians of this many consecutive stretches.
 const STRETCHES: usize = 200;
-/// Maximum ratio between the highest and the lowest median latency of a run's four quarters.
+/// Maximum ratio between the median latencies of a run's quarters.
 const DRIFT_MAX: f64 = 1.5;
-/// Maximum relative difference between replies and offered operations, in addition to chance.
+/// Allowed relative difference between replies and offered operations, on top of chance.
 const RATE_TOLERANCE: f64 = 0.02;
-/// Quantiles for which confidence intervals are computed.
+/// The quantiles that always get confidence intervals.
 const QUANTILES: [f64; 3] = [0.5, 0.99, 0.999];
 
-/// Required precision of a run.
+/// The precision that a run must reach.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct Demands {
-    /// Quantile that the run is to measure.
+    /// The quantile to measure.
     pub quantile: f64,
-    /// Maximum width of the quantile's confidence interval, relative to the quantile's value.
+    /// Maximum relative width of its confidence interval.
     pub width_max: f64,
 }
 
@@ -62,7 +59,7 @@ pub struct Check {
     pub name: &'static str,
     /// Whether the run passed the check.
     pub passed: bool,
-    /// Text that states the measured value and the limit of the check.
+    /// The measured value and its limit, in words.
     pub says: String,
 }
 
@@ -86,7 +83,7 @@ pub struct Verdict {
     pub thinned_by: u64,
     /// Number of independent samples.
     pub independent: usize,
-    /// Confidence intervals (95 %) of the percentiles that have enough independent samples.
+    /// 95% confidence intervals for the percentiles with enough independent samples.
     pub intervals: Vec<Interval>,
 }
 
@@ -96,7 +93,7 @@ impl Verdict {
         self.checks.iter().all(|check| check.passed)
     }
 
-    /// Reasons why the run is unusable: each failed check with its value, its limit and a remedy.
+    /// Describes each failed check and suggests a remedy.
     pub fn reasons(&self) -> Vec<String> {
         self.checks
             .iter()
@@ -105,14 +102,14 @@ impl Verdict {
             .collect()
     }
 
-    /// Whether the run failed the check of this name.
+    /// Whether the named check failed.
     pub fn fails(&self, name: &str) -> bool {
         self.checks
             .iter()
             .any(|check| check.name == name && !check.passed)
     }
 
-    /// Confidence interval of a quantile, if there are enough samples.
+    /// Returns a quantile's confidence interval, if there were enough samples.
     pub fn interval(&self, quantile: f64) -> Option<&Interval> {
         self.intervals
             .iter()
@@ -120,7 +117,6 @@ impl Verdict {
     }
 }
 
-/// Remedy for a failed check, with the options of `hovercraft bench`.
 fn remedy(check: &str) -> &'static str {
     match check {
         "rate" => "lower the rate",
@@ -130,15 +126,14 @@ fn remedy(check: &str) -> &'static str {
     }
 }
 
-/// Merged measurements of all threads of a run.
+/// The merged measurements of all threads.
 #[derive(Debug)]
 pub struct Measured {
-    /// How operations were paced: in an open loop at a fixed rate, or in a closed loop.
+    /// Open or closed loop.
     pub pace: Pace,
-    /// Measured time in seconds.
+    /// Duration of the measurement.
     pub seconds: f64,
-    /// Sums of the counts and histograms of all threads. The individual samples are in the field
-    /// `samples` instead.
+    /// The summed counts and histograms, without the samples.
     pub total: Part,
     /// All samples, ordered by due time.
     pub samples: Vec<Sample>,
@@ -161,13 +156,14 @@ impl Measured {
             total.completed += part.completed;
             total.from_due.merge(&part.from_due);
             total.from_sent.merge(&part.from_sent);
-            part.classes
-                .iter()
-                .for_each(|(class, of)| total.classes.entry(class).or_default().merge(of));
+            for (class, latencies) in &part.classes {
+                total.classes.entry(class).or_default().merge(latencies);
+            }
             total.lag.merge(&part.lag);
             total.gaps.extend(part.gaps);
             samples.push(part.samples);
         }
+
         let stride = samples.iter().map(Samples::stride).max().unwrap_or(1);
         Self {
             pace,
@@ -193,15 +189,16 @@ pub fn judge(run: &Measured, demands: &Demands) -> Verdict {
         checks.push(lag_check(&run.total));
     }
     checks.push(stationarity_check(&run.samples));
+
     let latencies: Vec<f64> = run
         .samples
         .iter()
         .map(|sample| sample.nanos as f64)
         .collect();
-    let thinning = thin(&latencies, demands.quantile);
-    let mut sorted = thinning.kept;
-    sorted.sort_by(f64::total_cmp);
-    let at = |quantile| {
+    let mut thinning = thin(&latencies, demands.quantile);
+    thinning.kept.sort_by(f64::total_cmp);
+    let sorted = &thinning.kept;
+    let interval_of = |quantile| {
         let (low, high) = interval::ranks(sorted.len(), quantile)?;
         Some(Interval {
             quantile,
@@ -209,50 +206,59 @@ pub fn judge(run: &Measured, demands: &Demands) -> Verdict {
             high_us: sorted[high - 1] / 1e3,
         })
     };
-    let demanded = at(demands.quantile);
-    let mut intervals: Vec<Interval> = QUANTILES.into_iter().filter_map(at).collect();
-    if let (Some(demanded), false) = (demanded, QUANTILES.contains(&demands.quantile)) {
-        intervals.push(demanded);
+
+    let demanded = interval_of(demands.quantile);
+    let mut intervals: Vec<Interval> = QUANTILES.into_iter().filter_map(interval_of).collect();
+    if !QUANTILES.contains(&demands.quantile) {
+        intervals.extend(demanded);
     }
+
+    let thinned_by = thinning.step * run.stride;
     checks.push(Check {
         name: "independence",
         passed: thinning.correlation.abs() <= thinning.critical && demanded.is_some(),
         says: format!(
-            "{} independent samples, at least {} needed, 1 of {} operations used, rank \
-             correlation {:.3}, limit {:.3}",
+            "{} independent samples, at least {} needed, 1 of {thinned_by} operations used, rank \
+     correlation {:.3}, limit {:.3}",
             sorted.len(),
             samples_min(demands.quantile),
-            thinning.step * run.stride,
             thinning.correlation,
             thinning.critical
         ),
     });
-    let width = demanded.map_or(f64::INFINITY, |interval| {
-        (interval.high_us - interval.low_us)
-            / f64::midpoint(interval.low_us, interval.high_us).max(1e-9)
-    });
-    checks.push(Check {
-        name: "interval",
-        passed: width <= demands.width_max,
-        says: match demanded {
-            Some(_) => format!(
-                "confidence interval of p{} is {:.0} % wide, limit {:.0} %",
-                demands.quantile * 100.0,
-                width * 100.0,
-                demands.width_max * 100.0
-            ),
-            None => too_few(
-                "independent samples",
-                sorted.len(),
-                samples_min(demands.quantile),
-            ),
-        },
-    });
+    checks.push(interval_check(demanded, sorted.len(), demands));
+
     Verdict {
         checks,
-        thinned_by: thinning.step * run.stride,
+        thinned_by,
         independent: sorted.len(),
         intervals,
+    }
+}
+
+fn interval_check(interval: Option<Interval>, samples: usize, demands: &Demands) -> Check {
+    let Some(Interval {
+        low_us, high_us, ..
+    }) = interval
+    else {
+        return too_few(
+            "interval",
+            "independent samples",
+            samples,
+            samples_min(demands.quantile),
+        );
+    };
+
+    let width = (high_us - low_us) / f64::midpoint(low_us, high_us).max(1e-9);
+    Check {
+        name: "interval",
+        passed: width <= demands.width_max,
+        says: format!(
+            "confidence interval of p{} is {:.0} % wide, limit {:.0} %",
+            demands.quantile * 100.0,
+            width * 100.0,
+            demands.width_max * 100.0
+        ),
     }
 }
 
@@ -263,6 +269,7 @@ fn rate_check(run: &Measured, process: Process, rate: f64) -> Check {
     };
     let difference = run.rate() / rate - 1.0;
     let tolerance = RATE_TOLERANCE + chance;
+
     Check {
         name: "rate",
         passed: difference.abs() <= tolerance,
@@ -283,51 +290,42 @@ fn arrivals_check(gaps: &[f64], process: Process) -> Check {
         .step_by(step)
         .take(GAPS_TESTED)
         .collect();
-    let (passed, says) = match process {
-        Process::Poisson => match anderson_darling::exponential(&tested) {
-            Some(statistic) => (
-                statistic <= anderson_darling::CRITICAL,
-                format!(
+    let too_few_gaps = || {
+        too_few(
+            "arrivals",
+            "gaps between requests",
+            tested.len(),
+            anderson_darling::GAPS_MIN,
+        )
+    };
+
+    match process {
+        Process::Poisson => {
+            let Some(statistic) = anderson_darling::exponential(&tested) else {
+                return too_few_gaps();
+            };
+            Check {
+                name: "arrivals",
+                passed: statistic <= anderson_darling::CRITICAL,
+                says: format!(
                     "Anderson-Darling statistic {statistic:.2} of the gaps, limit {}",
                     anderson_darling::CRITICAL
                 ),
-            ),
-            None => (
-                false,
-                too_few(
-                    "gaps between requests",
-                    tested.len(),
-                    anderson_darling::GAPS_MIN,
-                ),
-            ),
-        },
-        Process::Fixed if tested.len() < anderson_darling::GAPS_MIN => (
-            false,
-            too_few(
-                "gaps between requests",
-                tested.len(),
-                anderson_darling::GAPS_MIN,
-            ),
-        ),
-        Process::Fixed => {
-            let near = tested
-                .iter()
-                .filter(|gap| (**gap - 1.0).abs() <= 0.25)
-                .count() as f64
-                / tested.len() as f64;
-            (
-                near >= 0.9,
-                format!(
-                    "{:.1} % of the gaps are within 25 % of their mean, at least 90 % needed",
-                    near * 100.0
-                ),
-            )
+            }
         }
-    };
-    Check {
-        name: "arrivals",
-        passed,
-        says,
+        Process::Fixed if tested.len() < anderson_darling::GAPS_MIN => too_few_gaps(),
+        Process::Fixed => {
+            let near = tested.iter().filter(|gap| (**gap - 1.0).abs() <= 0.25);
+            let share = near.count() as f64 / tested.len() as f64;
+            Check {
+                name: "arrivals",
+                passed: share >= 0.9,
+                says: format!(
+                    "{:.1} % of the gaps are within 25 % of their mean, at least 90 % needed",
+                    share * 100.0
+                ),
+            }
+        }
     }
 }
 
@@ -348,33 +346,21 @@ fn lag_check(total: &Part) -> Check {
 }
 
 fn stationarity_check(samples: &[Sample]) -> Check {
-    let medians = |parts: usize| -> Vec<f64> {
-        let len = samples.len() / parts;
-        let stretch = |part: usize| &samples[part * len..(part + 1) * len];
-        let latencies = |part| {
-            stretch(part)
-                .iter()
-                .map(|sample| sample.nanos as f64)
-                .collect::<Vec<_>>()
-        };
-        (0..parts).map(|part| median(&latencies(part))).collect()
-    };
     if samples.len() < STRETCHES {
-        let says = too_few("samples", samples.len(), STRETCHES);
-        return Check {
-            name: "stationarity",
-            passed: false,
-            says,
-        };
+        return too_few("stationarity", "samples", samples.len(), STRETCHES);
     }
+
+    let medians = |count: usize| -> Vec<f64> {
+        let stretches = samples.chunks_exact(samples.len() / count).take(count);
+        stretches.map(median_latency).collect()
+    };
     let statistic = dickey_fuller::statistic(&medians(STRETCHES)).unwrap_or(f64::INFINITY);
+
     let quarters = medians(4);
-    let (least, most) = quarters
-        .iter()
-        .fold((f64::MAX, 0.0_f64), |(least, most), &next| {
-            (least.min(next), most.max(next))
-        });
+    let least = quarters.iter().copied().fold(f64::MAX, f64::min);
+    let most = quarters.iter().copied().fold(0.0, f64::max);
     let drift = most / least.max(1.0);
+
     Check {
         name: "stationarity",
         passed: statistic <= dickey_fuller::CRITICAL && drift <= DRIFT_MAX,
@@ -386,11 +372,20 @@ fn stationarity_check(samples: &[Sample]) -> Check {
     }
 }
 
-fn too_few(what: &str, found: usize, needed: usize) -> String {
-    format!("{found} {what}, at least {needed} needed")
+fn median_latency(samples: &[Sample]) -> f64 {
+    let latencies: Vec<f64> = samples.iter().map(|sample| sample.nanos as f64).collect();
+    median(&latencies)
 }
 
-/// Minimum number of independent samples for a confidence interval of this quantile.
+fn too_few(name: &'static str, what: &str, found: usize, needed: usize) -> Check {
+    Check {
+        name,
+        passed: false,
+        says: format!("{found} {what}, at least {needed} needed"),
+    }
+}
+
+/// The independent samples needed for a confidence interval of `quantile`.
 fn samples_min(quantile: f64) -> usize {
     let tail = (1.0 - interval::CONFIDENCE) / 2.0;
     let edge = quantile.max(1.0 - quantile);
@@ -404,8 +399,7 @@ struct Thinning {
     critical: f64,
 }
 
-/// Keeps every second, fourth, ... value until the remaining values are independent, or until fewer
-/// would not be enough for the quantile.
+/// Halves the samples until they're independent, or until too few would remain for `quantile`.
 fn thin(latencies: &[f64], quantile: f64) -> Thinning {
     let mut step = 1;
     loop {
@@ -460,11 +454,9 @@ mod tests {
                 nanos: nanos as u64,
             });
         }
-        (part.offered, part.answered, part.completed) = (
-            (RATE * SECONDS) as u64,
-            latencies.len() as u64,
-            latencies.len() as u64,
-        );
+        part.offered = (RATE * SECONDS) as u64;
+        part.answered = latencies.len() as u64;
+        part.completed = latencies.len() as u64;
         Measured::merge(
             Pace::Open {
                 process: Process::Poisson,
@@ -509,11 +501,9 @@ mod tests {
     #[test]
     fn bursts_fail_the_arrivals_check() {
         let mut run = good();
-        run.total
-            .gaps
-            .iter_mut()
-            .step_by(20)
-            .for_each(|gap| *gap = 0.0);
+        for gap in run.total.gaps.iter_mut().step_by(20) {
+            *gap = 0.0;
+        }
         // Every tenth gap is tested, and every second one of these is now zero.
         assert_eq!(failed(&run), ["arrivals"]);
     }
@@ -525,6 +515,7 @@ mod tests {
             run.total.lag.record(Duration::from_millis(1));
         }
         assert_eq!(failed(&run), ["lag"]);
+
         run = good();
         run.total.overrun = 1;
         assert_eq!(failed(&run), ["lag"]);

@@ -172,7 +172,7 @@ fn a_new_project_never_replaces_files() {
         "/nonexistent",
     ]);
     assert!(
-        nowhere.bad(2).contains("there is no HovercRaft"),
+        nowhere.bad(2).contains("HovercRaft was not found"),
         "{nowhere:?}"
     );
     run([

@@ -1,4 +1,4 @@
-//! The command that runs under a lock, with all processes that it starts.
+//! The process tree that runs under a lock.
 
 use std::ffi::OsString;
 use std::io;
@@ -9,59 +9,54 @@ use hovercraft_platform::child::{self, Tether};
 use hovercraft_platform::process::descendants;
 use libc::{c_int, pid_t};
 
-/// Environment variable with the fencing token of the lock.
-const TOKEN: &str = "HOVERCRAFT_LOCK_TOKEN";
+const TOKEN_ENV: &str = "HOVERCRAFT_LOCK_TOKEN";
 
-/// A running command.
 pub(super) struct RunningCommand {
     pid: pid_t,
-    ended: Option<ExitStatus>,
+    exit_status: Option<ExitStatus>,
     _tether: Tether,
 }
 
 impl RunningCommand {
-    /// Starts a program with its arguments. This process must [adopt
-    /// orphans](child::adopt_orphans), so that `kill` finds all processes of the program.
+    /// This process must [adopt orphans](child::adopt_orphans), or `kill` can miss descendants.
     ///
-    /// Must be called from the main thread: the kernel kills the program when that thread ends, so
-    /// the program does not outlive `kill -9` of this process.
-    pub(super) fn start(words: &[OsString], token: u64) -> io::Result<Self> {
+    /// Call this on the main thread: the kernel kills the child when the spawning thread exits,
+    /// which keeps it from outliving a `kill -9` of this process.
+    pub(super) fn start(argv: &[OsString], token: u64) -> io::Result<Self> {
         let (child, _tether) = child::spawn(
-            Command::new(&words[0])
-                .args(&words[1..])
-                .env(TOKEN, token.to_string()),
+            Command::new(&argv[0])
+                .args(&argv[1..])
+                .env(TOKEN_ENV, token.to_string()),
         )?;
         Ok(Self {
             pid: child.id() as pid_t,
-            ended: None,
+            exit_status: None,
             _tether,
         })
     }
 
-    /// Exit status of the command, once it has ended. Processes that it has left behind may still
-    /// run.
+    /// The command's exit status, once it has exited. Its descendants may still be running.
     pub(super) fn status(&mut self) -> Option<ExitStatus> {
         while self.reap(libc::WNOHANG) {}
-        self.ended
+        self.exit_status
     }
 
-    /// Whether a process of the command still runs.
     pub(super) fn has_processes(&mut self) -> bool {
         self.status();
         descendants().into_iter().next().is_some()
     }
 
-    /// Sends a signal to all processes of the command.
+    /// Signals the whole process tree.
     pub(super) fn signal(&self, signal: c_int) {
         for pid in descendants() {
-            // SAFETY: the call takes two numbers. The kernel does not reuse an id so soon.
+            // SAFETY: `kill` takes no pointers. The kernel doesn't reuse a pid this quickly.
             unsafe { libc::kill(pid as pid_t, signal) };
         }
     }
 
-    /// Kills all processes of the command, and returns when they have ended.
+    /// Kills the whole process tree and waits for it to exit.
     pub(super) fn kill(&mut self) {
-        // Killed processes may have started others meanwhile, and leave them to this process.
+        // Repeat, because a process may have forked just before it was killed.
         loop {
             self.signal(libc::SIGKILL);
             if !self.reap(0) {
@@ -70,14 +65,13 @@ impl RunningCommand {
         }
     }
 
-    /// Reaps one child process that has exited; `options` are those of `waitpid`. Returns false if
-    /// there is no such child.
+    /// Reaps one child with the given `waitpid` options. Returns `false` if there was none.
     fn reap(&mut self, options: c_int) -> bool {
         let mut status = 0;
         // SAFETY: the kernel writes only to `status`.
         let pid = unsafe { libc::waitpid(-1, &raw mut status, options) };
         if pid == self.pid {
-            self.ended = Some(ExitStatus::from_raw(status));
+            self.exit_status = Some(ExitStatus::from_raw(status));
         }
         pid > 0
     }

@@ -1,4 +1,4 @@
-//! `hovercraft redis bench`: compares clusters with plain Redis, on this machine.
+//! `hovercraft redis bench`: compares local clusters with plain Redis.
 
 use std::error::Error;
 use std::fs;
@@ -20,17 +20,16 @@ use serde_json::Value;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// The serial fraction in Amdahl's law: the share of the work that every node repeats. With this
-/// value, 7 nodes have 4 times the throughput of one node, as in the HovercRaft paper.
+/// The serial fraction in Amdahl's law that gives the HovercRaft paper's 4x speedup on 7 nodes.
 const PAPER_SERIAL_SHARE: f64 = 1.0 / 8.0;
 
-/// Compare clusters with plain Redis, and with Redis that has two replicas and `WAIT 1`.
+/// Compare clusters with plain Redis, and with Redis using two replicas and `WAIT 1`.
 ///
-/// The workloads are SET and YCSB A to F. Costs are processor time per operation. A node includes
-/// its Redis server, and the sum includes the front end.
+/// The workloads are SET and YCSB A to F. Costs are CPU time per operation. A node's cost includes
+/// its Redis server, and the total includes the front end.
 #[derive(clap::Args, Debug)]
 pub(super) struct Args {
-    /// Sizes of the clusters.
+    /// Cluster sizes to measure.
     #[arg(
         long,
         value_name = "N,…",
@@ -41,7 +40,7 @@ pub(super) struct Args {
     /// Number of connections, each with one operation in flight.
     #[arg(long, value_name = "N", default_value = "50")]
     clients: usize,
-    /// Number of connections for scans, which measure capacity. They have to keep all nodes busy.
+    /// Number of connections for scans, which measure capacity and so must keep all nodes busy.
     #[arg(long, value_name = "N", default_value = "500")]
     scan_clients: usize,
     /// The workloads to run.
@@ -53,9 +52,14 @@ pub(super) struct Args {
     )]
     workloads: Vec<Workload>,
     /// Duration of each measurement.
-    #[arg(long, value_name = "SECONDS", default_value = "2", value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value = "2",
+        value_parser = clap::value_parser!(u64).range(1..=3600)
+    )]
     duration: u64,
-    /// Draw the results for YCSB-E into this SVG file.
+    /// Plot the YCSB-E results in this SVG file.
     #[arg(long, value_name = "FILE")]
     chart: Option<PathBuf>,
 }
@@ -64,6 +68,7 @@ pub(super) fn run(args: &Args) -> Result<()> {
     if args.chart.is_some() && !args.workloads.contains(&Workload::E) {
         return Err("the chart shows YCSB-E; add `e` to --workloads".into());
     }
+
     let directory =
         std::env::temp_dir().join(format!("hovercraft-redis-bench-{}", std::process::id()));
     hovercraft_config::trusted::create_directory(&directory)?;
@@ -77,39 +82,46 @@ fn compare(args: &Args, directory: &Path) -> Result<()> {
         "| system | workload | operations/s | busiest node, µs | front end, µs | all, µs \
          |\n|---|---|---|---|---|---|",
     );
-    let (rate, cost) = System::redis(0, directory)?.measure("Redis", args)?;
+
+    let baseline = System::redis(0, directory)?.measure("Redis", args)?;
     System::redis(2, directory)?.measure("Redis, WAIT 1", args)?;
-    let mut lines = [
-        "throughput, all on this machine",
-        "capacity, from the cost at the busiest node",
-        "the paper: Amdahl's law through its 4 times at 7 nodes",
-    ]
-    .map(|name| Line {
+
+    let line = |name: &str| Line {
         name: name.to_owned(),
         points: vec![(1.0, 1.0)],
-    });
-    lines[2].points.extend(
-        [3.0, 5.0, 7.0].map(|nodes| (nodes, nodes / (1.0 + (nodes - 1.0) * PAPER_SERIAL_SHARE))),
-    );
-    for &nodes in &args.nodes {
-        let (own_rate, own_cost) =
-            System::cluster(nodes, directory)?.measure(&format!("{nodes} nodes"), args)?;
-        lines[0].points.push((nodes.into(), own_rate / rate));
-        lines[1].points.push((nodes.into(), cost / own_cost));
+    };
+    let mut throughput = line("throughput, all on this machine");
+    let mut capacity = line("capacity, from the cost at the busiest node");
+    let mut paper = line("the paper: Amdahl's law, fitted to 4x at 7 nodes");
+    for nodes in [3.0, 5.0, 7.0] {
+        let speedup = nodes / (1.0 + (nodes - 1.0) * PAPER_SERIAL_SHARE);
+        paper.points.push((nodes, speedup));
     }
+
+    for &nodes in &args.nodes {
+        let scans = System::cluster(nodes, directory)?.measure(&format!("{nodes} nodes"), args)?;
+        throughput
+            .points
+            .push((nodes.into(), scans.rate / baseline.rate));
+        capacity
+            .points
+            .push((nodes.into(), baseline.cost_us / scans.cost_us));
+    }
+
     if let Some(path) = &args.chart {
         let labels = Labels {
             title: "YCSB-E",
             x: "nodes",
             y: "relative to one Redis",
         };
+        let lines = [throughput, capacity, paper];
         hovercraft_config::trusted::write(path, chart::lines(labels, &lines, None)?)?;
     }
     Ok(())
 }
 
-/// Returns the program name `redis-KIND` if that program is installed, and otherwise `valkey-KIND`.
-fn program(kind: &str) -> String {
+/// Returns `redis-KIND` if it's installed, and `valkey-KIND` otherwise.
+fn executable(kind: &str) -> String {
     let name = format!("redis-{kind}");
     if Command::new(&name).arg("--version").output().is_ok() {
         name
@@ -118,29 +130,47 @@ fn program(kind: &str) -> String {
     }
 }
 
-/// Running servers. They are stopped when this is dropped.
+/// The results of YCSB-E.
+#[derive(Default)]
+struct Scans {
+    /// Operations per second.
+    rate: f64,
+    /// CPU time per operation on the busiest node.
+    cost_us: f64,
+}
+
+struct Child {
+    process: Process,
+    /// Kept open so that the process can keep writing.
+    _stdout: ChildStdout,
+}
+
+struct Reading {
+    answered: u64,
+    /// Indexed like [`System::groups`].
+    cpu_times: Vec<Duration>,
+}
+
+/// A set of servers, which are stopped on drop.
 #[derive(Default)]
 struct System {
-    /// Each child process with its standard output, which stays open so that the process can keep
-    /// writing.
-    children: Vec<(Process, ChildStdout)>,
+    children: Vec<Child>,
     port: u16,
-    /// Ids of the server processes, in groups whose processor time is measured together. The first
-    /// group is the front end (the proxy for Redis clients), and is empty for plain Redis. One
-    /// group per node follows.
+    /// Pids whose CPU time is added up: first the front end (empty for plain Redis), then each
+    /// node.
     groups: Vec<Vec<u32>>,
-    /// Samples at the start and at the end of a measurement: (number of answered operations,
-    /// processor time of each process group).
-    readings: Vec<(u64, Vec<Duration>)>,
+    /// Taken at the start and end of a measurement.
+    readings: Vec<Reading>,
 }
 
 impl System {
     fn redis(replicas: usize, directory: &Path) -> Result<Self> {
         let mut system = Self::default();
         system.groups.push(Vec::new());
+
         for number in 0..=replicas {
             let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
-            let mut command = Command::new(program("server"));
+            let mut command = Command::new(executable("server"));
             command.current_dir(directory).args([
                 "--bind",
                 "127.0.0.1",
@@ -150,6 +180,7 @@ impl System {
                 &port.to_string(),
             ]);
             command.args(["--dbfilename", &format!("{number}.rdb")]);
+
             if number == 0 {
                 system.port = port;
                 system.spawn(
@@ -162,7 +193,9 @@ impl System {
                     "with success",
                 )?;
             }
-            system.groups.push(vec![system.children[number].0.pid()]);
+            system
+                .groups
+                .push(vec![system.children[number].process.pid()]);
         }
         Ok(system)
     }
@@ -181,53 +214,55 @@ impl System {
         ])
         .arg(directory.join("up"));
         let ready: Value = serde_json::from_str(&system.spawn(&mut up, "ready")?)?;
-        system.port = ready["front_end"]["address"]
-            .as_str()
-            .unwrap_or_default()
-            .parse::<SocketAddr>()?
-            .port();
-        for process in [&ready["front_end"]]
-            .into_iter()
-            .chain(ready["nodes"].as_array().into_iter().flatten())
-        {
+
+        let front_end = &ready["front_end"];
+        let address: SocketAddr = front_end["address"].as_str().unwrap_or_default().parse()?;
+        system.port = address.port();
+
+        let nodes = ready["nodes"].as_array().into_iter().flatten();
+        for process in [front_end].into_iter().chain(nodes) {
             let pid = serde_json::from_value(process["pid"].clone())?;
             system.groups.push([vec![pid], children(pid)].concat());
         }
         Ok(system)
     }
 
-    /// Starts a process, and returns its first line that contains `ready`.
+    /// Spawns a process and returns the first line of its output that contains `ready`.
     fn spawn(&mut self, command: &mut Command, ready: &str) -> Result<String> {
         let name = command.get_program().display().to_string();
         let mut process = Process::spawn(command.stdout(Stdio::piped()))
             .map_err(|error| format!("cannot start {name}: {error}"))?;
+
         let mut output = process.take_stdout().expect("the output is piped");
         let lines = BufReader::new(&mut output).lines();
         let line = lines
             .map_while(std::io::Result::ok)
             .find(|line| line.contains(ready));
-        self.children.push((process, output));
-        Ok(line.ok_or(format!("{name} ended at its start"))?)
+        self.children.push(Child {
+            process,
+            _stdout: output,
+        });
+        Ok(line.ok_or(format!("{name} exited during startup"))?)
     }
 
-    /// Runs each workload, and prints a table row for it. For YCSB-E, returns the operations per
-    /// second and the busiest node's processor time per operation in µs.
-    fn measure(&mut self, name: &str, args: &Args) -> Result<(f64, f64)> {
+    /// Runs each workload and prints a table row for it.
+    fn measure(&mut self, name: &str, args: &Args) -> Result<Scans> {
         let waits = self.children.len() > 1;
         let port = self.port.to_string();
         self.spawn(
-            Command::new(program("cli")).args(["-p", &port, "function", "load", LIBRARY]),
+            Command::new(executable("cli")).args(["-p", &port, "function", "load", LIBRARY]),
             "ycsb",
         )?;
         self.spawn(
-            Command::new(program("cli"))
+            Command::new(executable("cli"))
                 .args(["-p", &port])
                 .args(fill().split(' ')),
             "filled",
         )?;
+
         let address = SocketAddr::from(([127, 0, 0, 1], self.port)).into();
-        let mut scans = (0.0, 0.0);
-        for (at, &workload) in args.workloads.iter().enumerate() {
+        let mut scans = Scans::default();
+        for (index, &workload) in args.workloads.iter().enumerate() {
             let clients = if workload.ycsb() == Some(Ycsb::E) {
                 args.scan_clients
             } else {
@@ -235,22 +270,28 @@ impl System {
             };
             let duration = Duration::from_secs(args.duration);
             let mut load = Load::new(workload, waits);
-            // Replicas need up to a second to get the records.
-            let warm_up = if at == 0 {
+            // Replicas take up to a second to receive the records.
+            let warm_up = if index == 0 {
                 Duration::from_secs(2)
             } else {
                 duration / 4
             };
+
             let report = closed_loop(&[address], clients, warm_up, duration, &mut load, self)?;
-            let [(before, start), (after, end)] = &std::mem::take(&mut self.readings)[..] else {
+            let [start, end] = &std::mem::take(&mut self.readings)[..] else {
                 return Err("the run ended before the measurement was complete".into());
             };
-            let cost = |(end, start): (&Duration, &Duration)| {
-                end.saturating_sub(*start).as_micros() as f64 / (after - before) as f64
-            };
-            let costs: Vec<_> = end.iter().zip(start).map(cost).collect();
+
+            let answered = (end.answered - start.answered) as f64;
+            let costs: Vec<_> = end
+                .cpu_times
+                .iter()
+                .zip(&start.cpu_times)
+                .map(|(end, start)| end.saturating_sub(*start).as_micros() as f64 / answered)
+                .collect();
             let rate = report.answered / args.duration;
             let busiest = costs[1..].iter().copied().fold(0.0, f64::max);
+
             say(format!(
                 "| {name} | {} | {rate} | {busiest:.1} | {:.1} | {:.1} |",
                 workload.name(),
@@ -258,7 +299,10 @@ impl System {
                 costs.iter().sum::<f64>()
             ));
             if workload == Workload::E {
-                scans = (rate as f64, busiest);
+                scans = Scans {
+                    rate: rate as f64,
+                    cost_us: busiest,
+                };
             }
         }
         Ok(scans)
@@ -267,14 +311,17 @@ impl System {
 
 impl Observer for System {
     fn begins(&mut self, answered: u64) {
-        let used = |group: &Vec<u32>| {
+        let cpu_time = |group: &Vec<u32>| {
             group
                 .iter()
                 .filter_map(|pid| processor_time(*pid).ok())
                 .sum()
         };
-        self.readings
-            .push((answered, self.groups.iter().map(used).collect()));
+        let cpu_times = self.groups.iter().map(cpu_time).collect();
+        self.readings.push(Reading {
+            answered,
+            cpu_times,
+        });
     }
 
     fn ends(&mut self, answered: u64) {

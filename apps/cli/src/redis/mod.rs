@@ -1,5 +1,4 @@
-//! `hovercraft redis`: the front end of the service `redis`, a proxy between Redis clients and the
-//! cluster.
+//! `hovercraft redis`: the front end that proxies Redis clients to the cluster.
 
 #[cfg(feature = "bench")]
 mod bench;
@@ -14,13 +13,13 @@ use hovercraft::command::{ClusterArgs, Failure, StopSignals, say};
 use hovercraft_commands::command::start_logging;
 use hovercraft_redis::{FrontEnd, Options, configure, password};
 
-/// Serve Redis clients from a cluster of the service `redis`, until Ctrl-C.
+/// Serve Redis clients from a cluster that runs the `redis` service, until Ctrl-C.
 ///
-/// Clients and libraries work unchanged, with RESP2 and RESP3. Their commands are linearizable, and
-/// the failure of a node only delays them. Any number of front ends can run.
-/// `hovercraft up --app redis` starts one. Clients of Redis Sentinel fail over between the front
-/// ends in their list. A front end does its own work with the key of its configuration, which can
-/// be a client's key that may write.
+/// Existing clients and libraries work unchanged, over RESP2 or RESP3. Commands are linearizable,
+/// and a node failure only delays them. You can run any number of front ends;
+/// `hovercraft up --app redis` starts one. Redis Sentinel clients fail over between the front ends
+/// on their list. For its own requests, a front end uses the key in its configuration, which can be
+/// any client key with write permission.
 #[derive(clap::Args, Debug)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -32,36 +31,34 @@ use hovercraft_redis::{FrontEnd, Options, configure, password};
 pub(super) struct Args {
     #[command(subcommand)]
     command: Option<Command>,
-    /// Address on which to listen. With port 0 the system chooses a port, and the first line of the
-    /// output names it.
+    /// Address to listen on. With port 0, a free port is chosen and printed on the first line.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:6379")]
     listen: SocketAddr,
-    /// Require AUTH, and give this user the rights of a key from `hovercraft key client`. Can be
-    /// repeated.
+    /// Require AUTH, and give this user the permissions of a key from `hovercraft key client`. Can
+    /// be repeated.
     #[arg(long, value_name = "NAME=FILE", value_parser = parse_user)]
     user: Vec<(String, PathBuf)>,
-    /// Set the password of the Redis user NAME to the first line of FILE. By default, a user's
-    /// password is derived from the key file given with --user. Without --user, the user `default`
-    /// accesses the cluster with this process's own key. Can be repeated.
+    /// Set the password of user NAME to the first line of FILE, instead of deriving it from the key
+    /// file given with --user. Without --user, the `default` user accesses the cluster with this
+    /// process's key. Can be repeated.
     #[arg(long, value_name = "NAME=FILE", value_parser = parse_user)]
     password: Vec<(String, PathBuf)>,
     /// Serve all users and machines without a password [default: only this user and root on this
     /// machine].
     #[arg(long, conflicts_with_all = ["user", "password"])]
     any_user: bool,
-    /// Refuse commands that add data while a Redis server uses more memory than this. Nothing is
+    /// Reject commands that add data while a Redis server uses more memory than this. Nothing is
     /// evicted.
     #[arg(long, value_name = "BYTES")]
     max_memory: Option<u64>,
-    /// Name by which clients of Redis Sentinel ask for the master.
+    /// Master name that Redis Sentinel clients look up.
     #[arg(long, value_name = "NAME", default_value = "mymaster")]
     master_name: String,
-    /// Require the password in this file for SENTINEL commands [default: they need no AUTH].
+    /// Require the password in this file for SENTINEL commands [default: no AUTH needed].
     #[arg(long, value_name = "FILE")]
     sentinel_password: Option<PathBuf>,
-    /// Address to give Redis Sentinel clients as the master's address. Set it behind NAT, or to
-    /// match the name in a TLS certificate [default: the address to which the client has
-    /// connected].
+    /// Master address to announce to Redis Sentinel clients. Set it behind NAT, or to match the
+    /// name in a TLS certificate [default: the address the client connected to].
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_host)]
     announce: Option<(String, u16)>,
     /// Require TLS, using this certificate chain (PEM). If the file is replaced, new connections
@@ -71,7 +68,7 @@ pub(super) struct Args {
     /// Private key of the certificate (PEM).
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
-    /// Allow the Redis command DEBUG for users whose key file has operator rights on the cluster.
+    /// Allow the DEBUG command for users with an operator key.
     #[arg(long)]
     enable_debug_command: bool,
     #[command(flatten)]
@@ -82,9 +79,9 @@ pub(super) struct Args {
 enum Command {
     Import(moving::ImportArgs),
     Export(moving::ExportArgs),
-    /// Print the password for AUTH that belongs to a key file.
+    /// Print the AUTH password derived from a key file.
     Password {
-        /// The key file of a user.
+        /// The user's key file.
         file: PathBuf,
     },
     #[cfg(feature = "bench")]
@@ -108,6 +105,7 @@ fn serve(args: Args) -> Result<(), Failure> {
     let mut config = args.cluster.load()?;
     configure(&mut config);
     let signals = StopSignals::listen()?;
+
     let scheme = if args.tls_cert.is_some() {
         "rediss"
     } else {
@@ -129,12 +127,14 @@ fn serve(args: Args) -> Result<(), Failure> {
         allows_debugging: args.enable_debug_command,
         memory_max: args.max_memory,
     };
+
     let front_end = FrontEnd::bind(options).map_err(Failure::new)?;
     signals.forward(front_end.stopper().map_err(Failure::new)?)?;
     say(format_args!(
         "listening on {scheme}://{}",
         front_end.address()
     ));
+
     front_end
         .run()
         .map_err(|error| Failure::new(format!("the socket to the cluster has failed: {error}")))

@@ -16,14 +16,15 @@ use hovercraft_redis::moving::{Directory, Error, Export, Importer, Observer, Pro
 use hovercraft_redis::read_password;
 use r2p2_udp::Clock;
 
-/// Bring an RDB file, or the data of a running Redis, into an empty cluster.
+/// Import an RDB file, or the data of a running Redis, into an empty cluster.
 ///
-/// All databases, expiry times, streams and functions appear at once, or not at all. Clients can
-/// read meanwhile, and their writes get a READONLY error. The command needs the operator's right.
+/// All databases, expiry times, streams and functions appear atomically. Clients can read in the
+/// meantime, but writes fail with READONLY. Requires an operator key.
 ///
-/// With --follow it stays a replica of the source, and shows the lag. To move, stop the writes at
-/// the source and press Ctrl-C: the cluster catches up, and then takes writes. If the command dies
-/// instead, the cluster stays read-only until it runs again, or until --finish or --abort.
+/// With --follow, the cluster replicates the source and the command shows the lag. To switch over,
+/// stop writing to the source and press Ctrl-C: the cluster catches up, then accepts writes. If the
+/// command dies instead, the cluster stays read-only until you run it again, or use --finish or
+/// --abort.
 #[derive(clap::Args, Debug)]
 #[command(
     group = clap::ArgGroup::new("what").required(true).args(["file", "follow", "finish", "abort"]),
@@ -32,19 +33,19 @@ use r2p2_udp::Clock;
         hovercraft redis import --follow 10.0.0.5:6379 --source-password redis.password"
 )]
 pub(super) struct ImportArgs {
-    /// An RDB file, from a Redis that is not newer than that of the nodes.
+    /// An RDB file, from a Redis version no newer than the nodes'.
     file: Option<PathBuf>,
     /// Copy this master, and follow its writes until Ctrl-C or SIGTERM.
     #[arg(long, value_name = "HOST:PORT")]
     follow: Option<String>,
-    /// File with the password of the source in its first line. No other user may have access to it.
+    /// File with the source's password on its first line. Other users must not have access to it.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["file", "finish", "abort"])]
     source_password: Option<PathBuf>,
-    /// User at the source, who needs +psync +replconf +info +time [default: its default user].
+    /// User on the source, which needs +psync +replconf +info +time [default: the default user].
     #[arg(long, value_name = "NAME", requires = "source_password")]
     source_user: Option<String>,
-    /// End an import whose --follow process has died: keep the data copied so far, without catching
-    /// up with the source Redis, and let clients write.
+    /// Finish an import whose --follow process died: keep the data copied so far, without catching
+    /// up, and let clients write.
     #[arg(long)]
     finish: bool,
     /// Discard the data of an unfinished import, and let clients write.
@@ -52,20 +53,21 @@ pub(super) struct ImportArgs {
     abort: bool,
 }
 
-/// Write all databases and functions into an RDB file, while the cluster keeps running.
+/// Export all databases and functions to an RDB file while the cluster keeps running.
 ///
-/// The file has the state at one log index, with every write that was acknowledged before this
-/// command. It appears when it is complete. The command needs the operator's right, and room for a
+/// The file holds the state at a single log index, including every write acknowledged before the
+/// command started. It appears only once it's complete. Requires an operator key, and space for a
 /// second copy in TMPDIR.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  hovercraft redis export dump.rdb")]
 pub(super) struct ExportArgs {
-    /// The file to write. An existing one is replaced.
+    /// The file to write, which is replaced if it exists.
     file: PathBuf,
 }
 
 pub(super) fn import(args: &ImportArgs, cluster: &ClusterArgs) -> Result<(), Failure> {
     let mut importer = Importer::connect(&options(cluster)?).map_err(Failure::new)?;
+
     if let Some(path) = &args.file {
         import_file(&mut importer, path)
     } else if let Some(address) = &args.follow {
@@ -75,25 +77,20 @@ pub(super) fn import(args: &ImportArgs, cluster: &ClusterArgs) -> Result<(), Fai
             .map(read_password)
             .transpose()
             .map_err(Failure::usage)?;
-        let password = password.map(String::into_bytes);
-        follow(
-            &mut importer,
-            &Source {
-                address: address.clone(),
-                user: args.source_user.clone(),
-                password,
-            },
-        )
+        let source = Source {
+            address: address.clone(),
+            user: args.source_user.clone(),
+            password: password.map(String::into_bytes),
+        };
+        follow(&mut importer, &source)
     } else if args.finish {
-        importer
-            .finish()
-            .map_err(Failure::new)
-            .map(|()| say("the import is finished: clients may write"))
+        importer.finish().map_err(Failure::new)?;
+        say("the import is finished: clients may write");
+        Ok(())
     } else {
-        importer
-            .abort()
-            .map_err(Failure::new)
-            .map(|()| say("the import is discarded: the cluster is empty"))
+        importer.abort().map_err(Failure::new)?;
+        say("the import is discarded: the cluster is empty");
+        Ok(())
     }
 }
 
@@ -103,13 +100,14 @@ fn import_file(importer: &mut Importer, path: &Path) -> Result<(), Failure> {
     let imported = importer.file(&file, &mut Terminal::new()?);
     let keys = imported.map_err(|error| match error {
         Error::Unavailable(_) => Failure::new(error)
-            .means("The cluster has either all of the file or nothing.")
+            .means("The file was imported either completely or not at all.")
             .todo(
-                "Run the command again when the cluster answers. It refuses if the data has \
-                 arrived.",
+                "Run the command again once the cluster answers. It fails if the data has \
+                 already arrived.",
             ),
         _ => Failure::new(error).means("Nothing was imported."),
     })?;
+
     say(format_args!(
         "imported {} from {}",
         counted(keys, "key"),
@@ -119,18 +117,17 @@ fn import_file(importer: &mut Importer, path: &Path) -> Result<(), Failure> {
 }
 
 fn follow(importer: &mut Importer, source: &Source) -> Result<(), Failure> {
-    let followed = importer.follow(source, &mut Terminal::new()?);
-    followed.map_err(|error| match importer.has_copy() {
-        true => Failure::new(error)
-            .means(
-                "The cluster has a read-only copy, which may lack the newest writes of the source.",
-            )
-            .todo(
-                "Run this command again, with the address of the present master. `import \
-                 --finish` keeps the copy, and `import --abort` discards it.",
-            ),
-        false => Failure::new(error),
-    })?;
+    if let Err(error) = importer.follow(source, &mut Terminal::new()?) {
+        let failure = Failure::new(error);
+        if !importer.has_copy() {
+            return Err(failure);
+        }
+        return Err(failure
+    .means("The cluster has a read-only copy, which may be missing the source's latest writes.")
+    .todo("Run this command again with the current master's address. `import \
+                 --finish` keeps the copy, and `import --abort` discards it."));
+    }
+
     say(format_args!(
         "the cluster has caught up with {} and no longer follows it: clients may write",
         source.address
@@ -144,42 +141,45 @@ pub(super) fn export(
 ) -> Result<(), Failure> {
     let cannot_write = |error| Failure::new(format!("cannot write {}: {error}", file.display()));
     if fs::metadata(file).is_ok_and(|metadata| !metadata.is_file()) {
-        return Err(cannot_write(io::Error::other("it is no regular file")));
+        return Err(cannot_write(io::Error::other("not a regular file")));
     }
+
     let options = options(cluster)?;
     let signals = StopSignals::listen()?;
     let directory = Directory::temporary().map_err(Failure::new)?;
     let part = file.with_extension(format!("{}.part", std::process::id()));
-    let mut to = File::options()
+    let mut output = File::options()
         .write(true)
         .create_new(true)
         .mode(0o600)
         .open(&part)
         .map_err(cannot_write)?;
-    let leftovers = (directory.path().to_owned(), part.clone());
-    let mut line = Line::new();
-    let write = || {
+
+    let leftover_directory = directory.path().to_owned();
+    let leftover_part = part.clone();
+    let mut line = ProgressLine::new();
+    let write = || -> Result<Export, Failure> {
         signals.forward(move || {
-            _ = (
-                fs::remove_dir_all(&leftovers.0),
-                fs::remove_file(&leftovers.1),
-            );
+            _ = fs::remove_dir_all(&leftover_directory);
+            _ = fs::remove_file(&leftover_part);
             std::process::exit(EXIT_FAILED.into());
         })?;
+
         line.show(true, || "waiting for a snapshot".to_owned());
-        let progress = &mut |there, all| {
-            line.show(there == all, || {
-                format!("received {}", share(there, Some(all)))
+        let progress = &mut |received, total| {
+            line.show(received == total, || {
+                format!("received {}", format_progress(received, Some(total)))
             })
         };
         let mut export =
             Export::take(&options, directory.path(), progress).map_err(Failure::new)?;
-        let written = io::copy(&mut export, &mut to).and_then(|_| to.sync_all());
-        written
-            .and_then(|()| fs::rename(&part, file))
-            .map_err(cannot_write)
-            .map(|()| export)
+
+        io::copy(&mut export, &mut output).map_err(cannot_write)?;
+        output.sync_all().map_err(cannot_write)?;
+        fs::rename(&part, file).map_err(cannot_write)?;
+        Ok(export)
     };
+
     let export = write().inspect_err(|_| _ = fs::remove_file(&part))?;
     drop(line);
     say(format_args!(
@@ -200,23 +200,23 @@ fn options(cluster: &ClusterArgs) -> Result<ClientOptions, Failure> {
     })
 }
 
-fn share(bytes: u64, all: Option<u64>) -> String {
+fn format_progress(bytes: u64, total: Option<u64>) -> String {
     let megabytes = |bytes| bytes as f64 / 1e6;
-    match all {
-        Some(all) => format!("{:.1} of {:.1} MB", megabytes(bytes), megabytes(all)),
+    match total {
+        Some(total) => format!("{:.1} of {:.1} MB", megabytes(bytes), megabytes(total)),
         None => format!("{:.1} MB", megabytes(bytes)),
     }
 }
 
-/// Progress on stderr: one line that changes on a terminal, and otherwise a line for each change.
-struct Line {
+/// Progress on stderr, updated in place on a terminal and line by line otherwise.
+struct ProgressLine {
     clock: Clock,
     is_terminal: bool,
     text: String,
     shown_at: Instant,
 }
 
-impl Line {
+impl ProgressLine {
     fn new() -> Self {
         Self {
             clock: Clock::new(),
@@ -226,17 +226,19 @@ impl Line {
         }
     }
 
-    /// Shows `text` if `is_urgent` is set, or if the previous text has been visible for long
-    /// enough.
+    /// Updates the text. Updates are rate limited unless `is_urgent`.
     fn show(&mut self, is_urgent: bool, text: impl FnOnce() -> String) {
-        let pace = Duration::from_millis(if self.is_terminal { 200 } else { 1000 });
-        if !is_urgent && self.clock.now().since(self.shown_at) < pace {
+        let interval = Duration::from_millis(if self.is_terminal { 200 } else { 1000 });
+        if !is_urgent && self.clock.now().since(self.shown_at) < interval {
             return;
         }
+
         self.shown_at = self.clock.now();
-        if std::mem::replace(&mut self.text, text()) == self.text {
+        let previous = std::mem::replace(&mut self.text, text());
+        if previous == self.text {
             return;
         }
+
         if self.is_terminal {
             tell_progress(format_args!("\r{}\x1b[K", self.text))
         } else {
@@ -244,7 +246,7 @@ impl Line {
         }
     }
 
-    /// Ends the progress line, so that its current text stays on the terminal.
+    /// Moves to a new line, leaving the current text on the terminal.
     fn end(&mut self) {
         if self.is_terminal && !std::mem::take(&mut self.text).is_empty() {
             tell("");
@@ -252,17 +254,16 @@ impl Line {
     }
 }
 
-impl Drop for Line {
+impl Drop for ProgressLine {
     fn drop(&mut self) {
         self.end();
     }
 }
 
-/// The `Observer` of an import on the command line. It shows the progress, and turns stop signals
-/// into interrupts.
+/// Shows an import's progress and turns stop signals into interrupts.
 struct Terminal {
     signals: StopSignals,
-    line: Line,
+    line: ProgressLine,
     activity: Option<Discriminant<Progress>>,
 }
 
@@ -270,7 +271,7 @@ impl Terminal {
     fn new() -> Result<Self, Failure> {
         Ok(Self {
             signals: StopSignals::listen()?,
-            line: Line::new(),
+            line: ProgressLine::new(),
             activity: None,
         })
     }
@@ -278,17 +279,20 @@ impl Terminal {
 
 impl Observer for Terminal {
     fn report(&mut self, progress: Progress) {
-        let is_new = self.activity.replace(discriminant(&progress)) != self.activity;
+        let activity = Some(discriminant(&progress));
+        let is_new = self.activity != activity;
+        self.activity = activity;
         if is_new {
             self.line.end();
         }
+
         let is_complete =
             matches!(progress, Progress::Uploading { sent, len } if len == Some(sent));
         self.line.show(is_new || is_complete, || match progress {
             Progress::Waiting => "waiting for the source".to_owned(),
-            Progress::Uploading { sent, len } => format!("sent {}", share(sent, len)),
-            Progress::Checking => "one node checks the file".to_owned(),
-            Progress::Loading { keys } => format!("all nodes load {}", counted(keys, "key")),
+            Progress::Uploading { sent, len } => format!("sent {}", format_progress(sent, len)),
+            Progress::Checking => "checking the file on one node".to_owned(),
+            Progress::Loading { keys } => format!("loading {} on all nodes", counted(keys, "key")),
             Progress::Following { bytes, delay } => {
                 format!(
                     "following: lag {bytes} bytes, {:.1} s; Ctrl-C finishes the move",

@@ -1,5 +1,4 @@
-//! A complete group and a client in memory. Measures the cost of an operation for all nodes and the
-//! client together, without system calls.
+//! An in-memory group and client, to measure the total cost of an operation without system calls.
 
 use std::collections::VecDeque;
 use std::hint::black_box;
@@ -20,16 +19,14 @@ use r2p2::server::Via;
 use r2p2::wire::BUNDLE_MAX;
 use r2p2::{Address, Instant};
 
-/// Time between two calls of [`Group::write`], chosen so that heartbeats have their usual small
-/// share.
+/// Simulated time per [`Group::write`], chosen to give heartbeats their usual small share.
 const STEP: Duration = Duration::from_micros(50);
-/// Time of day at the start. Every driver must give its node one.
+/// The initial time of day, which every driver must supply to its node.
 const TIME_OF_DAY: UnixTime = UnixTime::from_nanos(1_800_000_000_000_000_000);
 const CLIENT: Address = Address::v4(Ipv4Addr::LOCALHOST, 9);
-/// Maximum number of rounds, each ending at the next timeout, before the group counts as stuck.
+/// The group counts as stuck after this many timeouts.
 const TIMEOUTS_MAX: usize = 10_000;
 
-/// A group and its client.
 pub(super) struct Group {
     now: Instant,
     nodes: Vec<Member>,
@@ -38,14 +35,14 @@ pub(super) struct Group {
     /// Datagrams in flight, delivered in order.
     wire: VecDeque<Datagram>,
     answered: usize,
-    /// The bodies of the writes, which take turns.
+    /// Write bodies, used round-robin.
     requests: Vec<Bytes>,
 }
 
-/// The role that is working: 1 for the leader, 2 for a follower, 3 for the client, and otherwise 0.
+/// The running role: 1 for the leader, 2 for a follower, 3 for the client, otherwise 0.
 pub(crate) static ROLE_AT_WORK: AtomicUsize = AtomicUsize::new(0);
 
-/// A part of a group whose instructions are counted alone.
+/// A part of the group whose instructions are counted separately.
 #[derive(Clone, Copy)]
 enum Role {
     Leader,
@@ -62,7 +59,7 @@ impl Role {
         }
     }
 
-    /// Does work within a function that has the role in its name, so that callgrind can count it.
+    /// Runs `work` inside a function named after the role, so that callgrind can count it.
     fn work(self, mut work: impl FnMut()) {
         // Different constants keep the compiler from merging the functions.
         #[inline(never)]
@@ -80,6 +77,7 @@ impl Role {
             work();
             black_box(3);
         }
+
         ROLE_AT_WORK.store(self as usize + 1, Ordering::Relaxed);
         match self {
             Self::Leader => as_leader(&mut work),
@@ -135,18 +133,19 @@ impl StateMachine for Counter {
 }
 
 impl Group {
-    /// Starts a group whose service only counts, with a client that sends no bundles.
+    /// Starts a group of [`Counter`]s with a client that doesn't bundle.
     pub(super) fn start(mode: Mode, nodes: u16) -> Self {
         Self::with::<Counter>(mode, nodes, 1, vec![Bytes::from_static(&[0x5a; 24])])
     }
 
-    /// Starts three nodes of the service `M`, with a client that sends these writes in full
-    /// bundles. Returns when each write has been executed once.
+    /// Starts three nodes with a client that sends `requests` in full bundles, and executes each
+    /// once.
     pub(super) fn with_bundles<M: StateMachine + Default>(requests: Vec<Bytes>) -> Self {
         let mut group = Self::with::<M>(Mode::Hovercraft, 3, BUNDLE_MAX.into(), requests);
         while group.answered < group.requests.len() {
             group.write(super::BUNDLED);
         }
+
         let sent = group.client.counters().packets_sent;
         group.write(super::BUNDLED);
         let packets = group.client.counters().packets_sent - sent;
@@ -157,7 +156,7 @@ impl Group {
         group
     }
 
-    /// Starts a group, and returns it once it has a leader and the client has a session.
+    /// Returns once the group has a leader and the client has a session.
     fn with<M: StateMachine + Default>(
         mode: Mode,
         nodes: u16,
@@ -172,6 +171,7 @@ impl Group {
             group_requests: None,
         };
         let membership = Membership::of_voters((1..=nodes).map(|node| (id(node), addresses(node))));
+
         let start = |node| {
             let config = NodeConfig {
                 mode,
@@ -185,6 +185,7 @@ impl Group {
                 timeout: now,
             }
         };
+
         let config = ClientConfig {
             nodes: (1..=nodes).map(requests_at).collect(),
             fan_out: if mode == Mode::Hovercraft {
@@ -204,15 +205,16 @@ impl Group {
             answered: 0,
             requests,
         };
+
         group.nodes[0].node.campaign(now);
         group.write(1);
-        // The members accept each other with their first tick. Until then none commits early.
+        // Members accept each other on their first tick, and none commits early until then.
         group.now += Timing::default().tick;
         group.write(1);
         group
     }
 
-    /// Submits `count` writes at once, and returns when all are answered.
+    /// Submits `count` writes together and waits for their replies.
     pub(super) fn write(&mut self, count: usize) {
         self.now += STEP;
         let goal = self.answered + count;
@@ -221,14 +223,16 @@ impl Group {
                 let body = self.requests[number % self.requests.len()].clone();
                 self.client
                     .submit(self.now, Class::Write, body)
-                    .expect("the client's window has room");
+                    .expect("the client's window is not full");
             }
         });
+
         for _ in 0..TIMEOUTS_MAX {
-            self.settle();
+            self.run_until_idle();
             if self.answered >= goal {
                 return;
             }
+
             let timeouts = self
                 .nodes
                 .iter()
@@ -239,8 +243,7 @@ impl Group {
         panic!("the group did not answer after {TIMEOUTS_MAX} timeouts");
     }
 
-    /// Lets all nodes and the client run until no datagram is in flight.
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         if self.now >= self.client_timeout {
             self.client.handle_timeout(self.now);
         }
@@ -251,8 +254,9 @@ impl Group {
             }
             Role::of_node(index).work(|| self.drain_node(index));
         }
+
         while !self.wire.is_empty() {
-            // All datagrams are delivered before any node produces output, as in the runtime.
+            // Like the runtime, deliver all datagrams before polling for output.
             let mut touched = vec![false; self.nodes.len()];
             for datagram in std::mem::take(&mut self.wire) {
                 match datagram {
@@ -277,6 +281,7 @@ impl Group {
                     }
                 }
             }
+
             Role::Client.work(|| self.drain_client());
             for index in (0..self.nodes.len()).filter(|index| touched[*index]) {
                 Role::of_node(index).work(|| self.drain_node(index));
@@ -341,6 +346,7 @@ impl Group {
                 packet: r2p2::wire::stamp(now, r2p2::wire::Mark::NONE, packet),
             })
         };
+
         loop {
             match node.poll_output(now) {
                 Output::Peers {

@@ -1,4 +1,4 @@
-//! The hot pieces of the system as repeatable operations in memory, without sockets or clocks.
+//! The hot paths as repeatable in-memory operations, without sockets or clocks.
 
 pub(crate) mod group;
 mod typed;
@@ -20,26 +20,22 @@ use r2p2::reassembly::{Reassembler, ReassemblyLimits};
 use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy, Session};
 use r2p2::{Address, Digest, DigestKey, Instant};
 
-/// Operations per batch.
 const BATCH: usize = 64;
 /// Operations in one repetition of a [load](LOADS).
 pub(crate) const BUNDLED: usize = 256;
-/// Number of keys that a load writes.
+/// Distinct keys that a load writes.
 const RECORDS: u64 = 10_000;
-/// Maximum length of a packet to or from a client.
 const PACKET_MAX: usize = 1472;
 const CLIENT: Address = Address::v4(Ipv4Addr::LOCALHOST, 9);
 
-/// An operation that nodes execute frequently.
+/// One hot path.
 #[derive(Clone, Copy)]
 pub(crate) struct Piece {
-    /// Name of the piece.
     pub(crate) name: &'static str,
     /// Sets the piece up and returns the repeatable operation.
     pub(crate) make: fn() -> Box<dyn FnMut()>,
 }
 
-/// All pieces.
 pub(crate) const PIECES: &[Piece] = &[
     Piece {
         name: "header_parse",
@@ -115,7 +111,7 @@ pub(crate) const PIECES: &[Piece] = &[
     },
 ];
 
-/// Writes in full bundles to three nodes. Each has a key of 16 bytes, and a value of 24.
+/// Writes to three nodes in full bundles, with 16-byte keys and 24-byte values.
 pub(crate) const LOADS: &[Piece] = &[
     Piece {
         name: "kv_set",
@@ -136,7 +132,7 @@ pub(crate) const LOADS: &[Piece] = &[
 ];
 
 fn load<M: StateMachine + Default>(write: fn(String, String) -> Bytes) -> Box<dyn FnMut()> {
-    // A prime step visits the keys out of their order.
+    // A prime stride visits the keys out of order.
     let requests = (0..RECORDS).map(|number| {
         write(
             format!("user{:012}", number * 7919 % RECORDS),
@@ -197,8 +193,7 @@ fn request_write() -> Box<dyn FnMut()> {
 }
 
 fn reassembly(len: usize) -> Box<dyn FnMut()> {
-    // The packets carry no digest, so the reassembler does not need the right key. Real clients put
-    // a digest into the first of several packets.
+    // Unlike a real client's, these packets carry no digest, so any key will do.
     let mut reassembler = Reassembler::new(ReassemblyLimits::default(), DigestKey::default());
     let packets = packets(1, 1, len);
     Box::new(move || {
@@ -230,7 +225,7 @@ fn unordered() -> Box<dyn FnMut()> {
             &head,
             body.clone(),
         )
-        .expect("the set has room");
+        .expect("the set is not full");
         head.identity
     };
     for _ in 0..1000 {
@@ -307,7 +302,7 @@ fn histogram() -> Box<dyn FnMut()> {
     })
 }
 
-/// Sets one of 100 000 pending timers to another time.
+/// Reschedules one of 100,000 pending timers.
 fn timer_set() -> Box<dyn FnMut()> {
     let mut timers = Timers::default();
     let mut number = 0_u64;
@@ -316,7 +311,7 @@ fn timer_set() -> Box<dyn FnMut()> {
         let at = Instant::from_nanos(number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 20);
         timers
             .set(number % 100_000, at)
-            .expect("there is room for more timers");
+            .expect("the timer limit is not reached");
     };
     for _ in 0..100_000 {
         set(&mut timers);
@@ -328,7 +323,7 @@ fn group(mode: Mode, nodes: u16) -> Box<dyn FnMut()> {
     group_of_writes(mode, nodes, BATCH)
 }
 
-/// With `count` 1, a single write bears the costs that a batch shares.
+/// With a `count` of 1, a single write pays the costs that a batch would amortize.
 fn group_of_writes(mode: Mode, nodes: u16, count: usize) -> Box<dyn FnMut()> {
     let mut group = group::Group::start(mode, nodes);
     Box::new(move || group.write(count))

@@ -1,4 +1,4 @@
-//! The cost of typed requests, replies and snapshots, around services that do nothing else.
+//! The overhead of typed requests, replies and snapshots, using trivial services.
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
@@ -31,7 +31,7 @@ impl Service for Echo {
     }
 }
 
-/// Does the leader's part of a write: decodes the request twice, and encodes the reply.
+/// The leader's part of a write: decoding the request twice and encoding the reply.
 pub(super) fn write() -> Box<dyn FnMut()> {
     let mut service = Typed::<Echo>::default();
     let mut effects = Effects::default();
@@ -48,7 +48,6 @@ pub(super) fn write() -> Box<dyn FnMut()> {
     })
 }
 
-/// Puts each request into a table.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Store(Table<String, String>);
 
@@ -68,7 +67,6 @@ impl Service for Store {
     fn query(&self, _: (String, String), _: &QueryContext) {}
 }
 
-/// Jobs of the type `J`, in this version of their service.
 #[derive(Default, Serialize, Deserialize)]
 struct Jobs<J, const VERSION: u32>(BTreeMap<u64, J>);
 
@@ -102,9 +100,9 @@ impl<J: Message + Send, const VERSION: u32> Service for Jobs<J, VERSION> {
     fn query(&self, (): (), _: &QueryContext) {}
 }
 
-/// Writes a snapshot of version 2 while `in_force` is in force. Version 1 lacks a field of each
-/// job.
-pub(super) fn snapshot(in_force: u32) -> Box<dyn FnMut()> {
+/// Snapshots version 2 of the service while `active_version` is active. Version 1 has one field
+/// fewer per job.
+pub(super) fn snapshot(active_version: u32) -> Box<dyn FnMut()> {
     let job = |id| {
         (
             id,
@@ -116,7 +114,7 @@ pub(super) fn snapshot(in_force: u32) -> Box<dyn FnMut()> {
         )
     };
     let mut service = Jobs::<Job, 2>((0..100).map(job).collect()).into_state_machine();
-    if in_force == 1 {
+    if active_version == 1 {
         service.follow(
             Typed::<Jobs<OldJob, 1>>::versions("jobs")
                 .expect("postcard carries the types")

@@ -1,4 +1,4 @@
-//! Results of a comparison: one row per system, and the tables that show them.
+//! The result tables of a comparison, with one row per system.
 
 use hovercraft_commands::output::{Table, grouped};
 use hovercraft_measure::statistics::median;
@@ -8,79 +8,77 @@ use crate::spread::Spread;
 use crate::system::Traffic;
 use crate::trial::{Trial, UNCERTAIN, class_table, marked, shown};
 
-/// Results of all rounds of one system.
+/// One system's results across all rounds.
 #[derive(Clone, Debug, Serialize)]
 pub struct Row {
     pub(super) name: String,
     /// Replies per second.
     pub(super) rate: Spread,
-    /// Number of rounds that passed all statistical checks, so that their percentiles are valid.
+    /// Rounds that passed all statistical checks.
     pub(super) usable: usize,
     pub(super) rounds: usize,
-    /// Whether every round failed a statistical check, so that the percentiles are uncertain.
+    /// No round is usable, so the percentiles are uncertain.
     pub(super) uncertain: bool,
-    /// Median of the p50 latencies of the usable rounds, or else of all rounds, in µs. The other
-    /// percentiles follow the same rule.
+    /// Like the other percentiles, the median over the usable rounds, or over all if there are
+    /// none.
     pub(super) p50_us: Option<f64>,
     pub(super) p99_us: Option<f64>,
     pub(super) p999_us: Option<f64>,
     pub(super) leader_us: Option<Spread>,
     pub(super) busiest_us: Option<Spread>,
     pub(super) all_us: Option<Spread>,
-    /// Per operation at the leader: packets in and out, bytes in and out.
+    /// Packets in, packets out, bytes in and bytes out per operation at the leader.
     pub(super) leader: Option<[f64; 4]>,
-    /// Per operation at all nodes together: packets in and out, bytes in and out.
+    /// The same, summed over all nodes.
     pub(super) all: Option<[f64; 4]>,
-    /// Bytes per operation in the busier direction of the node with the most traffic.
+    /// Bytes per operation on the busiest link, in its busier direction.
     pub(super) busiest_link: Option<Spread>,
     pub(super) batch: Option<f64>,
     pub(super) appends: Option<f64>,
     pub(super) retransmissions: u64,
     pub(super) timed_out: u64,
-    /// Elapsed time per operation in µs, in the run with one client and all processes on one core.
+    /// Elapsed time per operation with one client and everything on one core.
     pub(super) single_core_us: Option<Spread>,
     pub(super) single_core_all_us: Option<Spread>,
     pub(super) trials: Vec<Trial>,
     pub(super) single_core_trials: Vec<Trial>,
 }
 
-/// Returns all tables of the comparison. `baselines` are the reference processor times from
-/// [`Extras`](super::Extras).
+/// `baselines` comes from [`Extras`](super::Extras).
 pub(super) fn tables(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Vec<Table> {
-    let mut tables = vec![service(rows)];
+    let mut tables = vec![client_table(rows)];
     tables.extend(class_table(
         "system",
         rows.iter().map(|row| (row.name.clone(), &row.trials[..])),
     ));
-    tables.extend([processors(rows, baselines), traffic(rows)]);
+    tables.extend([cpu_table(rows, baselines), traffic_table(rows)]);
     if rows.len() > 1 && unreplicated(rows, |row| row.busiest_us).is_some() {
-        tables.push(capacity(rows));
+        tables.push(capacity_table(rows));
     }
     if rows.iter().any(|row| row.single_core_us.is_some()) {
-        tables.push(lone(rows));
+        tables.push(single_core_table(rows));
     }
     tables
 }
 
-/// Says why the latencies of some rows are uncertain. `None` if all rows have a usable round.
+/// Explains the rows with uncertain latencies, if there are any.
 pub(super) fn doubts(rows: &[Row]) -> Option<String> {
-    let of_row = |row: &Row| {
-        Some(format!(
-            "\n  {}, last round: {}",
-            row.name,
-            row.trials.last()?.reasons.join("; ")
-        ))
-    };
-    let lines: String = rows
-        .iter()
-        .filter(|row| row.uncertain)
-        .filter_map(of_row)
-        .collect();
-    (!lines.is_empty()).then(|| format!("{UNCERTAIN}{lines}"))
+    let mut lines = String::new();
+    for row in rows {
+        if row.uncertain
+            && let Some(last) = row.trials.last()
+        {
+            lines += &format!("\n  {}, last round: {}", row.name, last.reasons.join("; "));
+        }
+    }
+
+    if lines.is_empty() {
+        return None;
+    }
+    Some(format!("{UNCERTAIN}{lines}"))
 }
 
-/// Table of the results that clients observe: throughput, latency, timeouts and retransmissions.
-fn service(rows: &[Row]) -> Table {
+fn client_table(rows: &[Row]) -> Table {
     let mut table = Table::new(&[
         "system",
         "replies/s",
@@ -92,6 +90,7 @@ fn service(rows: &[Row]) -> Table {
         "timed out",
         "retransmitted",
     ]);
+
     for row in rows {
         let us =
             |us: Option<f64>| us.map_or_else(|| "-".to_owned(), |us| marked(us, 1, row.uncertain));
@@ -115,28 +114,29 @@ fn service(rows: &[Row]) -> Table {
     table
 }
 
-fn processors(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Table {
+fn cpu_table(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Table {
     let multiples: Vec<String> = baselines
         .iter()
         .flat_map(|(name, _)| [format!("busiest x {name}"), format!("all x {name}")])
         .collect();
-    let mut head = vec![
-        "processor µs per operation",
+    let mut header = vec![
+        "CPU µs per operation",
         "leader",
         "busiest",
         "all",
         "busiest x unreplicated",
     ];
-    head.extend(multiples.iter().map(String::as_str));
-    let mut table = Table::new(&head);
-    let alone = unreplicated(rows, |row| row.busiest_us);
+    header.extend(multiples.iter().map(String::as_str));
+    let mut table = Table::new(&header);
+
+    let baseline = unreplicated(rows, |row| row.busiest_us);
     for row in rows {
         let own = [
             row.name.clone(),
             spread(row.leader_us),
             spread(row.busiest_us),
             spread(row.all_us),
-            times(row.busiest_us, alone),
+            times(row.busiest_us, baseline),
         ];
         let multiples = baselines
             .iter()
@@ -146,7 +146,7 @@ fn processors(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Table {
     table
 }
 
-fn traffic(rows: &[Row]) -> Table {
+fn traffic_table(rows: &[Row]) -> Table {
     let mut table = Table::new(&[
         "per operation",
         "leader: packets in",
@@ -160,54 +160,58 @@ fn traffic(rows: &[Row]) -> Table {
         "batch",
         "Appends",
     ]);
+
     for row in rows {
-        let traffic = [row.leader, row.all]
-            .map(|traffic| traffic.map(|it| it.map(Some)).unwrap_or([None; 4]));
-        let cells = traffic.iter().flatten().map(|it| number(*it));
-        table.row(
-            [row.name.clone()]
-                .into_iter()
-                .chain(cells)
-                .chain([number(row.batch), number(row.appends)]),
-        );
+        let mut cells = vec![row.name.clone()];
+        for traffic in [row.leader, row.all] {
+            let values = traffic.map_or([None; 4], |values| values.map(Some));
+            cells.extend(values.map(number));
+        }
+        cells.extend([number(row.batch), number(row.appends)]);
+        table.row(cells);
     }
     table
 }
 
-/// Table of the capacity if every node has a machine of its own: the busiest node is the
-/// bottleneck.
-fn capacity(rows: &[Row]) -> Table {
-    let mut table = Table::new(&["capacity, x unreplicated", "by processor", "by link"]);
-    let processor = unreplicated(rows, |row| row.busiest_us);
+/// Estimates capacity with a machine per node, where the busiest node is the bottleneck.
+fn capacity_table(rows: &[Row]) -> Table {
+    let mut table = Table::new(&["capacity, x unreplicated", "by CPU", "by link"]);
+    let cpu = unreplicated(rows, |row| row.busiest_us);
     let link = unreplicated(rows, |row| row.busiest_link);
-    let by = |one: Option<f64>, own: Option<Spread>| {
-        number(one.zip(own).map(|(one, own)| one / own.median))
+    let ratio = |baseline: Option<f64>, cost: Option<Spread>| {
+        number(
+            baseline
+                .zip(cost)
+                .map(|(baseline, cost)| baseline / cost.median),
+        )
     };
+
     for row in rows {
         table.row([
             row.name.clone(),
-            by(processor, row.busiest_us),
-            by(link, row.busiest_link),
+            ratio(cpu, row.busiest_us),
+            ratio(link, row.busiest_link),
         ]);
     }
     table
 }
 
-fn lone(rows: &[Row]) -> Table {
+fn single_core_table(rows: &[Row]) -> Table {
     let mut table = Table::new(&[
         "one client, all on one core",
         "µs per operation",
-        "processor µs, all nodes",
+        "CPU µs, all nodes",
         "x unreplicated",
     ]);
-    let alone = unreplicated(rows, |row| row.single_core_us);
+
+    let baseline = unreplicated(rows, |row| row.single_core_us);
     for row in rows {
-        let cells = [
+        table.row([
+            row.name.clone(),
             spread(row.single_core_us),
             spread(row.single_core_all_us),
-            times(row.single_core_us, alone),
-        ];
-        table.row([row.name.clone()].into_iter().chain(cells));
+            times(row.single_core_us, baseline),
+        ]);
     }
     table
 }
@@ -217,69 +221,90 @@ fn number(number: Option<f64>) -> String {
 }
 
 fn spread(spread: Option<Spread>) -> String {
-    spread.map_or_else(
-        || "-".to_owned(),
-        |it| format!("{:.2} ({:.2} to {:.2})", it.median, it.least, it.most),
-    )
+    match spread {
+        Some(Spread {
+            median,
+            least,
+            most,
+        }) => format!("{median:.2} ({least:.2} to {most:.2})"),
+        None => "-".to_owned(),
+    }
 }
 
-/// Median of `value` of the unreplicated system, if it is one of the rows.
+/// The median of `value` for the unreplicated system, if it was measured.
 fn unreplicated(rows: &[Row], value: fn(&Row) -> Option<Spread>) -> Option<f64> {
-    rows.iter()
-        .find(|row| row.name.starts_with("unreplicated"))
-        .and_then(value)
-        .map(|it| it.median)
+    let row = rows
+        .iter()
+        .find(|row| row.name.starts_with("unreplicated"))?;
+    Some(value(row)?.median)
 }
 
-/// Formats the median of `value` as a multiple of `by`, or a dash if either is missing.
-fn times(value: Option<Spread>, by: Option<f64>) -> String {
-    value.zip(by).map_or_else(
-        || "-".to_owned(),
-        |(value, by)| format!("{:.2}", value.median / by),
+/// Formats the median of `value` as a multiple of `baseline`.
+fn times(value: Option<Spread>, baseline: Option<f64>) -> String {
+    number(
+        value
+            .zip(baseline)
+            .map(|(value, baseline)| value.median / baseline),
     )
 }
 
-/// Traffic of each node, or of the leader alone. `None` if any node did not report its counters: a
-/// sum without that node would look like a gain.
-fn traffic_of(trial: &Trial, only_leader: bool) -> Option<Vec<Traffic>> {
-    let nodes = trial
+#[derive(Clone, Copy, PartialEq)]
+enum Nodes {
+    Leader,
+    All,
+}
+
+/// `None` if a node didn't report its counters, because leaving it out would look like a gain.
+fn traffic_of(trial: &Trial, nodes: Nodes) -> Option<Vec<Traffic>> {
+    let traffic: Vec<Traffic> = trial
         .costs
         .iter()
         .flat_map(|costs| &costs.nodes)
-        .filter(|node| !only_leader || node.leads);
-    nodes
+        .filter(|node| nodes == Nodes::All || node.leads)
         .map(|node| node.traffic)
-        .collect::<Option<Vec<_>>>()
-        .filter(|each| !each.is_empty())
+        .collect::<Option<_>>()?;
+    if traffic.is_empty() {
+        return None;
+    }
+    Some(traffic)
+}
+
+/// The median over `trials` of the summed traffic, in the order of [`Row::leader`].
+fn median_traffic(trials: &[Trial], nodes: Nodes) -> Option<[f64; 4]> {
+    let totals = |trial: &Trial| {
+        let traffic = traffic_of(trial, nodes)?;
+        let sum = |value: fn(&Traffic) -> f64| traffic.iter().map(value).sum();
+        Some([
+            sum(|node| node.packets_in),
+            sum(|node| node.packets_out),
+            sum(|node| node.bytes_in),
+            sum(|node| node.bytes_out),
+        ])
+    };
+    let rounds: Vec<[f64; 4]> = trials.iter().filter_map(totals).collect();
+    if rounds.is_empty() {
+        return None;
+    }
+
+    Some(std::array::from_fn(|column| {
+        let values: Vec<_> = rounds.iter().map(|round| round[column]).collect();
+        median(&values)
+    }))
 }
 
 impl Row {
-    /// Summarizes the trials of one system.
     pub(super) fn new(trials: Vec<Trial>, single_core_trials: Vec<Trial>) -> Self {
         let spread = |trials: &[Trial], value: fn(&Trial) -> Option<f64>| {
             Spread::of(&trials.iter().filter_map(value).collect::<Vec<_>>())
         };
         let all = |value| spread(&trials, value);
-        let (shown, uncertain) = shown(&trials);
+        let shown = shown(&trials);
+        let uncertain = shown.is_uncertain;
         let percentile = |value: fn(&Trial) -> f64| {
-            Spread::of(&shown.iter().copied().map(value).collect::<Vec<_>>()).map(|it| it.median)
+            let values: Vec<_> = shown.trials.iter().copied().map(value).collect();
+            Some(Spread::of(&values)?.median)
         };
-        let traffic = |of_leader: bool| {
-            let of = |trial: &Trial| {
-                let each = traffic_of(trial, of_leader)?;
-                let sum = |value: fn(&Traffic) -> f64| each.iter().map(value).sum();
-                Some([
-                    sum(|it| it.packets_in),
-                    sum(|it| it.packets_out),
-                    sum(|it| it.bytes_in),
-                    sum(|it| it.bytes_out),
-                ])
-            };
-            let found: Vec<[f64; 4]> = trials.iter().filter_map(of).collect();
-            (!found.is_empty()).then(|| {
-                std::array::from_fn(|at| median(&found.iter().map(|it| it[at]).collect::<Vec<_>>()))
-            })
-        };
+
         Self {
             name: trials
                 .first()
@@ -298,16 +323,16 @@ impl Row {
             leader_us: all(|trial| trial.costs.as_ref()?.leader_us),
             busiest_us: all(|trial| trial.costs.as_ref()?.busiest_us),
             all_us: all(|trial| trial.costs.as_ref()?.all_us),
-            leader: traffic(true),
-            all: traffic(false),
+            leader: median_traffic(&trials, Nodes::Leader),
+            all: median_traffic(&trials, Nodes::All),
             busiest_link: all(|trial| {
-                let each = traffic_of(trial, false)?;
-                each.iter()
-                    .map(|it| it.bytes_in.max(it.bytes_out))
+                traffic_of(trial, Nodes::All)?
+                    .iter()
+                    .map(|node| node.bytes_in.max(node.bytes_out))
                     .reduce(f64::max)
             }),
-            batch: all(|trial| trial.costs.as_ref()?.batch).map(|it| it.median),
-            appends: all(|trial| trial.costs.as_ref()?.appends).map(|it| it.median),
+            batch: all(|trial| trial.costs.as_ref()?.batch).map(|spread| spread.median),
+            appends: all(|trial| trial.costs.as_ref()?.appends).map(|spread| spread.median),
             retransmissions: trials
                 .iter()
                 .map(|trial| trial.client.retransmissions)

@@ -1,4 +1,4 @@
-//! Distribution of the durations that all repetitions of a fault have measured.
+//! The distribution of a duration over all repetitions.
 
 use std::time::Duration;
 
@@ -7,20 +7,20 @@ use serde::Serialize;
 
 use crate::chart::Line;
 
-/// A histogram and its summary.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Distribution {
     #[serde(flatten)]
     summary: Summary,
-    /// Upper bound in µs and count of every bucket that is not empty.
+    /// The upper bound in µs and the count of each non-empty bucket.
     buckets: Vec<(f64, u64)>,
 }
 
 impl Distribution {
-    /// Summarizes these durations.
     pub(super) fn of(times: impl Iterator<Item = Duration>) -> Self {
         let mut latencies = Latencies::default();
-        times.for_each(|time| latencies.record(time));
+        for time in times {
+            latencies.record(time);
+        }
         Self {
             summary: latencies.summary(),
             buckets: latencies.buckets(),
@@ -49,8 +49,7 @@ impl Distribution {
         })
     }
 
-    /// Returns the distribution as a chart line: x is a percentage of the repetitions, and y is the
-    /// time in ms that they took at most.
+    /// Plots the time in ms against the cumulative percentage of repetitions.
     pub(super) fn line(&self, name: String) -> Line {
         let mut seen = 0;
         let mut points = Vec::new();

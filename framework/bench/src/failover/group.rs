@@ -1,4 +1,4 @@
-//! The cluster that faults are injected into. It is restored to full health before each fault.
+//! The cluster under test, which is healed before each fault.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,33 +24,32 @@ use crate::network::Network;
 use crate::placement::PlacementArgs;
 use crate::system::{self, GroupArgs};
 
-/// Time limit for the cluster to become healthy again.
-const TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval between two health checks.
-const PACE: Duration = Duration::from_millis(5);
-/// Timeout of a status request.
+const HEAL_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(250);
-/// Number of status requests that ask a new leader for the times of its election. The reply with
-/// the shortest round trip is used.
-const QUESTIONS: usize = 8;
+/// How many times a new leader is asked for its election timings.
+const STATUS_SAMPLES: usize = 8;
 
-/// Failure text for a run that was asked to end.
 pub(super) const INTERRUPTED: &str = "interrupted";
 
-/// A cluster under test, and the elections that its nodes have won.
 pub(super) struct Group<'a> {
-    // Fields are dropped in this order: the processes before their network.
+    // Must be dropped before `hosts`, so that the processes exit before their network goes.
     pub(super) cluster: LocalCluster,
-    /// `None` if the cluster runs on the loopback interface.
-    network: Option<Network>,
-    datapaths: Option<&'a Datapaths>,
+    /// `None` if the cluster runs on loopback.
+    hosts: Option<Hosts<'a>>,
     pub(super) options: ClientOptions,
     placement: &'a PlacementArgs,
     events: &'a Events,
     clock: Clock,
     operator: Operator,
-    /// Number of elections that each process had won at the last query, by (node id, incarnation).
+    /// Elections won as of the last query, by node id and incarnation.
     won: BTreeMap<(u32, u32), u64>,
+}
+
+/// A network with a host per process, and the datapaths used on it.
+struct Hosts<'a> {
+    network: Network,
+    datapaths: &'a Datapaths,
 }
 
 impl<'a> Group<'a> {
@@ -63,11 +62,15 @@ impl<'a> Group<'a> {
         events: &'a Events,
         clock: Clock,
     ) -> Result<Self, Failure> {
-        let network = datapaths
-            .map(|datapaths| hosted::network(group, datapaths, None))
-            .transpose()?;
-        let started = match network.as_ref().zip(datapaths) {
-            Some((network, datapaths)) => {
+        let hosts = match datapaths {
+            Some(datapaths) => Some(Hosts {
+                network: hosted::network(group, datapaths, None)?,
+                datapaths,
+            }),
+            None => None,
+        };
+        let started = match &hosts {
+            Some(Hosts { network, datapaths }) => {
                 let mut cluster = hosted::start(network, group, datapaths, service, placement)?;
                 cluster.wait_ready(events)?.map(|_| cluster)
             }
@@ -75,10 +78,9 @@ impl<'a> Group<'a> {
         };
         let cluster = started.ok_or_else(interrupted)?;
 
-        let service = Some(service.to_owned());
         let options = ClientOptions {
             spin: placement.spin(),
-            service,
+            service: Some(service.to_owned()),
             ..cluster.client_options()
         };
         let operator = Operator::connect(&ClientOptions {
@@ -88,8 +90,7 @@ impl<'a> Group<'a> {
         .map_err(|error| Failure::new(error.to_string()))?;
         Ok(Self {
             cluster,
-            network,
-            datapaths,
+            hosts,
             options,
             placement,
             events,
@@ -99,30 +100,28 @@ impl<'a> Group<'a> {
         })
     }
 
-    /// Name in tables and charts.
     pub(super) fn name(&self) -> String {
-        let clients = self
-            .datapaths
-            .map(Datapaths::name_suffix)
-            .unwrap_or_default();
-        format!("{}{clients}", system::name(&self.cluster.config))
+        let mut name = system::name(&self.cluster.config);
+        if let Some(hosts) = &self.hosts {
+            name += &hosts.datapaths.name_suffix();
+        }
+        name
     }
 
-    /// Options of the load generator's clients.
     pub(super) fn load_options(&self) -> ClientOptions {
-        match self.datapaths {
-            Some(datapaths) => datapaths.for_load(self.options.clone()),
+        match &self.hosts {
+            Some(hosts) => hosts.datapaths.for_load(self.options.clone()),
             None => self.options.clone(),
         }
     }
 
-    /// The share of the rings at the nodes that answer, since they have started. `None` if their
-    /// datapath has no rings, or if none answers. Fails if they have mostly used their sockets.
+    /// The nodes' ring share since startup, or `None` if their datapath has no rings or none of
+    /// them answers. Fails if they mostly used sockets.
     pub(super) fn verify_rings(&self) -> Result<Option<RingShare>, Failure> {
-        let Some(datapaths) = self.datapaths else {
+        let Some(hosts) = &self.hosts else {
             return Ok(None);
         };
-        if !datapaths.servers()?.bypasses_kernel() {
+        if !hosts.datapaths.servers().bypasses_kernel() {
             return Ok(None);
         }
         let reports = self.cluster.reports();
@@ -135,42 +134,44 @@ impl<'a> Group<'a> {
         Ok(Some(share))
     }
 
-    /// Undoes the last fault, and waits until the cluster is healthy. Then every node is a voter,
-    /// knows the leader and has caught up, and the leader has set up the aggregator, if any.
-    /// Returns the leader's id.
+    /// Undoes the last fault, waits until the cluster is healthy, and returns the leader.
     pub(super) fn heal(&mut self) -> Result<u16, Failure> {
         for node in self.cluster.nodes.values() {
             node.signal(libc::SIGCONT);
         }
-        let deadline = self.clock.now() + TIMEOUT;
+
+        let deadline = self.clock.now() + HEAL_TIMEOUT;
         loop {
             for (_, process) in self.cluster.processes() {
                 process.just_ended();
             }
+
             let cluster = &mut self.cluster;
             let mut restart = || {
                 self.placement.on_node_cores(|| {
                     cluster.start_missing().and_then(|()| cluster.start_roles())
                 })?
             };
-            match &self.network {
-                Some(network) => network.on_aggregator_host(restart)?,
+            match &self.hosts {
+                Some(hosts) => hosts.network.on_aggregator_host(restart)?,
                 None => restart()?,
             }
+
             if let Some(leader) = self.healthy_leader() {
                 return Ok(leader);
             }
             if self.clock.now() > deadline {
-                let words: Vec<_> = self.cluster.nodes.values().map(Process::log_tail).collect();
+                let logs: Vec<_> = self.cluster.nodes.values().map(Process::log_tail).collect();
                 return Err(Failure::new(format!(
-                    "the cluster did not recover from a fault within {TIMEOUT:?}"
+                    "the cluster did not recover from a fault within {HEAL_TIMEOUT:?}"
                 ))
-                .means(format!("The nodes' logs end with:\n{}", words.join("\n"))));
+                .means(format!("The nodes' logs end with:\n{}", logs.join("\n"))));
             }
-            self.wait(PACE)?;
+            self.wait(POLL_INTERVAL)?;
         }
     }
 
+    /// Returns the leader if every node votes and has caught up, and any aggregator is armed.
     fn healthy_leader(&mut self) -> Option<u16> {
         let nodes = self.cluster.config.nodes.len();
         let members = self.operator.members_by_leader(STATUS_TIMEOUT).ok()?;
@@ -182,14 +183,17 @@ impl<'a> Group<'a> {
                 .members
                 .values()
                 .all(|member| member.role == MemberRole::Voter);
+
         let reports = self.cluster.reports();
-        let same = |report: &StatusReport| {
+        let is_caught_up = |report: &StatusReport| {
             report.unready().is_none()
                 && report.leader == u32::from(leader.0)
                 && report.term == members.term
-                && (report.epoch, report.applied) == (reports[0].epoch, reports[0].applied)
+                && report.epoch == reports[0].epoch
+                && report.applied == reports[0].applied
                 && report.peers.iter().all(|peer| peer.in_step)
         };
+
         let aggregator = self.cluster.config.aggregator();
         let is_armed = aggregator.is_none_or(|address| {
             let options = ClientOptions {
@@ -199,12 +203,15 @@ impl<'a> Group<'a> {
             role_status(&options, address)
                 .is_ok_and(|status| status.value("aggregator.armed_groups") > 0)
         });
-        (all_vote && reports.len() == nodes && reports.iter().all(same) && is_armed)
-            .then_some(leader.0)
+
+        if all_vote && reports.len() == nodes && reports.iter().all(is_caught_up) && is_armed {
+            Some(leader.0)
+        } else {
+            None
+        }
     }
 
-    /// Injects a fault, and returns its times. The result's `until` equals `done`; the caller may
-    /// raise it to the end of the load.
+    /// The returned `until` equals `done`; the caller may extend it to the end of the load.
     pub(super) fn inject(
         &mut self,
         kind: Kind,
@@ -216,18 +223,18 @@ impl<'a> Group<'a> {
             Kind::Aggregator => self.cluster.aggregator.as_ref(),
             _ => self.cluster.nodes.get(&leader),
         };
-        let victim = victim.ok_or_else(|| {
-            Failure::new("the process that the fault is meant for is not running")
-        })?;
+        let victim =
+            victim.ok_or_else(|| Failure::new("the fault's target process is not running"))?;
+
         let began = clock.now();
         match kind {
-            // After SIGKILL no thread of the process runs on; to wait until it has ended would take
-            // longer.
+            // SIGKILL stops all threads, so there's no need for the slower wait for the exit.
             Kind::Crash | Kind::Aggregator => _ = victim.signal(libc::SIGKILL),
             Kind::Silence | Kind::Pause => victim.pause(),
             Kind::Stop => _ = victim.signal(libc::SIGTERM),
         }
         let done = clock.now();
+
         if kind == Kind::Pause {
             let woken = self.wait(pause);
             if let Some(victim) = self.cluster.nodes.get(&leader) {
@@ -235,6 +242,7 @@ impl<'a> Group<'a> {
             }
             woken?;
         }
+
         Ok(Fault {
             began,
             done,
@@ -246,43 +254,40 @@ impl<'a> Group<'a> {
     pub(super) fn elections(&mut self) -> u64 {
         let mut elections = 0;
         for report in self.cluster.reports() {
-            let now = counter(&report, "node.elections_won");
-            let before = self.won.insert((report.node, report.incarnation), now);
-            elections += now - before.unwrap_or(0).min(now);
+            let won = counter(&report, "node.elections_won");
+            let before = self.won.insert((report.node, report.incarnation), won);
+            elections += won.saturating_sub(before.unwrap_or(0));
         }
         elections
     }
 
-    /// Phases of the failover, as reported by the new leader. `None` if it was elected before
-    /// `began`.
+    /// Asks the new leader how the failover went. `None` if it was elected before `began`.
     pub(super) fn phases(&mut self, began: Instant, outage: &Outage) -> Option<FailoverPhases> {
         let leader = self.cluster.leader()?;
         let address = self.cluster.config.entry(NodeId(leader))?.requests;
-        // The leader reports how long ago each phase was, but not when it read its clock. The reply
-        // with the shortest round trip has the smallest error.
-        let ask = |_| {
-            let asked = self.clock.now();
+
+        // The leader reports how long ago each phase was, but not when it read its clock, so use
+        // the reply with the shortest round trip.
+        let sample = |_| {
+            let sent_at = self.clock.now();
             let report = self.operator.status(address, STATUS_TIMEOUT).ok()?;
-            let doubt = self.clock.now().since(asked);
-            Some((doubt, asked + doubt / 2, report.election?))
+            let round_trip = self.clock.now().since(sent_at);
+            Some((round_trip, sent_at + round_trip / 2, report.election?))
         };
-        let (_, at, election) = (0..QUESTIONS)
-            .filter_map(ask)
-            .min_by_key(|(doubt, ..)| *doubt)?;
+        let (_, at, election) = (0..STATUS_SAMPLES)
+            .filter_map(sample)
+            .min_by_key(|(round_trip, ..)| *round_trip)?;
         FailoverPhases::new(&election, at, began, outage)
     }
 
-    /// Waits for the full duration `how_long`, ignoring other events. Fails if this program is
-    /// asked to stop.
-    pub(super) fn wait(&self, how_long: Duration) -> Result<(), Failure> {
-        wait(self.events, self.clock, how_long)
+    pub(super) fn wait(&self, duration: Duration) -> Result<(), Failure> {
+        wait(self.events, self.clock, duration)
     }
 }
 
-/// Waits for the full duration `how_long`, ignoring other events. Fails if this program is asked to
-/// stop.
-pub fn wait(events: &Events, clock: Clock, how_long: Duration) -> Result<(), Failure> {
-    let deadline = clock.now() + how_long;
+/// Sleeps for `duration`, failing early only on a stop signal.
+pub fn wait(events: &Events, clock: Clock, duration: Duration) -> Result<(), Failure> {
+    let deadline = clock.now() + duration;
     while clock.now() < deadline {
         if events.wait(deadline.since(clock.now())) == Some(Event::Stop) {
             return Err(interrupted());
@@ -292,6 +297,5 @@ pub fn wait(events: &Events, clock: Clock, how_long: Duration) -> Result<(), Fai
 }
 
 fn interrupted() -> Failure {
-    Failure::new(INTERRUPTED)
-        .means("All processes that it had started are stopped; there is no result.")
+    Failure::new(INTERRUPTED).means("The benchmark's processes were stopped; there is no result.")
 }

@@ -1,5 +1,5 @@
-//! Load of the failover benchmark. If the service has a counter, every operation increments it. The
-//! replies and the final value show whether an increment was lost or executed twice.
+//! The failover load. If the service has a counter, every operation increments it, so that lost and
+//! duplicated writes can be detected.
 
 use history::linearizability::increments::Totals;
 use hovercraft_commands::any_app::{AnyApp, CounterRequests};
@@ -11,47 +11,38 @@ use hovercraft_runtime::client::{Class, Client};
 
 use crate::workload::{Part, Workload, WorkloadOptions, workloads};
 
-/// Kind of requests that the clients send.
 #[derive(Clone, Copy)]
 pub(super) enum Load {
-    /// Increments of a counter.
     Increments(&'static AnyApp, fn(&str) -> CounterRequests),
-    /// The requests of a workload. The benchmark then times their replies, but cannot count lost
-    /// writes.
+    /// A workload, which can be timed but can't reveal lost writes.
     Requests(&'static AnyApp, &'static dyn Workload),
 }
 
 impl Load {
-    /// The first service of this program that has a counter, or else the first workload.
-    pub(super) fn of_program() -> Result<Self, Failure> {
-        let mut counters = catalog()
-            .apps
-            .iter()
-            .filter_map(|app| Some(Self::Increments(app, app.counter?)));
-        let workload = || {
-            workloads()
-                .iter()
-                .next()
-                .map(|(app, workload)| Self::Requests(app, workload))
-        };
-        counters
-            .next()
-            .or_else(workload)
-            .ok_or_else(|| missing_requests("bench failover"))
+    /// Picks the first service with a counter, falling back to the first workload.
+    pub(super) fn select() -> Result<Self, Failure> {
+        for app in &catalog().apps {
+            if let Some(counter) = app.counter {
+                return Ok(Self::Increments(app, counter));
+            }
+        }
+
+        match workloads().iter().next() {
+            Some((app, workload)) => Ok(Self::Requests(app, workload)),
+            None => Err(missing_requests("bench failover")),
+        }
     }
 
-    /// Name of the service that executes the requests.
     pub(super) fn service(self) -> &'static str {
         let (Self::Increments(app, _) | Self::Requests(app, _)) = self;
         &app.name
     }
 
-    /// Whether this load can detect writes that were lost or executed twice.
+    /// Whether this load detects lost and duplicated writes.
     pub(super) fn counts(self) -> bool {
         matches!(self, Self::Increments(..))
     }
 
-    /// Requests of the clients in repetition `number`.
     pub(super) fn source(self, number: u64) -> Source {
         match self {
             Self::Increments(_, counter) => {
@@ -72,8 +63,8 @@ impl Load {
         }
     }
 
-    /// Reads the counter of repetition `number`, and compares it with the results of all
-    /// increments. Without a counter, there is nothing to compare.
+    /// Checks the final value of repetition `number`'s counter against the increments, if there is
+    /// a counter.
     pub(super) fn check(
         self,
         number: u64,

@@ -4,24 +4,22 @@ use clap::ValueEnum;
 use hovercraft_commands::args::ModeArg;
 use serde::Serialize;
 
-/// A fault.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Kind {
     /// Kill the leader with kill -9.
     Crash,
-    /// Stop the leader with SIGSTOP, as if its machine had failed, until the repetition is over.
+    /// Freeze the leader with SIGSTOP for the whole repetition, as if its machine had failed.
     Silence,
-    /// Stop the leader with SIGSTOP for --pause-ms, then continue it; it should stay the leader.
+    /// Freeze the leader with SIGSTOP for --pause-ms; it should remain the leader.
     Pause,
-    /// Ask the leader to stop with SIGTERM; it transfers its leadership first.
+    /// Shut the leader down with SIGTERM; it transfers leadership first.
     Stop,
     /// Kill the aggregator with kill -9 (only in mode hovercraft++).
     Aggregator,
 }
 
 impl Kind {
-    /// All faults that are possible in `mode`.
     pub(super) fn all(mode: ModeArg) -> impl Iterator<Item = Self> {
         Self::value_variants()
             .iter()
@@ -33,7 +31,7 @@ impl Kind {
         self != Self::Aggregator || mode == ModeArg::HovercraftPlusPlus
     }
 
-    /// Number of elections that the fault justifies. Every further election is a false alarm.
+    /// The elections that this fault justifies. Any more are false alarms.
     pub(super) fn elections(self) -> u64 {
         match self {
             Self::Crash | Self::Silence | Self::Stop => 1,

@@ -7,28 +7,28 @@ use hovercraft_measure::outage::{Outage, serialize_us};
 use r2p2::Instant;
 use serde::Serialize;
 
-/// Parts of the time from the fault to the first reply.
+/// A breakdown of the time from the fault to the first reply. Each phase starts where the last one
+/// ends.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub(super) struct FailoverPhases {
     /// Why the new leader suspected the old one.
     pub(super) because: String,
-    /// Time from the fault until the new leader suspected that the old leader had failed.
+    /// Until the new leader suspected the old one.
     #[serde(rename = "detection_us", serialize_with = "serialize_us")]
     pub(super) detection: Duration,
-    /// Time from suspecting the old leader until the new leader won the election.
+    /// Until it won the election.
     #[serde(rename = "election_us", serialize_with = "serialize_us")]
     pub(super) election: Duration,
-    /// Time from winning the election until the first entry of the new term was committed.
+    /// Until it committed its first entry.
     #[serde(rename = "first_commit_us", serialize_with = "serialize_us")]
     pub(super) first_commit: Duration,
-    /// Time from the new leader's first commit until a client got the first reply.
+    /// Until a client got a reply.
     #[serde(rename = "reply_us", serialize_with = "serialize_us")]
     pub(super) answer: Duration,
 }
 
 impl FailoverPhases {
-    /// Computes the phases from the election times that the leader reports at `now`. Returns `None`
-    /// if that leader was elected before `began`, the start of the fault.
+    /// `status` is as of `now`. Returns `None` if the election predates the fault at `began`.
     pub(super) fn new(
         status: &ElectionStatus,
         now: Instant,
@@ -38,12 +38,12 @@ impl FailoverPhases {
         let at = |ago: Option<u64>| now.as_nanos().checked_sub(ago?).map(Instant::from_nanos);
         let elected = at(status.elected_ns_ago).filter(|elected| *elected > began)?;
         let committed = at(status.committed_ns_ago)?;
-        // The leader may not have suspected its predecessor itself: another node can have prompted
-        // it to campaign.
+        // Another node may have prompted it to campaign before it suspected anything itself.
         let suspected = at(status.suspected_ns_ago)
             .unwrap_or(elected)
             .max(began)
             .min(elected);
+
         Some(Self {
             because: status.suspected_because.clone(),
             detection: suspected.since(began),
@@ -72,12 +72,11 @@ mod tests {
         };
         let now = Instant::from_nanos(9_000_000);
         let began = Instant::from_nanos(8_000_000);
-        let (silence, silence_before, slowest) = Default::default();
         let outage = Outage {
             until_answered: us(550),
-            silence,
-            silence_before,
-            slowest,
+            silence: Duration::ZERO,
+            silence_before: Duration::ZERO,
+            slowest: Duration::ZERO,
         };
         let phases = FailoverPhases::new(&status, now, began, &outage)
             .expect("the election was after the fault");

@@ -21,50 +21,46 @@ use super::phases::FailoverPhases;
 use crate::placement::PlacementArgs;
 use crate::trial;
 
-/// Duration of the load before the measurement; clients open their sessions in this time.
+/// Gives the clients time to open their sessions.
 const WARM_UP: Duration = Duration::from_millis(100);
-/// Duration of the measured load before the fault, and after it.
-const AROUND: Duration = Duration::from_millis(300);
-/// Number of logical clients. At the default rate, they can together keep the operations of one
-/// second in flight.
+/// The load is measured for this long on each side of the fault.
+const MARGIN: Duration = Duration::from_millis(300);
+/// At the default rate, enough clients to keep a second's worth of operations in flight.
 const CLIENTS: usize = 16;
 
-/// Parameters that all repetitions share.
+/// Parameters shared by all repetitions.
 pub(super) struct Plan<'a> {
     pub(super) load: Load,
     pub(super) clock: Clock,
     /// Operations per second.
     pub(super) rate: f64,
-    /// Duration of the fault `pause`.
+    /// Duration of [`Kind::Pause`].
     pub(super) pause: Duration,
     pub(super) placement: &'a PlacementArgs,
 }
 
-/// Result of one fault.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Repetition {
     pub(super) kind: Kind,
-    /// The gaps in the replies. `None` if no operation that was sent after the fault was answered.
+    /// `None` if no operation sent after the fault was answered.
     #[serde(flatten)]
     pub(super) outage: Option<Outage>,
-    /// Phases of the failover, if another node was elected.
+    /// `None` unless another node was elected.
     pub(super) phases: Option<FailoverPhases>,
-    /// Number of elections won beyond the number that the fault justifies.
+    /// Elections beyond those that the fault justifies.
     pub(super) false_alarms: u64,
-    /// Number of acknowledged increments.
     pub(super) acknowledged: u64,
-    /// Number of increments with an unknown outcome.
+    /// Increments with an unknown outcome.
     pub(super) unknown: u64,
     /// Acknowledged increments that are missing from the counter.
     pub(super) lost: u64,
-    /// Amount by which the counter exceeds the sum of all requested increments.
+    /// How far the counter exceeds the sum of all submitted increments.
     pub(super) doubled: u64,
 }
 
 impl Plan<'_> {
-    /// Injects a fault into a healthy cluster that `leader` leads, under load. Does not repair the
-    /// cluster afterwards.
-    pub(super) fn carry_out(
+    /// Injects a fault into a healthy cluster under load, and leaves it unhealed.
+    pub(super) fn run(
         &self,
         group: &mut Group<'_>,
         leader: u16,
@@ -74,32 +70,35 @@ impl Plan<'_> {
         let journal = Journal::default();
         let stop = AtomicBool::new(false);
         let start = self.clock.now();
+
         let (fault, loaded) = std::thread::scope(|scope| {
             let client = group.load_options();
             let journal = &journal;
             let stop = &stop;
             let load = scope.spawn(move || {
-                let options = self.load(client, number);
+                let options = self.generator_options(client, number);
                 let requests = |_| -> Box<dyn generator::Requests> {
                     Box::new(Recorded::new(self.load.source(number), journal))
                 };
-                generator::run(&options, &requests, &mut Halt(stop))
+                generator::run(&options, &requests, &mut StopFlag(stop))
             });
             let fault = group
-                .wait(WARM_UP + AROUND)
+                .wait(WARM_UP + MARGIN)
                 .and_then(|()| group.inject(kind, leader, self.pause));
             stop.store(fault.is_err(), Ordering::Relaxed);
-            (
-                fault,
-                load.join()
-                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
-            )
+
+            let loaded = load
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            (fault, loaded)
         });
+
         let fault = Fault {
-            until: start + WARM_UP + 2 * AROUND,
+            until: start + WARM_UP + 2 * MARGIN,
             ..fault?
         };
         loaded.map_err(trial::failure)?;
+
         let false_alarms = group.elections().saturating_sub(kind.elections());
         let mut entries = journal.take();
         entries.answered.retain(|reply| reply.at >= start + WARM_UP);
@@ -107,46 +106,43 @@ impl Plan<'_> {
         let phases = outage
             .as_ref()
             .and_then(|outage| group.phases(fault.began, outage));
+
         let mut client = Client::connect(&group.options)?;
         let totals = self.load.check(number, entries, &mut client)?;
-        let number = |number: i128| u64::try_from(number).unwrap_or(0);
+        let count = |total: i128| u64::try_from(total).unwrap_or(0);
         Ok(Repetition {
             kind,
             outage,
             phases,
             false_alarms,
-            acknowledged: number(totals.acknowledged),
-            unknown: number(totals.unknown),
-            lost: number(totals.lost_acknowledged),
-            doubled: number(totals.duplicated),
+            acknowledged: count(totals.acknowledged),
+            unknown: count(totals.unknown),
+            lost: count(totals.lost_acknowledged),
+            doubled: count(totals.duplicated),
         })
     }
 
-    fn load(&self, client: ClientOptions, seed: u64) -> Options {
-        // Equal gaps between operations: a random gap without a reply would look like a fault.
+    fn generator_options(&self, client: ClientOptions, seed: u64) -> Options {
+        // Space operations evenly, because a random gap in the replies would look like a fault.
         let pace = Pace::Open {
             process: Process::Fixed,
             rate: self.rate,
         };
-        let base = self.placement.place(Options::new(
-            Target::Cluster(Box::new(client)),
-            pace,
-            CLIENTS,
-            2 * AROUND,
-        ));
+        let target = Target::Cluster(Box::new(client));
+        let options = Options::new(target, pace, CLIENTS, 2 * MARGIN);
         Options {
             clock: self.clock,
             warm_up: WARM_UP,
             seed,
-            ..base
+            ..self.placement.place(options)
         }
     }
 }
 
-/// Ends the load early if the fault could not be injected.
-struct Halt<'a>(&'a AtomicBool);
+/// Stops the load early if the fault couldn't be injected.
+struct StopFlag<'a>(&'a AtomicBool);
 
-impl Observer for Halt<'_> {
+impl Observer for StopFlag<'_> {
     fn give_up(&mut self) -> bool {
         self.0.load(Ordering::Relaxed)
     }

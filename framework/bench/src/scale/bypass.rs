@@ -1,4 +1,4 @@
-//! Reads from the counters of a run how much of its traffic has bypassed the kernel.
+//! How much of a run's traffic bypassed the kernel.
 
 use std::time::Duration;
 
@@ -11,33 +11,29 @@ use serde::Serialize;
 
 use crate::datapaths::{Datagrams, RingShare};
 
-/// Timeout of a status request. A throttled node may still have a backlog after the load.
+/// Generous, because a throttled node may still have a backlog after the load.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The shares of a run's datagrams that have used rings. A share is `None` if its datapath has no
-/// rings.
+/// The shares of a run's datagrams that used rings, or `None` where the datapath has none.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize)]
 pub(super) struct Rings {
     pub(super) nodes: Option<RingShare>,
     pub(super) aggregator: Option<RingShare>,
-    /// Of the datagrams that the load generator has received.
     pub(super) clients_received: Option<f64>,
 }
 
-/// The counters of the servers at one point in time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Counters {
     pub(super) nodes: Datagrams,
-    /// Zero in a mode without an aggregator, like `aggregator_time`.
+    /// Zero without an aggregator, as is `aggregator_time`.
     pub(super) aggregator: Datagrams,
     aggregator_time: Duration,
 }
 
 impl Counters {
-    /// Queries all servers. Call this without load, because a saturated node may not answer.
+    /// Call this only while idle, because a saturated node may not answer.
     pub(super) fn read(cluster: &LocalCluster) -> Result<Self, Failure> {
-        let failure =
-            |error| Failure::new(format!("cannot read the counters of the cluster: {error}"));
+        let failure = |error| Failure::new(format!("cannot read the cluster's counters: {error}"));
         let options = ClientOptions {
             timeout: STATUS_TIMEOUT,
             ..cluster.client_options()
@@ -48,11 +44,10 @@ impl Counters {
             .into_iter()
             .collect::<Result<Vec<_>, _>>()
             .map_err(failure)?;
-        let aggregator = cluster
-            .config
-            .aggregator()
-            .map(|address| role_status(&options, address));
-        let aggregator = aggregator.transpose().map_err(failure)?;
+        let aggregator = match cluster.config.aggregator() {
+            Some(address) => Some(role_status(&options, address).map_err(failure)?),
+            None => None,
+        };
         let time = cluster
             .aggregator
             .as_ref()
@@ -73,7 +68,7 @@ impl Counters {
         }
     }
 
-    /// CPU time of the aggregator per received datagram, in µs. `None` if it has received none.
+    /// The aggregator's CPU time per received datagram.
     pub(super) fn aggregator_packet_us(self) -> Option<f64> {
         match self.aggregator.received() {
             0 => None,

@@ -6,25 +6,25 @@ use serde::Serialize;
 use super::bypass::Rings;
 use crate::spread::Spread;
 
-/// The figures of one run by which datapaths are compared.
+/// One run's figures for comparing datapaths.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize)]
 pub(super) struct Sample {
     #[serde(skip)]
     pub(super) rate: f64,
-    /// CPU time of all nodes per operation, µs.
+    /// CPU time per operation, summed over the nodes.
     pub(super) nodes_us: Option<f64>,
-    /// CPU time of the nodes, the aggregator and the load generator per operation, µs.
+    /// The same, including the aggregator and load generator.
     pub(super) total_us: Option<f64>,
-    /// CPU time of the aggregator per received datagram, µs.
+    /// The aggregator's CPU time per received datagram.
     pub(super) aggregator_packet_us: Option<f64>,
     pub(super) rings: Rings,
 }
 
-/// One figure of a system over all rounds.
+/// One figure across all rounds.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 struct Figure {
     value: Option<Spread>,
-    /// The value divided by that of the same cluster on the first datapath, in the same round.
+    /// Relative to the same cluster on the first datapath in the same round.
     ratio: Option<Spread>,
 }
 
@@ -53,23 +53,21 @@ impl Figure {
     }
 }
 
-/// The [samples](Sample) of a system over all rounds.
+/// A system's [samples](Sample) across all rounds.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub(super) struct Comparison {
     rate: Figure,
     nodes_us: Figure,
     total_us: Figure,
     aggregator_packet_us: Figure,
-    /// Share of the datagrams that the nodes have received through rings.
+    /// This and the next two are ring shares; see [`Rings`].
     ring_received: Option<Spread>,
-    /// Share of the datagrams that the nodes have transmitted through rings.
     ring_transmitted: Option<Spread>,
-    /// Share of the datagrams that the load generator has received through rings.
     clients_ring_received: Option<Spread>,
 }
 
 impl Comparison {
-    /// Both slices are in the order of the rounds. `reference` is empty for the first datapath.
+    /// Both slices are in round order. `reference` is empty for the first datapath.
     pub(super) fn new(own: &[Sample], reference: &[Sample]) -> Self {
         Self {
             rate: Figure::new(own, reference, |run| Some(run.rate)),
@@ -83,15 +81,14 @@ impl Comparison {
     }
 }
 
-/// Returns a table with one row for each named system. `first` names the datapath that the ratios
-/// refer to.
+/// `first` is the datapath that the ratios refer to.
 pub(super) fn table(first: &str, rows: &[(&str, Comparison)]) -> Table {
     let ratio = format!("x {first}");
     let rate_ratio = format!("replies/s x {first}");
     let has_aggregator = rows
         .iter()
         .any(|(_, row)| row.aggregator_packet_us.value.is_some());
-    let mut head = vec![
+    let mut header = vec![
         "system",
         &rate_ratio,
         "nodes µs/op",
@@ -99,12 +96,12 @@ pub(super) fn table(first: &str, rows: &[(&str, Comparison)]) -> Table {
         "total µs/op",
         &ratio,
     ];
-    head.extend(["rings: in", "out", "clients in"]);
+    header.extend(["rings: in", "out", "clients in"]);
     if has_aggregator {
-        head.extend(["aggregator µs/packet", &ratio]);
+        header.extend(["aggregator µs/packet", &ratio]);
     }
 
-    let mut table = Table::new(&head);
+    let mut table = Table::new(&header);
     for (name, row) in rows {
         let mut cells = vec![(*name).to_owned(), row.rate.ratio_cell()];
         for figure in [row.nodes_us, row.total_us] {

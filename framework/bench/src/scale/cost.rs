@@ -3,20 +3,23 @@
 use hovercraft_measure::statistics::median;
 use serde::Serialize;
 
-/// Cost of an operation at the resources that a full-size machine runs out of first.
+/// An operation's cost in the resources that a full-size machine exhausts first.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct Cost {
-    /// Processor time of the busiest thread of any node, in µs.
+    /// CPU time of the busiest thread on any node.
     pub thread_us: f64,
-    /// Bytes on the busiest link in its busier direction.
+    /// Bytes on the busiest link, in its busier direction.
     pub link_bytes: f64,
 }
 
 impl Cost {
-    /// Median of each cost over several rounds. `None` if there are none.
     pub(super) fn median(rounds: &[Self]) -> Option<Self> {
+        if rounds.is_empty() {
+            return None;
+        }
+
         let of = |value: fn(&Self) -> f64| median(&rounds.iter().map(value).collect::<Vec<_>>());
-        (!rounds.is_empty()).then(|| Self {
+        Some(Self {
             thread_us: of(|cost| cost.thread_us),
             link_bytes: of(|cost| cost.link_bytes),
         })

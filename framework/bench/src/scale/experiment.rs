@@ -1,4 +1,4 @@
-//! One load on an unreplicated server and on several clusters, in alternating rounds.
+//! Runs the same load on an unreplicated server and several clusters.
 
 use hovercraft_commands::args::{DurabilityArg, ModeArg};
 use hovercraft_commands::output::{Failure, counted, grouped, tell};
@@ -17,26 +17,26 @@ use crate::progress;
 use crate::system::GroupArgs;
 use crate::trial::Bench;
 
-/// Everything that decides the result of a comparison with one unreplicated server.
+/// The parameters of a comparison with one unreplicated server.
 #[derive(Clone, Debug)]
 pub struct Experiment {
-    /// The clusters that are compared with the unreplicated server.
+    /// The clusters to compare.
     pub clusters: Vec<GroupArgs>,
-    /// Each cluster is measured on each of these, and the unreplicated server on the first.
+    /// Every cluster runs on each of these, and the unreplicated server on the first.
     pub datapaths: Vec<Datapaths>,
-    /// Processor time and bandwidth of each node.
+    /// Each node's CPU and bandwidth limits.
     pub resources: Resources,
     /// Operations and clients.
     pub load: LoadArgs,
     /// Operations that each client keeps in flight.
     pub pace: Pace,
-    /// Cores of the nodes and of the load.
+    /// CPU placement.
     pub placement: PlacementArgs,
-    /// Number of runs on each system.
+    /// Runs per system.
     pub rounds: u32,
 }
 
-/// A system of an experiment, and its runs so far.
+/// A system under test and its runs so far.
 struct Subject<'a> {
     group: GroupArgs,
     datapaths: &'a Datapaths,
@@ -44,33 +44,33 @@ struct Subject<'a> {
 }
 
 impl Experiment {
-    /// Rejects options that contradict each other, and a machine that cannot run the experiment.
+    /// Checks that the options are consistent and that this machine can run the experiment.
     pub fn check(&self) -> Result<(), Failure> {
         self.load.check()?;
         if self.clusters.is_empty() {
-            return Err(Failure::usage("--modes names no mode with replication")
+            return Err(Failure::usage("--modes includes no replicated mode")
                 .todo("Add one, such as hovercraft."));
         }
         self.check_datapaths()?;
-        // CPU times per operation can be compared without any limit.
+
+        // Datapaths are compared by CPU time per operation, which needs no limit.
         if self.resources.is_unlimited() && self.datapaths.len() < 2 {
             return Err(Failure::usage("neither --cpu nor --link limits the nodes")
                 .means("The result would show the limit of this machine.")
                 .todo("Add a limit, such as --link 100mbit."));
         }
         if self.placement.realtime {
-            return Err(Failure::usage(
-                "a share of a core does not limit threads with real-time priority",
-            )
-            .todo("Leave out --realtime."));
+            return Err(
+                Failure::usage("a CPU quota does not limit real-time threads")
+                    .todo("Leave out --realtime."),
+            );
         }
         Testbed::check(self.resources)
     }
 
     fn check_datapaths(&self) -> Result<(), Failure> {
         for datapaths in &self.datapaths {
-            datapaths.clients()?;
-            let servers = datapaths.servers()?;
+            let servers = datapaths.servers();
             if servers.bypasses_kernel() && self.resources.link_mbit.is_some() {
                 return Err(Failure::usage(format!(
                     "--link cannot limit nodes on the datapath `{}`",
@@ -86,7 +86,6 @@ impl Experiment {
         Ok(())
     }
 
-    /// Returns the unreplicated server, followed by each cluster on each datapath.
     fn subjects(&self) -> Vec<Subject<'_>> {
         let subject = |group, datapaths| Subject {
             group,
@@ -96,19 +95,17 @@ impl Experiment {
         let server = GroupArgs::new(ModeArg::Unreplicated, 1, DurabilityArg::Memory);
         let mut subjects = vec![subject(server, &self.datapaths[0])];
         for &cluster in &self.clusters {
-            subjects.extend(
-                self.datapaths
-                    .iter()
-                    .map(|datapaths| subject(cluster, datapaths)),
-            );
+            for datapaths in &self.datapaths {
+                subjects.push(subject(cluster, datapaths));
+            }
         }
         subjects
     }
 
-    /// Measures each system once in each round, on a new testbed. Prints a line after each run.
+    /// Measures each system once per round on a fresh testbed, printing a line per run.
     ///
     /// # Panics
-    /// If `datapaths` is empty.
+    /// Panics if `datapaths` is empty.
     pub fn run(&self, events: &Events) -> Result<Gains, Failure> {
         let bench = Bench {
             load: &self.load,
@@ -119,9 +116,9 @@ impl Experiment {
         let mut systems = self.subjects();
         let mut run = 0;
         let runs = systems.len() * self.rounds as usize;
+
         for round in 0..self.rounds {
-            // The kernel is still cleaning up after the previous run, so no system should always
-            // follow the same one.
+            // Alternate the order, because the kernel is still cleaning up after the previous run.
             let mut turns: Vec<_> = systems.iter_mut().collect();
             if round % 2 == 1 {
                 turns.reverse();
@@ -139,6 +136,7 @@ impl Experiment {
                 let measured = Testbed::start(*group, datapaths, self.resources, &bench, &bar)
                     .and_then(|testbed| testbed.measure(&bench, self.pace, &bar));
                 bar.clear();
+
                 let measurement = measured?;
                 let system = &measurement.trial.system;
                 let rate = grouped(measurement.trial.rate as u64);
@@ -146,24 +144,22 @@ impl Experiment {
                 measurements.push(measurement);
             }
         }
-        if systems[0]
-            .measurements
-            .iter()
-            .all(|run| run.trial.rate == 0.0)
-        {
-            return Err(
-                Failure::new("the unreplicated server has answered no operation in time")
-                    .means("There is nothing to compare the clusters with.")
-                    .todo("Raise --duration, --cpu or --link, or lower the load."),
-            );
+
+        let server_runs = &systems[0].measurements;
+        if server_runs.iter().all(|run| run.trial.rate == 0.0) {
+            return Err(Failure::new(
+                "the unreplicated server did not answer any operation in time",
+            )
+            .means("There is nothing to compare the clusters with.")
+            .todo("Raise --duration, --cpu or --link, or lower the load."));
         }
+
         let rounds = |system: Subject<'_>| {
             Rounds::new(system.group, system.datapaths.clone(), system.measurements)
         };
         Ok(Gains::new(systems.into_iter().map(rounds).collect()))
     }
 
-    /// Title of the chart.
     pub(super) fn title(&self) -> String {
         let operations = self
             .load
@@ -172,25 +168,18 @@ impl Experiment {
         format!("{}; {}", operations.unwrap_or_default(), self.resources)
     }
 
-    /// The experiment, its result and its warnings, for the terminal.
+    /// Formats the experiment, its results and any warnings for the terminal.
     pub fn text(&self, gains: &Gains) -> String {
-        let warnings = gains
-            .warnings()
-            .into_iter()
-            .map(|warning| format!("warning: {warning}"));
-        let tables = [gains.table()]
-            .into_iter()
-            .chain(gains.datapath_table())
-            .map(|table| table.to_string());
-        [self.describe()]
-            .into_iter()
-            .chain(tables)
-            .chain(warnings)
-            .collect::<Vec<_>>()
-            .join("\n\n")
+        let mut paragraphs = vec![self.describe(), gains.table().to_string()];
+        if let Some(table) = gains.datapath_table() {
+            paragraphs.push(table.to_string());
+        }
+        for warning in gains.warnings() {
+            paragraphs.push(format!("warning: {warning}"));
+        }
+        paragraphs.join("\n\n")
     }
 
-    /// Description of the experiment in two lines.
     fn describe(&self) -> String {
         format!(
             "{}; {}\n{}; {}; {} of {} s",
@@ -203,7 +192,7 @@ impl Experiment {
         )
     }
 
-    /// The experiment and its result in the JSON document.
+    /// Formats the experiment and its results as JSON.
     pub fn json(&self, gains: &Gains) -> Value {
         json!({
             "load": self.load.json(),

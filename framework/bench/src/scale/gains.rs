@@ -1,4 +1,4 @@
-//! The result of an experiment: one row for each system, as a table and as a chart.
+//! An experiment's results, with one row per system.
 
 use hovercraft_commands::output::{Table, grouped};
 use hovercraft_core::config::Mode;
@@ -6,17 +6,16 @@ use serde::Serialize;
 
 use super::comparison::{self, Comparison, Sample};
 use super::cost::Cost;
-use super::limit::{Limit, Utilization};
+use super::limit::{Doubt, Limit, Utilization};
 use crate::chart::{self, ChartError, Labels};
 use crate::datapaths::Datapaths;
 use crate::spread::Spread;
 use crate::system::GroupArgs;
 use crate::trial::Trial;
 
-/// Label of the axis of a chart that shows gains.
+/// The y axis label for charts of gains.
 pub const GAIN_AXIS: &str = "replies per second, x one unreplicated server";
 
-/// One run on one system.
 #[derive(Debug, Serialize)]
 pub(super) struct Measurement {
     pub(super) utilization: Utilization,
@@ -36,17 +35,16 @@ pub struct Rounds {
     datapaths: Datapaths,
     /// Replies per second in each round.
     rates: Vec<f64>,
-    /// Median utilization of each resource over the rounds.
+    /// Median over the rounds.
     utilization: Utilization,
-    /// Median cost of an operation over the rounds.
+    /// Median over the rounds.
     cost: Option<Cost>,
-    /// Number of operations that timed out, were refused or failed, in all rounds.
+    /// Operations that timed out, were refused or failed, over all rounds.
     unanswered: u64,
     trials: Vec<Measurement>,
 }
 
-/// The results of all systems, one row each. The first row is the unreplicated server, with which
-/// the others are compared.
+/// The results of all systems. The first row is the unreplicated baseline.
 #[derive(Debug, Serialize)]
 pub struct Gains(Vec<Row>);
 
@@ -55,19 +53,21 @@ pub struct Gains(Vec<Row>);
 pub struct Row {
     /// Replies per second.
     rate: Option<Spread>,
-    /// The rate as a multiple of that of the unreplicated server in the same round. `None` if that
-    /// server's rate was zero in every round.
+    /// The rate relative to the unreplicated server in the same round. `None` if that server never
+    /// answered.
     gain: Option<Spread>,
     limit: Limit,
-    /// Costs, with their ratios to those of the same cluster on the first datapath.
     comparison: Comparison,
     #[serde(flatten)]
     rounds: Rounds,
 }
 
 impl Rounds {
-    /// Summarizes the runs on the system `group`, which are in the order of the rounds.
+    /// `trials` must be in round order.
     pub(super) fn new(group: GroupArgs, datapaths: Datapaths, trials: Vec<Measurement>) -> Self {
+        let utilizations: Vec<_> = trials.iter().map(|run| run.utilization).collect();
+        let costs: Vec<_> = trials.iter().filter_map(|run| run.cost).collect();
+
         Self {
             name: trials
                 .first()
@@ -76,10 +76,8 @@ impl Rounds {
             nodes: group.nodes(),
             datapaths,
             rates: trials.iter().map(|run| run.trial.rate).collect(),
-            utilization: Utilization::median(
-                &trials.iter().map(|run| run.utilization).collect::<Vec<_>>(),
-            ),
-            cost: Cost::median(&trials.iter().filter_map(|run| run.cost).collect::<Vec<_>>()),
+            utilization: Utilization::median(&utilizations),
+            cost: Cost::median(&costs),
             unanswered: trials
                 .iter()
                 .map(|run| run.trial.timed_out + run.trial.refused + run.trial.failed)
@@ -97,8 +95,7 @@ impl Rounds {
         self.mode == other.mode && self.nodes == other.nodes && self.datapaths != other.datapaths
     }
 
-    /// Name of this system's series in the chart.
-    fn series(&self) -> String {
+    fn series_name(&self) -> String {
         if self.datapaths.is_default() {
             self.mode.to_owned()
         } else {
@@ -123,13 +120,12 @@ impl Row {
         self.rounds.nodes
     }
 
-    /// The system's throughput as a multiple of the unreplicated server's, as the median over all
-    /// rounds.
+    /// Median throughput, as a multiple of the unreplicated server's.
     pub fn gain(&self) -> Option<f64> {
         self.gain.map(|gain| gain.median)
     }
 
-    /// Median of the costs of all rounds.
+    /// Median cost of an operation.
     pub const fn cost(&self) -> Option<Cost> {
         self.rounds.cost
     }
@@ -138,12 +134,13 @@ impl Row {
 impl Gains {
     /// Compares all systems with the first, which is the unreplicated server.
     ///
-    /// Only rates of the same round are divided, because the speed of a shared machine drifts.
+    /// Ratios are taken within each round, because the speed of a shared machine drifts.
     pub fn new(systems: Vec<Rounds>) -> Self {
         let server = systems
             .first()
             .map(|server| server.rates.clone())
             .unwrap_or_default();
+
         let mut rows: Vec<Row> = Vec::new();
         for rounds in systems {
             let pairs = rounds
@@ -152,10 +149,10 @@ impl Gains {
                 .zip(&server)
                 .filter(|(_, server)| **server > 0.0);
             let gains: Vec<f64> = pairs.map(|(own, server)| own / server).collect();
-            let reference = rows.iter().find(|row| row.rounds.is_variant_of(&rounds));
-            let reference = reference
-                .map(|row| row.rounds.samples())
-                .unwrap_or_default();
+            let reference = match rows.iter().find(|row| row.rounds.is_variant_of(&rounds)) {
+                Some(row) => row.rounds.samples(),
+                None => Vec::new(),
+            };
             rows.push(Row {
                 rate: Spread::of(&rounds.rates),
                 gain: Spread::of(&gains),
@@ -167,7 +164,7 @@ impl Gains {
         Self(rows)
     }
 
-    /// The rows of all systems, beginning with the unreplicated server.
+    /// All rows, starting with the unreplicated server.
     pub fn rows(&self) -> &[Row] {
         &self.0
     }
@@ -177,18 +174,15 @@ impl Gains {
         self.0.iter().skip(1)
     }
 
-    /// Whether the gain of `row` is unreliable, because its system or the unreplicated server may
-    /// not have been limited by its nodes.
+    /// Whether `row`'s gain is unreliable because the nodes may not have been the bottleneck,
+    /// either in its system or in the baseline.
     pub fn is_doubtful(&self, row: &Row) -> bool {
-        self.0
-            .iter()
-            .take(1)
-            .chain([row])
-            .any(|row| row.limit.doubt().is_some())
+        let has_doubt = |row: &Row| row.limit.doubt().is_some();
+        self.0.first().is_some_and(has_doubt) || has_doubt(row)
     }
 
     pub(super) fn table(&self) -> Table {
-        let head = [
+        let header = [
             "system",
             "replies/s",
             "gain",
@@ -200,42 +194,32 @@ impl Gains {
             "machine",
             "unanswered",
         ];
-        let mut table = Table::new(&head);
+        let mut table = Table::new(&header);
         let percent =
             |share: Option<f64>| or_dash(share.map(|share| format!("{:.0} %", share * 100.0)));
-        for Row {
-            rate,
-            gain,
-            limit,
-            rounds,
-            ..
-        } in &self.0
-        {
-            let Utilization {
-                processor,
-                link,
-                generator,
-                machine,
-            } = rounds.utilization;
-            let result = [
-                rounds.name.clone(),
-                or_dash(rate.map(|rate| grouped(rate.median as u64))),
-                or_dash(gain.map(|gain| format!("{:.2}", gain.median))),
-                or_dash(gain.map(|gain| format!("{:.2} to {:.2}", gain.least, gain.most))),
-                limit.name().to_owned(),
-            ];
-            let used = [processor, link, Some(generator), Some(machine)].map(percent);
-            table.row(
-                result
-                    .into_iter()
-                    .chain(used)
-                    .chain([grouped(rounds.unanswered)]),
-            );
+
+        for row in &self.0 {
+            let utilization = row.rounds.utilization;
+            table.row([
+                row.rounds.name.clone(),
+                or_dash(row.rate.map(|rate| grouped(rate.median as u64))),
+                or_dash(row.gain.map(|gain| format!("{:.2}", gain.median))),
+                or_dash(
+                    row.gain
+                        .map(|gain| format!("{:.2} to {:.2}", gain.least, gain.most)),
+                ),
+                row.limit.name().to_owned(),
+                percent(utilization.processor),
+                percent(utilization.link),
+                percent(Some(utilization.generator)),
+                percent(Some(utilization.machine)),
+                grouped(row.rounds.unanswered),
+            ]);
         }
         table
     }
 
-    /// The table that compares the datapaths. `None` if none was chosen.
+    /// `None` unless a datapath was chosen.
     pub(super) fn datapath_table(&self) -> Option<Table> {
         if self.clusters().all(|row| row.rounds.datapaths.is_default()) {
             return None;
@@ -248,10 +232,10 @@ impl Gains {
         Some(comparison::table(&first, &rows))
     }
 
-    /// One warning for each system whose rate may be below the capacity of its nodes.
+    /// Returns a warning for each system that may have run below its nodes' capacity.
     pub fn warnings(&self) -> Vec<String> {
         let warning = |(index, row): (usize, &Row)| {
-            let (cause, remedy) = row.limit.doubt()?;
+            let Doubt { cause, remedy } = row.limit.doubt()?;
             let effect = if index == 0 {
                 "all gains may be too high"
             } else {
@@ -265,18 +249,19 @@ impl Gains {
         self.0.iter().enumerate().filter_map(warning).collect()
     }
 
-    /// Draws the gain over the number of nodes, with one bar for each mode and datapath.
+    /// Plots gain against cluster size, with a bar per mode and datapath.
     pub(super) fn chart(&self, title: &str) -> Result<String, ChartError> {
         let (_, clusters) = self.0.split_first().ok_or(ChartError::Empty)?;
         let mut sizes: Vec<usize> = clusters.iter().map(|row| row.rounds.nodes).collect();
         sizes.sort_unstable();
         sizes.dedup();
+
         let mut series: Vec<(String, Vec<Option<f64>>)> = Vec::new();
-        for name in clusters.iter().map(|row| row.rounds.series()) {
+        for name in clusters.iter().map(|row| row.rounds.series_name()) {
             let gain = |nodes: &usize| {
                 let row = clusters
                     .iter()
-                    .find(|row| row.rounds.nodes == *nodes && row.rounds.series() == name)?;
+                    .find(|row| row.rounds.nodes == *nodes && row.rounds.series_name() == name)?;
                 row.gain()
             };
             if series.iter().all(|(other, _)| *other != name) {
@@ -284,39 +269,34 @@ impl Gains {
                 series.push((name, gains));
             }
         }
-        // A chart is often shown without the warnings of its run.
+
+        // Mark doubtful gains, because a chart is often shown without its warnings.
         let label = |nodes: &usize| {
             let mut rows = clusters.iter().filter(|row| row.rounds.nodes == *nodes);
-            format!(
-                "{nodes}{}",
-                doubt_mark(rows.any(|row| self.is_doubtful(row)))
-            )
+            let is_doubtful = rows.any(|row| self.is_doubtful(row));
+            format!("{nodes}{}", doubt_mark(is_doubtful))
         };
         let groups: Vec<String> = sizes.iter().map(label).collect();
-        let x = nodes_axis(!self.warnings().is_empty());
-        chart::bars(
-            Labels {
-                title,
-                x,
-                y: GAIN_AXIS,
-            },
-            &groups,
-            &series,
-        )
+        let labels = Labels {
+            title,
+            x: nodes_axis(!self.warnings().is_empty()),
+            y: GAIN_AXIS,
+        };
+        chart::bars(labels, &groups, &series)
     }
 }
 
-/// The text of a cell in a table, or a dash if it has none.
+/// Returns the table cell's text, or a dash.
 pub fn or_dash(cell: Option<String>) -> String {
     cell.unwrap_or_else(|| "-".to_owned())
 }
 
-/// Returns the asterisk that follows an unreliable gain or its label, or an empty string.
+/// Returns the asterisk that marks an unreliable gain, or an empty string.
 pub const fn doubt_mark(is_doubtful: bool) -> &'static str {
     if is_doubtful { " *" } else { "" }
 }
 
-/// Label of the axis of a chart that shows the number of nodes.
+/// Returns the x axis label for charts by cluster size.
 pub const fn nodes_axis(has_doubt_marks: bool) -> &'static str {
     if has_doubt_marks {
         "nodes (*: the nodes may not have been the limit)"
@@ -325,7 +305,7 @@ pub const fn nodes_axis(has_doubt_marks: bool) -> &'static str {
     }
 }
 
-/// Invented results, for the tests of this crate and of `hovercraft-lab`.
+/// Synthetic results for tests here and in `hovercraft-lab`.
 #[doc(hidden)]
 pub mod invented {
     use super::{Datapaths, Rounds, Utilization};
@@ -338,14 +318,12 @@ pub mod invented {
     };
 
     pub fn rounds(nodes: usize, rates: &[f64], utilization: Utilization) -> Rounds {
-        let name = format!("N = {nodes}");
-        let rates = rates.to_vec();
         Rounds {
-            name,
+            name: format!("N = {nodes}"),
             mode: "raft",
             nodes,
             datapaths: Datapaths::default(),
-            rates,
+            rates: rates.to_vec(),
             utilization,
             cost: None,
             unanswered: 0,
@@ -360,10 +338,10 @@ mod tests {
 
     use super::invented::{SATURATED, rounds};
     use super::*;
-    use crate::datapaths::RingShare;
+    use crate::datapaths::{RingShare, register_fake_xdp};
     use crate::scale::bypass::Rings;
 
-    /// One run of a cluster that needs `nodes_us` per operation.
+    /// A single run that costs `nodes_us` per operation.
     fn on_datapath(nodes: u16, datapaths: &str, nodes_us: f64, rings: Rings) -> Rounds {
         let trial = Trial {
             system: format!("N = {nodes}, {datapaths}"),
@@ -390,6 +368,7 @@ mod tests {
 
     #[test]
     fn each_cluster_is_compared_with_itself_on_the_first_datapath() {
+        register_fake_xdp();
         let rings = Rings {
             nodes: Some(RingShare {
                 received: 1.0,
@@ -399,10 +378,10 @@ mod tests {
         };
         let gains = Gains::new(vec![
             rounds(1, &[500.0], SATURATED),
-            on_datapath(3, "linux", 10.0, Rings::default()),
+            on_datapath(3, "portable", 10.0, Rings::default()),
             on_datapath(3, "xdp", 5.0, rings),
-            on_datapath(3, "xdp:linux", 7.5, rings),
-            on_datapath(5, "linux", 40.0, Rings::default()),
+            on_datapath(3, "xdp:portable", 7.5, rings),
+            on_datapath(5, "portable", 40.0, Rings::default()),
             on_datapath(5, "xdp", 10.0, rings),
         ]);
 
@@ -412,7 +391,7 @@ mod tests {
         assert_eq!(ratios, [None, Some(0.5), Some(0.75), None, Some(0.25)]);
         assert_eq!(
             json[3]["datapaths"],
-            serde_json::json!({ "servers": "xdp", "clients": "linux" })
+            serde_json::json!({ "servers": "xdp", "clients": "portable" })
         );
 
         let table = gains
@@ -421,7 +400,7 @@ mod tests {
             .to_string();
         let row = table
             .lines()
-            .find(|line| line.contains("xdp:linux"))
+            .find(|line| line.contains("xdp:portable"))
             .expect("each cluster has a row");
         assert!(
             ["7.50", "0.75 (0.75 to 0.75)", "100.0 %", "25.0 %"]
@@ -430,12 +409,12 @@ mod tests {
             "{table}"
         );
         assert!(
-            table.contains("x linux") && !table.contains("aggregator"),
+            table.contains("x portable") && !table.contains("aggregator"),
             "{table}"
         );
 
         let chart = gains.chart("title").expect("the chart has data");
-        assert!(chart.contains("raft, linux") && chart.contains("raft, xdp:linux"));
+        assert!(chart.contains("raft, portable") && chart.contains("raft, xdp:portable"));
     }
 
     #[test]

@@ -1,53 +1,55 @@
-//! Decides which resource limited the rate of a system.
+//! Identifies a system's bottleneck.
 
 use hovercraft_measure::statistics::median;
 use serde::Serialize;
 
-/// Utilization from which the load generator or the machine counts as saturated.
+/// Saturation threshold for the load generator and the machine.
 const TESTBED_SATURATED: f64 = 0.9;
-/// Utilization from which a node's CPU quota or link counts as saturated. A node cannot save its
-/// quota for a later period, so it loses some whenever it waits for another node.
+/// Saturation threshold for a node's CPU quota or link. Unused quota doesn't carry over, so a node
+/// loses some whenever it waits for a peer.
 const NODE_SATURATED: f64 = 0.85;
 
 /// Utilization of each resource, where 1 means fully used.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct Utilization {
-    /// Processor time of the busiest node, relative to its CPU quota. `None` if nodes have no
-    /// quota.
+    /// The busiest node's CPU time relative to its quota, if it has one.
     pub processor: Option<f64>,
-    /// Traffic of the busiest link in its busier direction, relative to the link's bandwidth.
-    /// `None` if bandwidth is not limited.
+    /// The busiest link's traffic in its busier direction relative to its bandwidth, if limited.
     pub link: Option<f64>,
-    /// Processor time of the load generator, relative to a core for each of its threads.
+    /// The load generator's CPU time, relative to one core per thread.
     pub generator: f64,
-    /// Share of the time in which the nodes' cores or the load's cores were busy, whichever is
-    /// higher. Other programs count too.
+    /// How busy the nodes' or the load's cores were, whichever is higher, including other
+    /// processes.
     pub machine: f64,
 }
 
-/// The resource that limited a rate.
+/// A system's bottleneck.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Limit {
-    /// The processor share of a node.
+    /// A node's CPU quota.
     Processor,
-    /// The link of a node.
+    /// A node's link.
     Link,
-    /// The threads of the load generator.
+    /// The load generator's threads.
     Generator,
-    /// The cores of this machine.
+    /// This machine's cores.
     Machine,
     /// No resource was saturated.
     Unknown,
 }
 
+/// Why a measured rate is unreliable, and what to do about it.
+pub(super) struct Doubt {
+    pub(super) cause: &'static str,
+    pub(super) remedy: &'static str,
+}
+
 impl Utilization {
-    /// Median of each resource over several rounds.
     pub(super) fn median(rounds: &[Self]) -> Self {
         let of = |value: fn(&Self) -> Option<f64>| {
-            Some(median(
-                &rounds.iter().map(value).collect::<Option<Vec<_>>>()?,
-            ))
+            let values: Vec<_> = rounds.iter().map(value).collect::<Option<_>>()?;
+            Some(median(&values))
         };
         Self {
             processor: of(|round| round.processor),
@@ -57,10 +59,8 @@ impl Utilization {
         }
     }
 
-    /// The resource that limited the rate.
-    ///
-    /// A saturated generator or machine counts even if a node was saturated too. With too little
-    /// load a node works in smaller batches, and so uses its whole share for fewer operations.
+    /// A saturated generator or machine takes precedence over a saturated node, because an
+    /// underloaded node works in smaller batches and can use up its quota on fewer operations.
     pub(super) fn limit(&self) -> Limit {
         let processor = self.processor.unwrap_or(0.0);
         let link = self.link.unwrap_or(0.0);
@@ -79,7 +79,7 @@ impl Utilization {
 }
 
 impl Limit {
-    /// Name in the table.
+    /// The name shown in tables.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Processor => "processor",
@@ -90,23 +90,22 @@ impl Limit {
         }
     }
 
-    /// If this limit makes the measured rate unreliable, returns the cause and a remedy. `None` if
-    /// a node's processor or link was the limit.
-    pub(super) const fn doubt(self) -> Option<(&'static str, &'static str)> {
+    /// `None` if a node was the bottleneck, as intended.
+    pub(super) const fn doubt(self) -> Option<Doubt> {
         match self {
             Self::Processor | Self::Link => None,
-            Self::Generator => Some((
-                "the load generator was the limit",
-                "Raise --load-threads, or lower --cpu or --link.",
-            )),
-            Self::Machine => Some((
-                "this machine was the limit",
-                "Stop other programs, or lower --cpu, --link or --nodes.",
-            )),
-            Self::Unknown => Some((
-                "no node used up its processor share or its link",
-                "Raise --clients or --window.",
-            )),
+            Self::Generator => Some(Doubt {
+                cause: "the load generator was the limit",
+                remedy: "Raise --load-threads, or lower --cpu or --link.",
+            }),
+            Self::Machine => Some(Doubt {
+                cause: "this machine was the limit",
+                remedy: "Stop other processes, or lower --cpu, --link or --nodes.",
+            }),
+            Self::Unknown => Some(Doubt {
+                cause: "no node saturated its CPU quota or its link",
+                remedy: "Raise --clients or --window.",
+            }),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Reads how much of each resource a run has used.
+//! Measures a run's resource usage.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,51 +15,47 @@ use super::resources::Resources;
 use crate::network::Network;
 use crate::placement::PlacementArgs;
 
-/// Reads the counters of a testbed from the kernel. It asks no node, because a saturated node may
-/// not answer.
+/// Reads a testbed's counters from the kernel, because a saturated node may not answer.
 pub(super) struct Meter<'a> {
     capacity: Capacity,
     pids: &'a [u32],
     network: &'a Network,
-    /// The cores of the nodes, and those of the load.
+    /// The nodes' cores, then the load's.
     cores: [Vec<usize>; 2],
     clock: Clock,
 }
 
-/// The processor time and bandwidth that a run may use.
 #[derive(Clone, Copy, Debug)]
 struct Capacity {
     node: Resources,
-    /// Number of cores for nodes and load together. The quota of a container lowers it.
+    /// Cores available to nodes and load together, allowing for a container's quota.
     cores: usize,
 }
 
-/// The counters at one point in time.
 #[derive(Debug)]
 pub(super) struct Reading {
     at: Instant,
-    /// Processor time of each node.
+    /// CPU time per node.
     nodes: Vec<Duration>,
-    /// Processor time of each thread of the nodes, by its id.
+    /// CPU time per node thread, by thread id.
     threads: BTreeMap<u32, Duration>,
-    /// Bytes of each link in each direction.
+    /// Bytes per link and direction.
     links: Vec<u64>,
-    /// Datagrams that the load generator's host has received through sockets.
+    /// Datagrams received through sockets on the load generator's host.
     load_socket_datagrams: Option<u64>,
-    /// Busy and total time of the nodes' cores, and of the load generator's cores.
+    /// Ordered like [`Meter::cores`].
     cores: [Ticks; 2],
 }
 
-/// Busy and total time of a set of cores, in the ticks of `/proc/stat`.
+/// Time on a set of cores, in `/proc/stat` ticks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 struct Ticks {
-    /// Time in which the cores ran any program, or were taken by the host of a virtual machine.
+    /// Includes time stolen by a hypervisor.
     busy: u64,
     all: u64,
 }
 
 impl<'a> Meter<'a> {
-    /// A meter for the nodes with these process ids.
     pub(super) fn new(
         node: Resources,
         pids: &'a [u32],
@@ -86,7 +82,6 @@ impl<'a> Meter<'a> {
         }
     }
 
-    /// Reads all counters now.
     pub(super) fn read(&self) -> Reading {
         let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
         Reading {
@@ -107,8 +102,7 @@ impl<'a> Meter<'a> {
         }
     }
 
-    /// Returns the utilization between two readings. The load generator had `threads` threads,
-    /// which together kept `generator_cores` cores busy.
+    /// `generator_cores` is how many cores the generator's `threads` kept busy in total.
     pub(super) fn between(
         &self,
         before: &Reading,
@@ -122,8 +116,8 @@ impl<'a> Meter<'a> {
 }
 
 impl Reading {
-    /// Cost of an operation since `before`, at `rate` operations per second. `None` if no operation
-    /// was answered, or if the kernel does not report the times of threads.
+    /// The cost per operation at `rate`. `None` if nothing was answered or the kernel doesn't
+    /// report thread times.
     pub(super) fn cost_since(&self, before: &Self, rate: f64) -> Option<Cost> {
         let operations = rate * self.at.since(before.at).as_secs_f64();
         let time = |(id, now): (&u32, &Duration)| {
@@ -135,14 +129,18 @@ impl Reading {
             .map(time)
             .max()
             .filter(|time| !time.is_zero())?;
-        (operations > 0.0).then(|| Cost {
-            thread_us: busiest.as_secs_f64() * 1e6 / operations,
-            link_bytes: self.busiest_link_since(before) as f64 / operations,
-        })
+
+        if operations > 0.0 {
+            Some(Cost {
+                thread_us: busiest.as_secs_f64() * 1e6 / operations,
+                link_bytes: self.busiest_link_since(before) as f64 / operations,
+            })
+        } else {
+            None
+        }
     }
 
-    /// The share of the `received` datagrams of the load generator that no socket has seen since
-    /// `before`. `None` if it has received none.
+    /// The share of the load generator's `received` datagrams that bypassed its sockets.
     pub(super) fn load_ring_share_since(&self, before: &Self, received: u64) -> Option<f64> {
         if received == 0 {
             return None;
@@ -153,7 +151,6 @@ impl Reading {
         Some(received.saturating_sub(by_sockets) as f64 / received as f64)
     }
 
-    /// Bytes of the busiest link in its busier direction.
     fn busiest_link_since(&self, before: &Self) -> u64 {
         self.links
             .iter()
@@ -164,20 +161,18 @@ impl Reading {
     }
 }
 
-/// Returns the id and the processor time of each thread of a process.
+/// CPU time by thread id.
 fn thread_times(pid: u32) -> impl Iterator<Item = (u32, Duration)> {
-    fs::read_dir(format!("/proc/{pid}/task"))
+    let threads = fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()
         .flatten()
-        .flatten()
-        .filter_map(|thread| {
-            let stat = fs::read_to_string(thread.path().join("schedstat")).ok()?;
-            let nanos = stat.split_ascii_whitespace().next()?.parse().ok()?;
-            Some((
-                thread.file_name().to_str()?.parse().ok()?,
-                Duration::from_nanos(nanos),
-            ))
-        })
+        .flatten();
+    threads.filter_map(|thread| {
+        let stat = fs::read_to_string(thread.path().join("schedstat")).ok()?;
+        let nanos = stat.split_ascii_whitespace().next()?.parse().ok()?;
+        let id = thread.file_name().to_str()?.parse().ok()?;
+        Some((id, Duration::from_nanos(nanos)))
+    })
 }
 
 impl Capacity {
@@ -197,13 +192,15 @@ impl Capacity {
         let node_cores: Vec<f64> = nodes.map(|time| time.as_secs_f64() / seconds).collect();
         let busiest_node = node_cores.iter().copied().fold(0.0, f64::max);
         let busiest_link_mbit = after.busiest_link_since(before) as f64 * 8.0 / 1e6 / seconds;
-        // In a container with a quota, the cores look idle although no process may run.
+
+        // Under a container's quota, the cores look idle even while we're throttled.
         let own = (node_cores.iter().sum::<f64>() + generator_cores) / self.cores as f64;
         let cores = after
             .cores
             .iter()
             .zip(&before.cores)
             .map(|(now, then)| now.busy_share_since(*then));
+
         Utilization {
             processor: self
                 .node
@@ -220,7 +217,7 @@ impl Capacity {
 }
 
 impl Ticks {
-    /// Sums the lines of these cores in the text of `/proc/stat`.
+    /// Sums the `/proc/stat` lines for `cores`.
     fn of(stat: &str, cores: &[usize]) -> Self {
         let mut sum = Self::default();
         for line in stat.lines() {
@@ -234,18 +231,17 @@ impl Ticks {
             };
             if core.is_some_and(|core| cores.contains(&core)) {
                 let busy = user + nice + system + irq + softirq + steal;
-                sum = Self {
-                    busy: sum.busy + busy,
-                    all: sum.all + busy + idle + iowait,
-                };
+                sum.busy += busy;
+                sum.all += busy + idle + iowait;
             }
         }
         sum
     }
 
     fn busy_share_since(self, before: Self) -> f64 {
-        self.busy.saturating_sub(before.busy) as f64
-            / self.all.saturating_sub(before.all).max(1) as f64
+        let busy = self.busy.saturating_sub(before.busy);
+        let all = self.all.saturating_sub(before.all).max(1);
+        busy as f64 / all as f64
     }
 }
 
@@ -315,7 +311,7 @@ mod tests {
         assert_eq!(Ticks::of(stat, &[0, 1]), Ticks { busy: 32, all: 127 });
     }
 
-    /// A reading at this second. Each set of cores has 100 ticks per second.
+    /// Each set of cores has 100 ticks per second.
     fn reading(second: u64, nodes_ms: [u64; 2], links: [u64; 2], busy: [u64; 2]) -> Reading {
         Reading {
             at: Instant::ZERO + Duration::from_secs(second),

@@ -1,10 +1,9 @@
-//! `hovercraft bench scale`: measures what further nodes gain over one unreplicated server.
+//! `hovercraft bench scale`: measures the gain of a cluster over one unreplicated server.
 //!
-//! The command line describes one [`Experiment`]. It starts each of its systems on a `testbed`,
-//! which consists of a `network` and of [`cgroups`](crate::cgroups). The `meter` finds how busy
-//! each resource was, [`limit`] decides which of them limited the rate, and [`gains`] summarizes
-//! the rounds. With several datapaths, `bypass` verifies that the rings were used, and `comparison`
-//! relates their costs.
+//! An [`Experiment`] runs each system on a `testbed` built from network namespaces and
+//! [`cgroups`](crate::cgroups). The `meter` measures how busy each resource was, [`limit`]
+//! identifies the bottleneck, and [`gains`] summarizes the rounds. With several datapaths, `bypass`
+//! verifies that the rings were used and `comparison` compares their costs.
 
 mod bypass;
 mod comparison;
@@ -33,42 +32,52 @@ use crate::load::LoadArgs;
 use crate::placement::PlacementArgs;
 use crate::system::GroupArgs;
 
-/// The examples at the end of the help.
-pub const EXAMPLES: &str = "Examples:\n  hovercraft bench scale --nodes 5                                     the gain \
-     of five nodes\n  hovercraft bench scale --service-time 10 --reads 95% --out scale     \
-     limited by processors\n  hovercraft bench scale --reply-size 6000 --cpu none --link 100mbit   \
-     limited by links\n  hovercraft bench scale --nodes 3 --window 1 --datapath linux,xdp     the \
-     gain of kernel bypass";
+/// The examples in `--help`.
+pub const EXAMPLES: &str = "Examples:\n  hovercraft bench scale --nodes \
+                            5                                     the gain of five nodes\n  \
+                            hovercraft bench scale --service-time 10 --reads 95% --out scale     \
+                            limited by CPU\n  hovercraft bench scale --reply-size 6000 --cpu none \
+                            --link 100mbit   limited by links\n  hovercraft bench scale --nodes 3 \
+                            --window 1 --datapath linux,xdp     the gain of kernel bypass";
 
-/// Measure what more nodes gain over one unreplicated server. Needs root.
+/// Measure how throughput scales with nodes, relative to one unreplicated server. Needs root.
 ///
-/// Each node becomes a small machine: it gets a network namespace, a share of a core, and a link
-/// with a rate. So the load can saturate the nodes, although everything runs on this machine. The
-/// systems take turns for several rounds, and each figure is the median of the rounds.
+/// Each node gets its own network namespace, a share of a core and a rate-limited link, like a
+/// small machine. That lets the load saturate the nodes even though everything runs locally. The
+/// systems take turns over several rounds, and each figure is the median.
 ///
-/// The result names the resource that limited each system, and warns if that was the load generator
-/// or this machine. The network of this machine is not changed.
+/// The result shows each system's bottleneck, and warns if it was the load generator or this
+/// machine. The host's network configuration is left untouched.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = EXAMPLES,
     mut_arg("clients", |clients| clients.default_value("32")),
-    // A thread that polls would use up the share of its node, and look busy without any work.
+    // Spinning would use up a node's CPU quota and make it look busy while idle.
     mut_arg("spin_us", |spin| {
-        spin.default_value("0").help("How long an idle thread of a node or of the load polls for work before it blocks, in µs")
+        spin.default_value("0").help(
+            "How long an idle thread of a node or of the load polls for work before it blocks, \
+             in µs",
+        )
     }),
     mut_arg("realtime", |realtime| realtime.hide(true))
 )]
 pub struct Args {
     /// Cluster sizes, separated by commas; each 1 to 9 nodes.
-    #[arg(long, value_name = "N", value_delimiter = ',', default_value = "3,5,7", value_parser = clap::value_parser!(u16).range(1..=9))]
+    #[arg(
+        long,
+        value_name = "N",
+        value_delimiter = ',',
+        default_value = "3,5,7",
+        value_parser = clap::value_parser!(u16).range(1..=9)
+    )]
     nodes: Vec<u16>,
-    /// Modes of the clusters, separated by commas. The unreplicated server is always measured.
+    /// Cluster modes, separated by commas. The unreplicated server is always measured.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "hovercraft")]
     modes: Vec<ModeArg>,
     /// Datapaths to compare, separated by commas, such as linux,xdp.
     ///
-    /// Each cluster is measured on each of them, and the unreplicated server on the first. Clients
-    /// use the datapath of the nodes, unless their own follows a colon: xdp:linux.
+    /// Every cluster is measured on each datapath, and the unreplicated server on the first.
+    /// Clients use the same datapath unless another follows a colon, as in xdp:linux.
     #[arg(
         long,
         value_name = "NODES[:CLIENTS]",
@@ -79,10 +88,20 @@ pub struct Args {
     #[command(flatten)]
     resources: Resources,
     /// Operations that each client keeps in flight, 1 to 1024.
-    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u64).range(1..=1024))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 16,
+        value_parser = clap::value_parser!(u64).range(1..=1024)
+    )]
     window: u64,
     /// Number of rounds, 1 to 100.
-    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 5,
+        value_parser = clap::value_parser!(u32).range(1..=100)
+    )]
     rounds: u32,
     /// Also write the result as JSON and as an SVG chart to this directory.
     #[arg(long, value_name = "DIRECTORY")]
@@ -96,22 +115,22 @@ pub struct Args {
     placement: PlacementArgs,
 }
 
-/// The result of `bench scale`, as text, JSON and chart.
+/// The output of `bench scale`.
 pub struct Report {
-    /// Name of the report's files, without the extension.
+    /// The file name, without an extension.
     pub name: &'static str,
     /// Text for the terminal.
     pub text: String,
-    /// Results in the JSON document.
+    /// Results for the JSON report.
     pub json: Value,
-    /// Chart in SVG format.
+    /// The SVG chart.
     pub chart: Result<String, ChartError>,
 }
 
-/// Measures the experiment of the command line, or variants of it.
+/// Runs the experiment from the command line, or variants of it.
 pub type Measure<'a> = dyn Fn(&Experiment, &Events) -> Result<Report, Failure> + 'a;
 
-/// Runs `bench scale`, and prints and saves the result of `measure`.
+/// Runs `bench scale`, printing and saving the result of `measure`.
 pub fn run(args: &Args, measure: &Measure<'_>) -> Result<ExitCode, Failure> {
     hovercraft_platform::require_linux("`bench scale`").map_err(Failure::usage)?;
     let experiment = args.experiment();
@@ -120,6 +139,7 @@ pub fn run(args: &Args, measure: &Measure<'_>) -> Result<ExitCode, Failure> {
     if let Some(directory) = &args.out {
         super::prepare(directory)?;
     }
+
     let Report {
         name,
         text,
@@ -127,7 +147,8 @@ pub fn run(args: &Args, measure: &Measure<'_>) -> Result<ExitCode, Failure> {
         chart,
     } = measure(&experiment, &events)?;
     let document = super::document(&machine, json);
-    // The result took minutes, so it is printed even if the files cannot be written.
+
+    // The result took minutes, so print it before anything can fail.
     if args.json {
         say(&document);
     } else {
@@ -139,7 +160,7 @@ pub fn run(args: &Args, measure: &Measure<'_>) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs `experiment` itself, without variants, and returns its report.
+/// A [`Measure`] that runs `experiment` as is.
 pub fn run_one(experiment: &Experiment, events: &Events) -> Result<Report, Failure> {
     experiment.check()?;
     let gains = experiment.run(events)?;
@@ -173,16 +194,15 @@ impl Args {
     }
 }
 
-/// Returns one cluster for each replicated mode and each size, with the smallest of a mode first.
+/// Every combination of replicated mode and size, smallest first within a mode.
 fn clusters(modes: &[ModeArg], sizes: &[u16]) -> Vec<GroupArgs> {
     let mut sizes = sizes.to_vec();
     sizes.sort_unstable();
+
     let mut clusters = Vec::new();
     for &mode in modes.iter().filter(|mode| **mode != ModeArg::Unreplicated) {
-        for cluster in sizes
-            .iter()
-            .map(|&nodes| GroupArgs::new(mode, nodes, DurabilityArg::Memory))
-        {
+        for &nodes in &sizes {
+            let cluster = GroupArgs::new(mode, nodes, DurabilityArg::Memory);
             if !clusters.contains(&cluster) {
                 clusters.push(cluster);
             }

@@ -1,26 +1,24 @@
-//! The limits on processor time and bandwidth that each node gets.
+//! Per-node CPU and bandwidth limits.
 
 use std::fmt;
 use std::ops::RangeInclusive;
 
 use serde::Serialize;
 
-/// Permitted CPU quotas of a node, in percent of a core. The kernel accepts no quota below 1 ms,
-/// which is 10 % of the period of a cgroup.
+/// In percent of a core. The kernel's minimum quota is 1 ms, or 10% of our cgroup period.
 const CPU_PERCENT: RangeInclusive<u32> = 10..=1600;
-/// Permitted rates of a link, in Mbit/s.
 const LINK_MBIT: RangeInclusive<u32> = 1..=10_000;
 
-/// An amount, or `None` for no limit. The alias keeps clap from reading `None` as a missing option.
+/// `None` means no limit. The alias keeps clap from treating the option as omissible.
 type Allowance = Option<u32>;
 
-/// Processor time and bandwidth of each node.
+/// Each node's CPU and bandwidth limits.
 #[derive(clap::Args, Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct Resources {
     /// Share of a core for each node, 10% to 1600%, or `none` for no limit.
     #[arg(long = "cpu", value_name = "SHARE", value_parser = parse_cpu, default_value = "15%")]
     pub cpu_percent: Allowance,
-    /// Rate of the link of each node in each direction, 1mbit to 10gbit, or `none` for no limit.
+    /// Each node's bandwidth in each direction, 1mbit to 10gbit, or `none` for no limit.
     #[arg(long = "link", value_name = "RATE", value_parser = parse_link, default_value = "none")]
     pub link_mbit: Allowance,
 }
@@ -33,21 +31,14 @@ impl Resources {
 
 impl fmt::Display for Resources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_unlimited() {
-            return f.write_str("no limits for the nodes");
+        match (self.cpu_percent, self.link_mbit) {
+            (None, None) => f.write_str("no limits for the nodes"),
+            (Some(percent), None) => write!(f, "{percent} % of a core for each node"),
+            (None, Some(mbit)) => write!(f, "{mbit} Mbit/s for each node"),
+            (Some(percent), Some(mbit)) => {
+                write!(f, "{percent} % of a core and {mbit} Mbit/s for each node")
+            }
         }
-        let cpu = self
-            .cpu_percent
-            .map(|percent| format!("{percent} % of a core"));
-        let link = self.link_mbit.map(|mbit| format!("{mbit} Mbit/s"));
-        write!(
-            f,
-            "{} for each node",
-            cpu.into_iter()
-                .chain(link)
-                .collect::<Vec<_>>()
-                .join(" and ")
-        )
     }
 }
 
@@ -61,12 +52,13 @@ fn parse_link(text: &str) -> Result<Allowance, String> {
         .ok_or_else(|| "expected 1mbit to 10gbit, such as 100mbit, or none".to_owned())
 }
 
-/// Parses `none`, or a whole number with one of `units`. Each unit has a name and a factor.
+/// Parses `none` or an integer with one of `units`, given as suffix and multiplier.
 fn parse(text: &str, units: &[(&str, u32)], range: &RangeInclusive<u32>) -> Option<Allowance> {
     let text = text.to_ascii_lowercase();
     if text == "none" {
         return Some(None);
     }
+
     let amount = |&(unit, factor): &(&str, u32)| {
         text.strip_suffix(unit)?
             .parse::<u32>()

@@ -1,5 +1,4 @@
-//! A cluster on this machine in which each node has limited resources, like a small separate
-//! machine.
+//! A local cluster whose nodes are limited like small, separate machines.
 
 use hovercraft_commands::output::Failure;
 use hovercraft_measure::generator::GeneratorError;
@@ -18,22 +17,20 @@ use crate::progress::ProgressBar;
 use crate::system::{GroupArgs, System};
 use crate::trial::{self, Bench, Trial};
 
-/// A running cluster whose nodes have limited resources. Dropping it kills the nodes, and removes
-/// their files, cgroups and network.
+/// Dropping a testbed kills the nodes and removes their files, cgroups and network.
 #[derive(Debug)]
 pub(super) struct Testbed {
-    // Fields are dropped in this order: only a cgroup without processes can be removed.
+    // Must be dropped before `cgroups`, because only an empty cgroup can be removed.
     system: System,
     cgroups: Vec<Cgroup>,
     network: Network,
     datapaths: Datapaths,
     resources: Resources,
-    /// Process ids of the nodes.
     pids: Vec<u32>,
 }
 
 impl Testbed {
-    /// Fails if this program lacks the right or a tool to give nodes these resources.
+    /// Checks for the privileges and tools needed to impose `resources`.
     pub(super) fn check(resources: Resources) -> Result<(), Failure> {
         if hovercraft_platform::process::own_uid() != 0 {
             return Err(Failure::new("`hovercraft bench scale` needs root")
@@ -49,8 +46,8 @@ impl Testbed {
         hosted::check_tools(resources.link_mbit)
     }
 
-    /// Starts a cluster, and writes the records of the workload. Only then does it limit the
-    /// processor time of the nodes, so that neither step is slowed down.
+    /// Starts and fills a cluster. The CPU limit comes last, so that it doesn't slow down either
+    /// step.
     pub(super) fn start(
         group: GroupArgs,
         datapaths: &Datapaths,
@@ -59,18 +56,15 @@ impl Testbed {
         bar: &ProgressBar,
     ) -> Result<Self, Failure> {
         let network = hosted::network(group, datapaths, resources.link_mbit)?;
-        let mut cluster = hosted::start(
-            &network,
-            group,
-            datapaths,
-            &bench.load.workload()?.0.name,
-            bench.placement,
-        )?;
+        let (app, _) = bench.load.workload()?;
+        let mut cluster = hosted::start(&network, group, datapaths, &app.name, bench.placement)?;
         cluster
             .wait_ready(bench.events)?
             .ok_or_else(|| trial::failure(GeneratorError::GivenUp))?;
+
         let pids = cluster.nodes.values().map(|node| node.pid()).collect();
-        let system = System::own(cluster, bench.placement, bench.load)?.with_clients(datapaths);
+        let system =
+            System::own(cluster, bench.placement, bench.load)?.with_client_datapath(datapaths);
         let mut testbed = Self {
             system,
             cgroups: Vec::new(),
@@ -79,6 +73,7 @@ impl Testbed {
             resources,
             pids,
         };
+
         bench.fill(&testbed.system, bar)?;
         if let Some(percent) = resources.cpu_percent {
             let controller = Controller::find(Resource::Cpu)?;
@@ -90,7 +85,6 @@ impl Testbed {
         Ok(testbed)
     }
 
-    /// Runs the load once, and finds how busy each resource was meanwhile.
     pub(super) fn measure(
         mut self,
         bench: &Bench<'_>,
@@ -105,9 +99,10 @@ impl Testbed {
         });
         self.system.expect_all_alive()?;
         let trial = trial?;
+
         let [before, after] = &readings[..] else {
             return Err(
-                Failure::new("the load ended before the use of the resources was read")
+                Failure::new("the load ended before resource usage was measured")
                     .todo("Choose a longer --duration."),
             );
         };
@@ -116,11 +111,8 @@ impl Testbed {
 
         let counters = self.counters()?.since(counters_before);
         let load_ring_share = after.load_ring_share_since(before, trial.client.packets_received);
-        let sample = sample(
-            &trial,
-            counters,
-            self.verify_rings(counters, load_ring_share)?,
-        );
+        let rings = self.verify_rings(counters, load_ring_share)?;
+        let sample = sample(&trial, counters, rings);
         Ok(Measurement {
             utilization,
             cost: after.cost_since(before, trial.rate),
@@ -130,37 +122,33 @@ impl Testbed {
     }
 
     fn counters(&mut self) -> Result<Counters, Failure> {
-        Counters::read(
-            self.system
-                .cluster_mut()
-                .expect("the testbed has started its cluster"),
-        )
+        let cluster = self
+            .system
+            .cluster_mut()
+            .expect("the testbed has started its cluster");
+        Counters::read(cluster)
     }
 
-    /// Returns the shares of the rings. Fails if a process that should bypass the kernel has not
-    /// done so.
+    /// Fails if a process that should have bypassed the kernel didn't.
     fn verify_rings(
         &self,
         counters: Counters,
         load_ring_share: Option<f64>,
     ) -> Result<Rings, Failure> {
         let mut rings = Rings::default();
-        if self.datapaths.servers()?.bypasses_kernel() {
-            expect_rings(
-                "the nodes",
-                rings.nodes.insert(counters.nodes.ring_share()).received,
-            )?;
+        if self.datapaths.servers().bypasses_kernel() {
+            let share = counters.nodes.ring_share();
+            expect_rings("the nodes", share.received)?;
+            rings.nodes = Some(share);
+
             if counters.aggregator.received() > 0 {
-                expect_rings(
-                    "the aggregator",
-                    rings
-                        .aggregator
-                        .insert(counters.aggregator.ring_share())
-                        .received,
-                )?;
+                let share = counters.aggregator.ring_share();
+                expect_rings("the aggregator", share.received)?;
+                rings.aggregator = Some(share);
             }
         }
-        if self.datapaths.clients()?.bypasses_kernel()
+
+        if self.datapaths.clients().bypasses_kernel()
             && let Some(share) = load_ring_share
         {
             expect_rings("the load generator", share)?;

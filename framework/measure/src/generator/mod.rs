@@ -1,9 +1,8 @@
-//! Load generator for a group. Each thread drives a [`Load`](crate::load::Load) and owns a socket
-//! and a client core for each of its logical clients.
+//! The multi-threaded load generator.
 //!
-//! A server sees each logical client as a separate client, with its own address and session. A
-//! thread waits on the sockets of all its clients at once. The calling thread starts the threads,
-//! tells its [`Observer`] when the measured time begins and ends, and waits for the threads to end.
+//! Each thread drives a [`Load`](crate::load::Load) over several logical clients. Each client has
+//! its own socket and session, so servers can't tell that they share a thread. The calling thread
+//! reports progress to an [`Observer`] until the load threads finish.
 
 mod worker;
 
@@ -28,34 +27,31 @@ use self::worker::Worker;
 use crate::load::Pace;
 use crate::verdict::Measured;
 
-/// Interval between progress reports to the observer.
-const PROGRESS: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The system under load.
 #[derive(Clone, Debug)]
 pub enum Target {
-    /// A cluster, with the options of its clients.
+    /// A cluster, reached with these client options.
     Cluster(Box<ClientOptions>),
-    /// Any R2P2 server. It has neither sessions nor authentication.
+    /// Any R2P2 server, without sessions or authentication.
     Server {
         /// Address of the server.
         address: Address,
-        /// Time after which a client gives up an operation.
+        /// How long to wait for each reply.
         timeout: Duration,
     },
 }
 
 impl Target {
-    /// Options of the clients, if the target is a cluster.
+    /// Returns the client options, if this is a cluster.
     pub fn cluster(&self) -> Option<&ClientOptions> {
-        if let Self::Cluster(options) = self {
-            Some(options)
-        } else {
-            None
+        match self {
+            Self::Cluster(options) => Some(options),
+            Self::Server { .. } => None,
         }
     }
 
-    /// Creates the protocol state machine and the socket of one logical client.
     fn client(&self, seed: u64) -> Result<(Endpoint, UdpSocket), SenderError> {
         match *self {
             Self::Cluster(ref options) => Ok((options.endpoint(seed), options.socket()?)),
@@ -65,69 +61,62 @@ impl Target {
                     timeout,
                     ..ClientConfig::default()
                 };
-                let group = Receivers::Unicast(vec![address]);
-                let core = Endpoint::new(
-                    config,
-                    Contacts {
-                        group_id: hovercraft_core::GroupId(0),
-                        epoch: 0,
-                        nodes: Vec::new(),
-                        group,
-                        group_stays: true,
-                    },
-                    seed,
-                );
-                Ok((
-                    core,
-                    Group::Unicast {
-                        members: vec![address],
-                    }
-                    .sender_socket(1)?,
-                ))
+                let contacts = Contacts {
+                    group_id: hovercraft_core::GroupId(0),
+                    epoch: 0,
+                    nodes: Vec::new(),
+                    group: Receivers::Unicast(vec![address]),
+                    group_stays: true,
+                };
+                let endpoint = Endpoint::new(config, contacts, seed);
+
+                let group = Group::Unicast {
+                    members: vec![address],
+                };
+                Ok((endpoint, group.sender_socket(1)?))
             }
         }
     }
 }
 
-/// A request, optionally followed by a second one once it is answered. Both together count as one
-/// operation.
+/// A request with an optional follow-up. Together they count as one operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Request {
     /// Whether the request reads or writes.
     pub class: Class,
-    /// Body of the request.
+    /// The request body.
     pub body: Bytes,
-    /// Request to send after the reply to this one.
+    /// A request to send once this one is answered.
     pub then: Option<(Class, Bytes)>,
 }
 
-/// An endless stream of requests. Every thread has its own.
+/// An endless stream of requests. Each load thread has its own.
 pub trait Requests {
-    /// Draws the next request.
+    /// Generates the next request.
     fn draw(&mut self) -> Request;
 
-    /// A label for the request that was drawn last. Each label gets percentiles of its own.
+    /// Labels the most recent request. Percentiles are reported separately for each label.
     fn label(&self) -> Option<&'static str> {
         None
     }
 
-    /// Called for each operation that ends, including those of the warm-up.
+    /// Called when an operation completes, including during the warm-up.
     fn ended(&mut self, _: &Ended<'_>) {}
 }
 
-/// An operation that has ended.
+/// A completed operation.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Ended<'a> {
-    /// Time of submission to the client, by the clock in [`Options`].
+    /// When it was submitted to the client, by the clock in [`Options`].
     pub sent: Instant,
-    /// Time at which its end was observed.
+    /// When its completion was observed.
     pub at: Instant,
-    /// The reply, or the reason why there is none.
+    /// The reply, or why there is none.
     pub result: Result<&'a Bytes, &'a CallError>,
 }
 
-/// Creates the request stream of a thread; the argument is the thread's number, from 0.
+/// Creates the request stream for the thread with the given index.
 pub type MakeRequests<'a> = dyn Fn(usize) -> Box<dyn Requests> + Sync + 'a;
 
 /// Parameters of a load.
@@ -135,38 +124,38 @@ pub type MakeRequests<'a> = dyn Fn(usize) -> Box<dyn Requests> + Sync + 'a;
 pub struct Options {
     /// The system under load.
     pub target: Target,
-    /// The clock with which all times of the run are measured.
+    /// The clock for all measurements.
     pub clock: Clock,
-    /// How operations are paced: in an open loop at a fixed rate, or in a closed loop.
+    /// Open or closed loop.
     pub pace: Pace,
-    /// Total number of logical clients, over all threads.
+    /// Total number of logical clients.
     pub clients: usize,
-    /// Number of threads; at most the number of clients.
+    /// Number of threads, at most `clients`.
     pub threads: usize,
     /// Time under load before measuring starts.
     pub warm_up: Duration,
-    /// Duration of the measurement, after the warm-up.
+    /// Duration of the measurement.
     pub duration: Duration,
-    /// Number of operations after which the run stops early.
+    /// Stop early after this many operations.
     pub operations_max: Option<u64>,
-    /// Whether an operation is resubmitted if it has timed out in its client's queue without being
-    /// sent. If the system never replies, only `silence_max` ends such a run.
+    /// Resubmit operations that time out before being sent. If the system never replies, only
+    /// `silence_max` ends the run.
     pub retries_unsent: bool,
-    /// Time after which the run fails if operations end without any reply. `None` for runs that
-    /// measure outages or overload.
+    /// Fail the run if operations go unanswered for this long. `None` when measuring outages or
+    /// overload.
     pub silence_max: Option<Duration>,
     /// Seed for arrivals, request ids and the choice of clients.
     pub seed: u64,
-    /// Cores for the threads; empty: any core.
+    /// Cores for the threads; empty means any.
     pub cores: Vec<usize>,
-    /// Whether the threads run at realtime priority. Requires root or an equivalent permission.
+    /// Run the threads at real-time priority, which needs root or an equivalent capability.
     pub realtime: bool,
-    /// Time that an idle thread spins before it blocks.
+    /// How long an idle thread spins before blocking.
     pub spin: Duration,
 }
 
 impl Options {
-    /// Options for one thread on any core, without warm-up, spinning or limits.
+    /// Creates options for one unpinned thread, without warm-up, spinning or limits.
     pub fn new(target: Target, pace: Pace, clients: usize, duration: Duration) -> Self {
         Self {
             target,
@@ -187,14 +176,13 @@ impl Options {
     }
 }
 
-/// Receives the progress of a run. The methods are called on the thread that called [`run`].
+/// Follows the progress of a run, on the thread that called [`run`].
 pub trait Observer {
-    /// Called periodically, with the completed share of the run and the number of operations
-    /// answered so far.
+    /// Called periodically with the completed fraction and the operations answered so far.
     fn progress(&mut self, _share: f64, _answered: u64) {}
-    /// Called when the measured time begins.
+    /// Called when the measurement starts.
     fn begins(&mut self, _answered: u64) {}
-    /// Called when the measured time is over.
+    /// Called when the measurement ends.
     fn ends(&mut self, _answered: u64) {}
     /// Whether to abort the run.
     fn give_up(&mut self) -> bool {
@@ -202,19 +190,18 @@ pub trait Observer {
     }
 }
 
-/// Clients' counters for the measured time.
+/// Client counters during the measurement.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Counts {
-    /// Retransmissions of requests.
+    /// Requests retransmitted.
     pub retransmissions: u64,
-    /// DROP packets that made a client back off or give up.
+    /// DROP packets that made a client back off or fail an operation.
     pub drops: u64,
     /// Packets sent.
     pub packets_sent: u64,
     /// Packets received.
     pub packets_received: u64,
-    /// Datagrams dropped because the receive buffer of a client was full. `None` if the datapath
-    /// does not count them.
+    /// Receive buffer overflows, if the datapath counts them.
     pub kernel_drops: Option<u64>,
 }
 
@@ -223,18 +210,17 @@ pub struct Counts {
 pub struct Report {
     /// Merged measurements of all threads.
     pub measured: Measured,
-    /// Clients' counters for the measured time.
+    /// Client counters during the measurement.
     pub counts: Counts,
-    /// Processor time of the load threads in the measured time.
+    /// CPU time of the load threads during the measurement.
     pub processor_time: Duration,
-    /// Number of replies by source address, over the whole run.
+    /// Replies by source address, including the warm-up.
     pub replies: BTreeMap<Address, u64>,
-    /// First service error that a client received, or the reason why a server refused a request, if
-    /// any.
+    /// The first service error or refusal that a client received.
     pub failure: Option<String>,
 }
 
-/// Reason why a run failed.
+/// Why a run failed.
 #[derive(Debug, thiserror::Error)]
 pub enum GeneratorError {
     /// The clients have no key.
@@ -246,18 +232,18 @@ pub enum GeneratorError {
     /// A socket could not be set up.
     #[error(transparent)]
     Setup(#[from] SetupError),
-    /// A socket failed, or a thread could not be pinned to its cores or get realtime priority.
+    /// A socket failed, or a thread couldn't be pinned or given real-time priority.
     #[error("a load thread failed: {0}")]
     System(#[from] io::Error),
-    /// A client rejected the submission of a request.
+    /// A client rejected a request.
     #[error("a client rejected a request: {0}")]
     Submit(r2p2::client::SubmitError),
-    /// No operation has had a reply for [`Options::silence_max`], or the key is refused.
+    /// Nothing was answered for [`Options::silence_max`], or the key was rejected.
     #[error("no operation was answered for {silence:.1?}: {last_error}")]
     Silent {
-        /// Time since the first operation without a reply was sent.
+        /// Time since the first unanswered operation was sent.
         silence: Duration,
-        /// The cause, as far as the clients can see it.
+        /// The cause, as far as the clients can tell.
         last_error: LastError,
     },
     /// The observer aborted the run.
@@ -272,14 +258,19 @@ struct Shared<'a> {
     stop: AtomicBool,
 }
 
-/// Puts load on the target, and returns when all operations have ended.
+enum Phase {
+    WarmingUp,
+    Measuring,
+    Draining,
+}
+
+/// Runs the load until all operations have completed.
 ///
 /// # Errors
-/// If the run could not start, a thread failed, the target stayed silent for too long, or the
-/// observer aborted the run.
+/// Fails if the run can't start, a thread fails, the target stays silent or the observer aborts.
 ///
 /// # Panics
-/// If there are no threads, or fewer clients than threads.
+/// Panics if there are no threads, or fewer clients than threads.
 pub fn run(
     options: &Options,
     requests: &MakeRequests<'_>,
@@ -289,29 +280,31 @@ pub fn run(
         options.threads > 0 && options.clients >= options.threads,
         "every thread needs at least one client"
     );
+
     let shared = Shared {
         options,
         start: options.clock.now(),
         answered: AtomicU64::new(0),
         stop: AtomicBool::new(false),
     };
+
     let mut results = Vec::new();
     std::thread::scope(|scope| {
-        let (ended, end) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         for part in 0..options.threads {
             let shared = &shared;
-            let ended = ended.clone();
+            let sender = sender.clone();
             scope.spawn(move || {
-                // Sending fails only if the receiver has stopped waiting.
-                _ = ended.send(
-                    Worker::new(shared, part)
-                        .and_then(|worker| worker.run(requests(part).as_mut())),
-                );
+                let result = Worker::new(shared, part)
+                    .and_then(|worker| worker.run(requests(part).as_mut()));
+                // Fails only if the receiver has stopped waiting.
+                _ = sender.send(result);
             });
         }
-        drop(ended);
-        watch(&shared, observer, &end, &mut results);
+        drop(sender);
+        watch(&shared, observer, &receiver, &mut results);
     });
+
     let mut parts = Vec::new();
     let mut report = Report {
         measured: Measured::merge(options.pace, options.duration.as_secs_f64(), Vec::new()),
@@ -320,6 +313,7 @@ pub fn run(
         replies: BTreeMap::new(),
         failure: None,
     };
+
     for result in results {
         let mut worker = result?;
         parts.push(worker.part);
@@ -330,32 +324,31 @@ pub fn run(
         }
         report.failure = report.failure.or(worker.failure.take());
     }
+
     report.measured = Measured::merge(options.pace, options.duration.as_secs_f64(), parts);
     Ok(report)
 }
 
-/// Reports progress to the observer until all threads have ended.
+/// Reports progress and collects `results` until all threads have finished.
 fn watch<T>(
     shared: &Shared<'_>,
     observer: &mut dyn Observer,
-    ends: &mpsc::Receiver<Result<T, GeneratorError>>,
+    receiver: &mpsc::Receiver<Result<T, GeneratorError>>,
     results: &mut Vec<Result<T, GeneratorError>>,
 ) {
-    let begin = shared.start + shared.options.warm_up;
-    let end = begin + shared.options.duration;
-    let mut begun = false;
-    let mut ended = false;
+    let start = shared.start + shared.options.warm_up;
+    let end = start + shared.options.duration;
     let answered = || shared.answered.load(Ordering::Relaxed);
+    let mut phase = Phase::WarmingUp;
+
     while results.len() < shared.options.threads {
         let now = shared.options.clock.now();
-        let next = if !begun {
-            begin
-        } else if !ended {
-            end
-        } else {
-            Instant::FAR_FUTURE
+        let next = match phase {
+            Phase::WarmingUp => start,
+            Phase::Measuring => end,
+            Phase::Draining => Instant::FAR_FUTURE,
         };
-        match ends.recv_timeout(next.since(now).min(PROGRESS)) {
+        match receiver.recv_timeout(next.since(now).min(PROGRESS_INTERVAL)) {
             Ok(result) => {
                 // A failed thread stops all others.
                 shared.stop.fetch_or(result.is_err(), Ordering::Relaxed);
@@ -364,21 +357,26 @@ fn watch<T>(
             Err(RecvTimeoutError::Disconnected) => return,
             Err(RecvTimeoutError::Timeout) => {}
         }
+
         let now = shared.options.clock.now();
-        if !begun && now >= begin {
-            begun = true;
-            observer.begins(answered());
-        } else if begun && !ended && now >= end {
-            ended = true;
-            observer.ends(answered());
-        } else {
-            let share = now.since(shared.start).as_secs_f64()
-                / end.since(shared.start).as_secs_f64().max(1e-9);
-            let done = shared
-                .options
-                .operations_max
-                .map_or(0.0, |max| answered() as f64 / max.max(1) as f64);
-            observer.progress(share.max(done).min(1.0), answered());
+        match phase {
+            Phase::WarmingUp if now >= start => {
+                phase = Phase::Measuring;
+                observer.begins(answered());
+            }
+            Phase::Measuring if now >= end => {
+                phase = Phase::Draining;
+                observer.ends(answered());
+            }
+            _ => {
+                let by_time = now.since(shared.start).as_secs_f64()
+                    / end.since(shared.start).as_secs_f64().max(1e-9);
+                let by_count = match shared.options.operations_max {
+                    Some(max) => answered() as f64 / max.max(1) as f64,
+                    None => 0.0,
+                };
+                observer.progress(by_time.max(by_count).min(1.0), answered());
+            }
         }
         if observer.give_up() && !shared.stop.swap(true, Ordering::Relaxed) {
             results.push(Err(GeneratorError::GivenUp));
@@ -451,8 +449,8 @@ mod tests {
         let duration = Duration::from_millis(200);
         let report = load(server, pace, warm_up, duration, None);
         let total = &report.measured.total;
-        // 400 expected; six standard deviations are 120. Every due operation is sent, however busy
-        // the machine is.
+        // We expect 400, and allow six standard deviations. Every due operation is sent, however
+        // busy the machine is.
         assert!((280..=520).contains(&total.offered), "{}", total.offered);
         assert_eq!(
             total.answered + total.timed_out + total.overrun,
@@ -495,7 +493,8 @@ mod tests {
 
         let silent = UdpSocket::bind("127.0.0.1:0").expect("a free port");
         let mut config = ClusterConfig::local(1, &LocalPorts::default());
-        (config.insecure, config.fan_out) = (true, FanOut::Unicast);
+        config.insecure = true;
+        config.fan_out = FanOut::Unicast;
         config.nodes[0].requests = silent
             .local_addr()
             .expect("a bound socket has an address")
@@ -509,6 +508,7 @@ mod tests {
             LONG,
             Some(2),
         );
+
         let load = |options| run(&options, &|_| Box::new(Ping), &mut Heard::default());
         assert_eq!(
             load(once.clone())
@@ -518,6 +518,7 @@ mod tests {
                 .refused,
             2
         );
+
         let repeated = load(Options {
             retries_unsent: true,
             silence_max: Some(Duration::from_millis(100)),
@@ -529,7 +530,7 @@ mod tests {
         );
     }
 
-    /// Options of three clients on two threads.
+    /// Three clients on two threads.
     fn options(
         target: Target,
         pace: Pace,
@@ -600,8 +601,7 @@ mod tests {
         }
     }
 
-    /// Starts a server that turns every request into a response until it receives an empty
-    /// datagram.
+    /// Starts a server that echoes requests as responses until it receives an empty datagram.
     fn echo() -> (Address, Echo) {
         let socket = UdpSocket::bind("127.0.0.1:0").expect("a free port");
         let address = Address::from(socket.local_addr().expect("a bound socket has an address"));

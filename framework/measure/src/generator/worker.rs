@@ -1,4 +1,4 @@
-//! One thread of the generator.
+//! A load generator thread.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
@@ -6,22 +6,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::client::{Endpoint, EndpointOutput, LastError, Recipient};
-use hovercraft_runtime::client::{CallErrorKind, ConnectError, Executed};
+use hovercraft_runtime::client::{CallError, CallErrorKind, ConnectError, Executed};
 use r2p2::client::{Class, Completion, NotExecuted, Outcome, SubmitError, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
 use r2p2_udp::{Protected, Provider, Queues, Setup, SocketOptions};
 
-use super::{Counts, Ended, GeneratorError, PROGRESS, Requests, Shared};
+use super::{Counts, Ended, GeneratorError, PROGRESS_INTERVAL, Requests, Shared};
 use crate::load::{End, InFlight, Load, Part, Plan};
 use hovercraft_platform::thread;
 
-/// Maximum number of datagrams per receive call.
+/// Datagrams per receive call.
 const RECEIVE_BUDGET: usize = 256;
-/// Maximum number of operations submitted before the sockets are read again.
+/// Operations to submit before reading the sockets again.
 const SUBMIT_BUDGET: usize = 256;
 
-/// Results of one thread.
 pub(super) struct WorkerReport {
     pub(super) part: Part,
     pub(super) counts: Counts,
@@ -30,7 +29,6 @@ pub(super) struct WorkerReport {
     pub(super) failure: Option<String>,
 }
 
-/// State of one thread.
 pub(super) struct Worker<'a> {
     shared: &'a Shared<'a>,
     load: Load,
@@ -40,39 +38,43 @@ pub(super) struct Worker<'a> {
     transmit: TransmitBatch,
     replies: BTreeMap<Address, u64>,
     failure: Option<String>,
-    /// Time of the last reply. `silent_since` is the time since which operations have ended without
-    /// a reply.
-    replied: Instant,
+    last_reply: Instant,
+    /// Since when operations have been failing without a reply.
     silent_since: Option<Instant>,
-    /// The error that ends the run, because the system is silent.
-    silent: Option<GeneratorError>,
-    /// Counters and processor time at the beginning and at the end of the measured time.
-    begin: Option<(Counts, Duration)>,
-    end: Option<(Counts, Duration)>,
+    /// Set once the silence is fatal.
+    silence_error: Option<GeneratorError>,
+    /// Taken at the start and end of the measurement.
+    begin: Option<Snapshot>,
+    end: Option<Snapshot>,
+}
+
+#[derive(Clone, Default)]
+struct Snapshot {
+    counts: Counts,
+    cpu_time: Duration,
 }
 
 struct LogicalClient {
     core: Endpoint,
     timeout: Instant,
-    /// Whether the client's state machine `core` may have new output.
+    /// Whether `core` may have new output.
     touched: bool,
     waiting: Ring,
 }
 
-/// An operation that was submitted to its client and has not completed yet.
+/// An operation in flight.
 struct Waiting {
     operation: InFlight,
-    /// The follow-up request and the request to retry. `None` if the operation has neither.
+    /// Boxed because most operations have none.
     sequel: Option<Box<Sequel>>,
 }
 
-/// The requests that an operation may still send.
+/// Requests that an operation may still send.
 struct Sequel {
-    /// Request to send after the reply.
+    /// Sent after the reply.
     then: Option<(Class, Bytes)>,
-    /// A copy of the submitted request, to resubmit it if the client gives up without having sent
-    /// it.
-    again: Option<(Class, Bytes)>,
+    /// A copy of the request, resubmitted if it times out without being sent.
+    retry: Option<(Class, Bytes)>,
 }
 
 impl Waiting {
@@ -80,17 +82,19 @@ impl Waiting {
     fn new(
         operation: InFlight,
         then: Option<(Class, Bytes)>,
-        again: Option<(Class, Bytes)>,
+        retry: Option<(Class, Bytes)>,
     ) -> Self {
-        Self {
-            operation,
-            sequel: (then.is_some() || again.is_some()).then(|| Box::new(Sequel { then, again })),
-        }
+        let sequel = if then.is_some() || retry.is_some() {
+            Some(Box::new(Sequel { then, retry }))
+        } else {
+            None
+        };
+        Self { operation, sequel }
     }
 }
 
-/// The pending operations of a client, indexed by their increasing ticket numbers. There is a slot
-/// for each ticket since the oldest operation, so the client's timeout bounds the size.
+/// A client's operations in flight, with a slot for every ticket since the oldest. The client's
+/// timeout bounds its size.
 #[derive(Default)]
 struct Ring {
     /// Ticket of the first slot.
@@ -99,13 +103,13 @@ struct Ring {
 }
 
 impl Ring {
-    /// Adds the newest operation.
+    /// `ticket` must be the newest so far.
     #[inline]
     fn insert(&mut self, ticket: Ticket, waiting: Waiting) {
         if self.slots.is_empty() {
             self.first = ticket.0;
         }
-        // The client takes tickets for requests of its own too.
+        // Skip the tickets that the client used for its own requests.
         while self.first + (self.slots.len() as u64) < ticket.0 {
             self.slots.push_back(None);
         }
@@ -114,10 +118,8 @@ impl Ring {
 
     #[inline]
     fn remove(&mut self, ticket: Ticket) -> Option<Waiting> {
-        let waiting = self
-            .slots
-            .get_mut(ticket.0.checked_sub(self.first)? as usize)?
-            .take();
+        let index = ticket.0.checked_sub(self.first)? as usize;
+        let waiting = self.slots.get_mut(index)?.take();
         while let Some(None) = self.slots.front() {
             self.slots.pop_front();
             self.first += 1;
@@ -134,12 +136,13 @@ impl<'a> Worker<'a> {
             thread::become_realtime()?;
         }
         thread::exact_timers();
-        // Clients are dealt out in turn, so the first threads may have one more.
-        let clients = (options.clients - part).div_ceil(options.threads);
+
+        // Clients are assigned round-robin, so the first threads may get an extra one.
+        let client_count = (options.clients - part).div_ceil(options.threads);
         let mut setup = Setup::new(options.clock);
         setup.set_spin(options.spin);
-        let mut own = Vec::new();
-        for client in 0..clients {
+        let mut clients = Vec::new();
+        for client in 0..client_count {
             let number = (client * options.threads + part) as u64;
             let seed = options
                 .seed
@@ -147,27 +150,26 @@ impl<'a> Worker<'a> {
                 .wrapping_add(number);
             let (core, socket) = options.target.client(seed)?;
             setup.add_socket(socket, SocketOptions::default());
-            own.push(LogicalClient {
+            clients.push(LogicalClient {
                 core,
                 timeout: Instant::FAR_FUTURE,
                 touched: false,
                 waiting: Ring::default(),
             });
         }
-        let protector = options
-            .target
-            .cluster()
-            .map(|client| client.protector())
-            .transpose()
-            .map_err(ConnectError::from)?
-            .flatten();
+
+        let protector = match options.target.cluster() {
+            Some(client) => client.protector().map_err(ConnectError::from)?,
+            None => None,
+        };
         let provider = match options.target.cluster() {
             Some(client) => client.attach_datapath()?,
             None => Provider::default(),
         };
+
         let plan = Plan {
             pace: options.pace,
-            clients,
+            clients: client_count,
             part,
             parts: options.threads,
             warm_up: options.warm_up,
@@ -177,18 +179,19 @@ impl<'a> Worker<'a> {
                 .map(|max| max.div_ceil(options.threads as u64)),
             seed: options.seed,
         };
+
         Ok(Self {
             shared,
             load: Load::new(plan, shared.start),
-            clients: own,
+            clients,
             datapath: Protected::new(provider.open(setup)?, protector),
             received: ReceiveBatch::new(),
             transmit: TransmitBatch::new(),
             replies: BTreeMap::new(),
             failure: None,
-            replied: Instant::ZERO,
+            last_reply: Instant::ZERO,
             silent_since: None,
-            silent: None,
+            silence_error: None,
             begin: None,
             end: None,
         })
@@ -202,6 +205,7 @@ impl<'a> Worker<'a> {
         let measured_until = measured_from + self.shared.options.duration;
         loop {
             self.receive()?;
+
             let now = self.shared.options.clock.now();
             if self.begin.is_none() && now >= measured_from {
                 self.begin = Some(self.snapshot());
@@ -209,39 +213,43 @@ impl<'a> Worker<'a> {
             if self.end.is_none() && now >= measured_until {
                 self.end = Some(self.snapshot());
             }
+
             for client in &mut self.clients {
                 if now >= client.timeout {
                     client.core.handle_timeout(now);
                     client.touched = true;
                 }
             }
+
             let more = self.submit_and_drain(now, requests)?;
             self.datapath.transmit(&mut self.transmit)?;
-            if let Some(error) = self.silent.take() {
+
+            if let Some(error) = self.silence_error.take() {
                 return Err(error);
             }
             if self.load.finished(now) || self.shared.stop.load(Ordering::Relaxed) {
                 return Ok(self.into_report());
             }
+
             let wake = if more { now } else { self.load.wake() };
             let wake = self
                 .clients
                 .iter()
                 .map(|client| client.timeout)
                 .fold(wake, Instant::min);
-            // Wake up regularly, so that an abort is noticed when nothing else happens.
-            let wake = wake.min(now + PROGRESS);
+            // Wake up regularly to notice an abort.
+            let wake = wake.min(now + PROGRESS_INTERVAL);
             self.datapath.inner_mut().wait(Some(wake))?;
         }
     }
 
-    /// Passes received datagrams to the state machines of the clients.
     fn receive(&mut self) -> Result<(), GeneratorError> {
         for (index, client) in self.clients.iter_mut().enumerate() {
             let socket = SocketId(index);
             if !self.datapath.inner().readable(socket) {
                 continue;
             }
+
             self.datapath
                 .receive(socket, RECEIVE_BUDGET, &mut self.received)?;
             let now = self
@@ -262,8 +270,7 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// Submits the due operations, and handles the packets and completions that the clients
-    /// produce. Returns whether more operations are due.
+    /// Submits due operations and drains the clients. Returns whether more may be due.
     fn submit_and_drain(
         &mut self,
         now: Instant,
@@ -276,11 +283,11 @@ impl<'a> Worker<'a> {
             {
                 budget -= 1;
                 let request = requests.draw();
-                let again = self
-                    .shared
-                    .options
-                    .retries_unsent
-                    .then(|| (request.class, request.body.clone()));
+                let retry = if self.shared.options.retries_unsent {
+                    Some((request.class, request.body.clone()))
+                } else {
+                    None
+                };
                 let client = &mut self.clients[due.client];
                 match client.core.submit(now, request.class, request.body) {
                     Ok(ticket) => {
@@ -288,16 +295,18 @@ impl<'a> Worker<'a> {
                         let operation = self.load.submitted(due, now).in_class(requests.label());
                         client
                             .waiting
-                            .insert(ticket, Waiting::new(operation, request.then, again));
+                            .insert(ticket, Waiting::new(operation, request.then, retry));
                     }
                     Err(SubmitError::Full { .. }) => self.load.refused(due),
                     Err(error) => return Err(GeneratorError::Submit(error)),
                 }
             }
+
             let mut completed = false;
             for index in 0..self.clients.len() {
-                completed |= std::mem::take(&mut self.clients[index].touched)
-                    && self.drain(now, index, requests);
+                if std::mem::take(&mut self.clients[index].touched) {
+                    completed |= self.drain(now, index, requests);
+                }
             }
             if !completed || budget == 0 {
                 return Ok(budget == 0);
@@ -305,8 +314,7 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Handles the packets and completions that the client `index` has produced. Returns whether an
-    /// operation has ended.
+    /// Handles a client's output. Returns whether an operation completed.
     fn drain(&mut self, now: Instant, index: usize, requests: &mut dyn Requests) -> bool {
         let mut completed = false;
         loop {
@@ -330,7 +338,7 @@ impl<'a> Worker<'a> {
                 }
                 EndpointOutput::Done(completion) => {
                     completed = true;
-                    self.done(now, index, completion, requests);
+                    self.handle_completion(now, index, completion, requests);
                 }
                 EndpointOutput::Timeout(at, _) => {
                     client.timeout = at;
@@ -340,7 +348,7 @@ impl<'a> Worker<'a> {
         }
     }
 
-    fn done(
+    fn handle_completion(
         &mut self,
         now: Instant,
         index: usize,
@@ -351,38 +359,46 @@ impl<'a> Worker<'a> {
         let Some(Waiting { operation, sequel }) = client.waiting.remove(completion.ticket) else {
             return;
         };
+
         if let Some(from) = completion.from {
             *self.replies.entry(from).or_default() += 1;
-            (self.replied, self.silent_since, self.silent) = (now, None, None);
+            self.last_reply = now;
+            self.silent_since = None;
+            self.silence_error = None;
         } else if let Some(limit) = self.shared.options.silence_max {
-            let silence = now.since(
-                *self
-                    .silent_since
-                    .get_or_insert(completion.submitted.max(self.replied)),
-            );
+            let since = *self
+                .silent_since
+                .get_or_insert(completion.submitted.max(self.last_reply));
+            let silence = now.since(since);
             let last_error = client.core.last_error(now);
             if silence >= limit || matches!(last_error, LastError::Key(_)) {
-                self.silent = Some(GeneratorError::Silent {
+                self.silence_error = Some(GeneratorError::Silent {
                     silence,
                     last_error,
                 });
             }
         }
+
         if let Some(sequel) = sequel {
             let (next, then) = match completion.outcome {
                 Outcome::Ok(_) => (sequel.then, None),
                 Outcome::NotExecuted(NotExecuted::Overloaded | NotExecuted::NeverSent) => {
-                    (sequel.again, sequel.then)
+                    (sequel.retry, sequel.then)
                 }
                 _ => (None, None),
             };
             if let Some((class, body)) = next
                 && let Ok(ticket) = client.core.submit(now, class, body.clone())
             {
-                let again = self.shared.options.retries_unsent.then_some((class, body));
-                return client
+                let retry = if self.shared.options.retries_unsent {
+                    Some((class, body))
+                } else {
+                    None
+                };
+                client
                     .waiting
-                    .insert(ticket, Waiting::new(operation, then, again));
+                    .insert(ticket, Waiting::new(operation, then, retry));
+                return;
             }
         }
 
@@ -397,58 +413,63 @@ impl<'a> Worker<'a> {
                 self.shared.answered.fetch_add(1, Ordering::Relaxed);
                 End::Answered
             }
-            Err(error) => match (error.kind(), error.executed()) {
-                (CallErrorKind::Timeout | CallErrorKind::Unauthenticated, Executed::Maybe) => {
-                    End::TimedOut
-                }
-                (
-                    CallErrorKind::Unavailable
-                    | CallErrorKind::Overloaded
-                    | CallErrorKind::Unauthenticated
-                    | CallErrorKind::RequestTooLarge,
-                    _,
-                ) => End::Refused,
-                (
-                    CallErrorKind::SessionExpired
-                    | CallErrorKind::ClusterReplaced
-                    | CallErrorKind::ReplyLost,
-                    _,
-                ) => End::Failed,
-                // This is no sign of overload: the request would fail at any rate.
-                _ => {
-                    self.failure.get_or_insert_with(|| error.to_string());
-                    End::Failed
-                }
-            },
+            Err(error) => self.classify_error(&error),
         };
         self.load.ended(operation, now, end);
     }
 
-    fn snapshot(&self) -> (Counts, Duration) {
+    /// Also remembers the first error that overload can't explain.
+    fn classify_error(&mut self, error: &CallError) -> End {
+        use CallErrorKind as Kind;
+
+        match error.kind() {
+            Kind::Timeout | Kind::Unauthenticated if error.executed() == Executed::Maybe => {
+                End::TimedOut
+            }
+            Kind::Unavailable
+            | Kind::Overloaded
+            | Kind::Unauthenticated
+            | Kind::RequestTooLarge => End::Refused,
+            Kind::SessionExpired | Kind::ClusterReplaced | Kind::ReplyLost => End::Failed,
+            _ => {
+                self.failure.get_or_insert_with(|| error.to_string());
+                End::Failed
+            }
+        }
+    }
+
+    fn snapshot(&self) -> Snapshot {
         let mut counts = Counts::default();
         let datapath = self.datapath.inner();
         for (index, client) in self.clients.iter().enumerate() {
-            let counted = client.core.counters();
+            let counters = client.core.counters();
+            let kernel_drops = if datapath.counts_drops() {
+                Some(datapath.counters(SocketId(index)).datagrams_dropped_kernel)
+            } else {
+                None
+            };
             counts.add(&Counts {
-                retransmissions: counted.retransmissions,
-                drops: counted.drops,
-                packets_sent: counted.packets_sent,
-                packets_received: counted.packets_received,
-                kernel_drops: datapath
-                    .counts_drops()
-                    .then(|| datapath.counters(SocketId(index)).datagrams_dropped_kernel),
+                retransmissions: counters.retransmissions,
+                drops: counters.drops,
+                packets_sent: counters.packets_sent,
+                packets_received: counters.packets_received,
+                kernel_drops,
             });
         }
-        (counts, thread::own_time())
+
+        Snapshot {
+            counts,
+            cpu_time: thread::own_time(),
+        }
     }
 
     fn into_report(self) -> WorkerReport {
-        let (end, time) = self.end.clone().unwrap_or_else(|| self.snapshot());
-        let (begin, time_before) = self.begin.clone().unwrap_or_default();
+        let end = self.end.clone().unwrap_or_else(|| self.snapshot());
+        let begin = self.begin.clone().unwrap_or_default();
         WorkerReport {
             part: self.load.into_part(),
-            counts: end.since(&begin),
-            processor_time: time.saturating_sub(time_before),
+            counts: end.counts.since(&begin.counts),
+            processor_time: end.cpu_time.saturating_sub(begin.cpu_time),
             replies: self.replies,
             failure: self.failure,
         }

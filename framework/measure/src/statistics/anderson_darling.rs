@@ -1,29 +1,27 @@
-//! Anderson-Darling test for exponentially distributed gaps, with the mean estimated from the gaps.
+//! The Anderson-Darling test for an exponential distribution with unknown mean.
 
-/// Critical value at 1 %: exponential gaps exceed this modified statistic once in a hundred times
-/// (Stephens, "EDF statistics for goodness of fit and some comparisons", 1974, table 1.3).
+/// The modified statistic's critical value at 1% (Stephens, "EDF statistics for goodness of fit and
+/// some comparisons", 1974, table 1.3).
 pub const CRITICAL: f64 = 1.957;
 
-/// Minimum number of gaps for the test.
+/// The minimum sample size.
 pub const GAPS_MIN: usize = 20;
 
-/// Modified statistic A² (1 + 0.6 / n). `None` for fewer than [`GAPS_MIN`] gaps, or if all gaps are
-/// zero.
+/// Returns the modified statistic A² (1 + 0.6 / n), or `None` if there are fewer than [`GAPS_MIN`]
+/// gaps or all are zero.
 pub fn exponential(gaps: &[f64]) -> Option<f64> {
     let count = gaps.len();
     let mean = gaps.iter().sum::<f64>() / count as f64;
     if count < GAPS_MIN || mean.is_nan() || mean <= 0.0 {
         return None;
     }
+
     let mut sorted = gaps.to_vec();
     sorted.sort_by(f64::total_cmp);
-    // For an exponential distribution, ln(1 - F(x)) is -x / mean. For a gap of zero, ln(F(x)) would
-    // be infinite, so F(x) counts as the smallest positive number.
-    let ln_below = |gap: f64| (-(-gap / mean).exp_m1()).max(f64::MIN_POSITIVE).ln();
+    // Here ln(1 - F(x)) is -x / mean. Clamp F(x), or a zero gap would make ln(F(x)) infinite.
+    let ln_cdf = |gap: f64| (-(-gap / mean).exp_m1()).max(f64::MIN_POSITIVE).ln();
     let sum: f64 = (0..count)
-        .map(|place| {
-            (2 * place + 1) as f64 * (ln_below(sorted[place]) - sorted[count - 1 - place] / mean)
-        })
+        .map(|i| (2 * i + 1) as f64 * (ln_cdf(sorted[i]) - sorted[count - 1 - i] / mean))
         .sum();
     let statistic = -(count as f64) - sum / count as f64;
     Some(statistic * (1.0 + 0.6 / count as f64))
@@ -52,7 +50,7 @@ mod tests {
                     > CRITICAL
             })
             .count();
-        // 10 expected; four standard deviations are 13.
+        // We expect 10, and allow four standard deviations.
         assert!((1..=23).contains(&failures), "{failures}");
     }
 
@@ -60,7 +58,9 @@ mod tests {
     fn gaps_of_other_distributions_fail() {
         let equal = vec![1.0; 200];
         let mut bursts = known::exponential(200, 1);
-        bursts.iter_mut().step_by(2).for_each(|gap| *gap = 0.0);
+        for gap in bursts.iter_mut().step_by(2) {
+            *gap = 0.0;
+        }
         let uniform: Vec<f64> = (0..200).map(f64::from).collect();
         for (name, gaps) in [("equal", equal), ("bursts", bursts), ("uniform", uniform)] {
             assert!(

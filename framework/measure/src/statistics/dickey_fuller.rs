@@ -1,26 +1,30 @@
-//! Augmented Dickey-Fuller test, with a constant and without a trend: does a series return to its
-//! mean? A queue that only grows does not pass.
+//! The augmented Dickey-Fuller test with a constant and no trend, which checks that a series
+//! reverts to its mean. A growing queue fails it.
 
-/// Critical value at 5 %: a series that does not return to its mean falls below this statistic once
-/// in twenty times (MacKinnon 2010, with a constant, for 100 values or more).
+/// The critical value at 5% (MacKinnon 2010, with a constant, for 100 values or more). A stationary
+/// series falls below it.
 pub const CRITICAL: f64 = -2.89;
 
-/// Minimum number of values for the test.
+/// The minimum sample size.
 pub const VALUES_MIN: usize = 40;
 
-/// t statistic of the coefficient of the previous value, with
-/// [Schwert's](https://doi.org/10.2307/1391432) number of lagged differences. `None` for fewer than
-/// [`VALUES_MIN`] values. Minus infinity for a constant series, which is as stationary as possible.
+/// Returns the t statistic of the previous value's coefficient, with
+/// [Schwert's](https://doi.org/10.2307/1391432) number of lags.
+///
+/// This is negative infinity for a constant series, and `None` for fewer than [`VALUES_MIN`]
+/// values.
 pub fn statistic(series: &[f64]) -> Option<f64> {
     let count = series.len();
     if count < VALUES_MIN {
         return None;
     }
+
     let lags = (4.0 * (count as f64 / 100.0).powf(0.25)) as usize;
     let differences: Vec<f64> = series.windows(2).map(|pair| pair[1] - pair[0]).collect();
     if differences.iter().all(|&difference| difference == 0.0) {
         return Some(f64::NEG_INFINITY);
     }
+
     // Regress each difference on the previous value, a constant and the previous differences.
     let rows = lags..differences.len();
     let row = |at: usize| {
@@ -28,6 +32,7 @@ pub fn statistic(series: &[f64]) -> Option<f64> {
         row.extend((1..=lags).map(|lag| differences[at - lag]));
         row
     };
+
     let width = lags + 2;
     let mut normal = vec![vec![0.0; width]; width];
     let mut right = vec![0.0; width];
@@ -40,6 +45,7 @@ pub fn statistic(series: &[f64]) -> Option<f64> {
             }
         }
     }
+
     let coefficients = solve(normal.clone(), right)?;
     let residuals: f64 = rows
         .clone()
@@ -47,23 +53,24 @@ pub fn statistic(series: &[f64]) -> Option<f64> {
             let fitted: f64 = row(at)
                 .iter()
                 .zip(&coefficients)
-                .map(|(value, by)| value * by)
+                .map(|(value, coefficient)| value * coefficient)
                 .sum();
             (differences[at] - fitted).powi(2)
         })
         .sum();
+
     let freedom = rows
         .len()
         .checked_sub(width)
         .filter(|&freedom| freedom > 0)?;
     let mut unit = vec![0.0; width];
     unit[0] = 1.0;
-    // The first element of the inverse matrix.
+    // Solving for the unit vector yields the first element of the inverse matrix.
     let variance = residuals / freedom as f64 * solve(normal, unit)?[0];
     Some(coefficients[0] / variance.sqrt())
 }
 
-/// Solves linear equations by Gaussian elimination with pivoting. `None` if the matrix is singular.
+/// Gaussian elimination with pivoting. `None` if the matrix is singular.
 fn solve(mut matrix: Vec<Vec<f64>>, mut right: Vec<f64>) -> Option<Vec<f64>> {
     let width = right.len();
     for column in 0..width {
@@ -74,17 +81,18 @@ fn solve(mut matrix: Vec<Vec<f64>>, mut right: Vec<f64>) -> Option<Vec<f64>> {
         if matrix[column][column].abs() < 1e-300 {
             return None;
         }
+
         let (above, below) = matrix.split_at_mut(column + 1);
         let pivot = &above[column];
         for (offset, row) in below.iter_mut().enumerate() {
             let factor = row[column] / pivot[column];
-            row.iter_mut()
-                .zip(pivot)
-                .skip(column)
-                .for_each(|(value, by)| *value -= factor * by);
+            for (value, pivot_value) in row.iter_mut().zip(pivot).skip(column) {
+                *value -= factor * pivot_value;
+            }
             right[column + 1 + offset] -= factor * right[column];
         }
     }
+
     for column in (0..width).rev() {
         let known: f64 = (column + 1..width)
             .map(|other| matrix[column][other] * right[other])
@@ -135,7 +143,7 @@ mod tests {
                     < CRITICAL
             })
             .count();
-        // 50 expected; four standard deviations are 28.
+        // We expect 50, with a standard deviation of 7.
         assert!((15..=90).contains(&passed), "{passed}");
     }
 

@@ -1,49 +1,46 @@
-//! Confidence interval of a percentile without assumptions about the distribution (Le Boudec,
-//! "Performance Evaluation of Computer and Communication Systems", §2.2).
+//! Distribution-free confidence intervals for percentiles (Le Boudec, "Performance Evaluation of
+//! Computer and Communication Systems", §2.2).
 //!
-//! Of `n` independent values, the number below the true percentile follows a binomial distribution.
-//! So the percentile lies between the two ranks that enclose 95 % of that distribution.
+//! Among `n` independent values, the number below the true percentile is binomially distributed, so
+//! the percentile lies between the two ranks that enclose 95% of that distribution.
 
-/// Confidence level of the interval.
+/// The confidence level.
 pub const CONFIDENCE: f64 = 0.95;
 
-/// Ranks (from 1) of the two sorted values that enclose the `share` quantile of `count` independent
-/// values. `None` if there are too few values.
+/// Returns the 1-based ranks that enclose the `share` quantile of `count` independent values, or
+/// `None` if there are too few.
 ///
 /// # Panics
-/// If `share` is not between 0 and 1.
+/// Panics unless `0 < share < 1`.
 pub fn ranks(count: usize, share: f64) -> Option<(usize, usize)> {
     assert!(
         share > 0.0 && share < 1.0,
         "the quantile must lie between 0 and 1"
     );
+
     let tail = (1.0 - CONFIDENCE) / 2.0;
-    // `below` is P(at most k values below the quantile). The lower rank is the highest one with at
-    // most the tail's weight below it. The upper rank is the lowest one with at most the tail's
-    // weight from there on.
     let ln_in = share.ln();
     let ln_out = (1.0 - share).ln();
     let mut ln_choose = 0.0;
-    let mut below = 0.0;
+    // P(at most `k` values lie below the quantile).
+    let mut cumulative = 0.0;
     let mut lower = None;
-    let mut upper = None;
-    for k in 0..=count {
+
+    // Each bound leaves at most `tail` of the probability outside the interval.
+    for k in 0..count {
         if k > 0 {
             ln_choose += ((count - k + 1) as f64).ln() - (k as f64).ln();
         }
-        let weight = (ln_choose + k as f64 * ln_in + (count - k) as f64 * ln_out).exp();
-        below += weight;
-        if below <= tail {
-            // P(at most k below) is small, so the quantile is unlikely to lie below value number
-            // k + 1.
+        cumulative += (ln_choose + k as f64 * ln_in + (count - k) as f64 * ln_out).exp();
+
+        if cumulative <= tail {
             lower = Some(k + 1);
         }
-        if upper.is_none() && below >= 1.0 - tail && k < count {
-            upper = Some(k + 1);
-            break;
+        if cumulative >= 1.0 - tail {
+            return Some((lower?, k + 1));
         }
     }
-    lower.zip(upper)
+    None
 }
 
 #[cfg(test)]
@@ -53,8 +50,7 @@ mod tests {
 
     #[test]
     fn ranks_match_the_table_in_the_textbook() {
-        // Le Boudec, table A.1 (confidence intervals for the median at 95 %). Ranks 2 and 9 for n =
-        // 10, ranks 6 and 15 for n = 20, ranks 27 and 44 for n = 70.
+        // Le Boudec, table A.1: 95% confidence intervals for the median.
         assert_eq!(ranks(10, 0.5), Some((2, 9)));
         assert_eq!(ranks(20, 0.5), Some((6, 15)));
         assert_eq!(ranks(70, 0.5), Some((27, 44)));

@@ -1,7 +1,6 @@
-//! Statistical tests that a run has to pass. Each test is a pure function, tested on data with
-//! known results.
+//! The statistical tests that a run must pass.
 //!
-//! The method follows Lancet (Kogias, Mallon, Bugnion, USENIX ATC 2019). Percentiles are meaningful
+//! The method follows Lancet (Kogias, Mallon, Bugnion, USENIX ATC 2019): percentiles are meaningful
 //! only if the arrivals were as requested, the system was in a steady state, and the samples are
 //! independent.
 
@@ -10,7 +9,7 @@ pub mod dickey_fuller;
 pub mod interval;
 pub mod spearman;
 
-/// Median of the values: the mean of the two middle values for an even count, 0 for no values.
+/// Returns the median, or 0 if there are no values.
 pub fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -40,14 +39,14 @@ pub(crate) mod known {
             .collect()
     }
 
-    /// Autoregressive series: each value is `memory` times the previous one plus independent noise.
+    /// Each value is `memory` times the previous one, plus independent noise.
     pub(crate) fn autoregressive(count: usize, memory: f64, seed: u64) -> Vec<f64> {
         let mut rng = rng(seed);
         let mut last = 0.0;
         let mut next = || {
             // The sum of 12 uniform values is close enough to a normal distribution.
-            let new = (0..12).map(|_| rng.random::<f64>()).sum::<f64>() - 6.0;
-            last = memory * last + new;
+            let noise = (0..12).map(|_| rng.random::<f64>()).sum::<f64>() - 6.0;
+            last = memory * last + noise;
             last
         };
         (0..count).map(|_| next()).collect()

@@ -1,15 +1,14 @@
-//! Spearman's rank autocorrelation, which tests whether a value of a series depends on the previous
-//! values. It uses ranks because the long tail of latencies would dominate a correlation of values.
+//! Spearman's rank autocorrelation, a test for independence. Ranks keep the long tail of latencies
+//! from dominating the result.
 
 /// Number of lags to test.
 pub const LAGS: usize = 10;
 
-/// Critical value in standard deviations: for independent values, the correlation at any of
-/// [`LAGS`] lags exceeds it once in a hundred times.
+/// In standard deviations, for a 1% significance level across all [`LAGS`].
 const DEVIATIONS: f64 = 3.29;
 
-/// Returns the rank autocorrelation with the largest absolute value among the lags 1 to [`LAGS`].
-/// Returns 0 if the series is constant or too short.
+/// Returns the strongest autocorrelation among lags 1 to [`LAGS`], or 0 if the series is constant
+/// or too short.
 pub fn autocorrelation(series: &[f64]) -> f64 {
     let ranks = ranks(series);
     let mean = (series.len() as f64 + 1.0) / 2.0;
@@ -17,45 +16,40 @@ pub fn autocorrelation(series: &[f64]) -> f64 {
     if variance == 0.0 {
         return 0.0;
     }
-    let at = |lag: usize| {
+
+    let mut strongest = 0.0_f64;
+    for lag in 1..=LAGS.min(series.len().saturating_sub(1)) {
         let covariance: f64 = ranks
             .iter()
             .zip(&ranks[lag..])
-            .map(|(one, two)| (one - mean) * (two - mean))
+            .map(|(a, b)| (a - mean) * (b - mean))
             .sum();
-        covariance / variance
-    };
-    (1..=LAGS.min(series.len().saturating_sub(1)))
-        .map(at)
-        .fold(
-            0.0,
-            |most: f64, next| {
-                if next.abs() > most.abs() { next } else { most }
-            },
-        )
+        let correlation = covariance / variance;
+        if correlation.abs() > strongest.abs() {
+            strongest = correlation;
+        }
+    }
+    strongest
 }
 
-/// Limit for the absolute value of [`autocorrelation`] if `count` values are independent.
+/// Returns the limit on the absolute [`autocorrelation`] of `count` independent values.
 pub fn critical(count: usize) -> f64 {
     DEVIATIONS / (count.max(1) as f64).sqrt()
 }
 
-/// Ranks from 1 on. Equal values share their mean rank.
+/// Ranks start at 1, and ties share their mean rank.
 fn ranks(series: &[f64]) -> Vec<f64> {
     let mut order: Vec<usize> = (0..series.len()).collect();
     order.sort_by(|&a, &b| series[a].total_cmp(&series[b]));
+
     let mut ranks = vec![0.0; series.len()];
-    for equal in order
-        .chunk_by(|&a, &b| series[a] == series[b])
-        .scan(0, |start, chunk| {
-            let begin = *start;
-            *start += chunk.len();
-            Some((begin, chunk))
-        })
-    {
-        let (begin, places) = equal;
-        let rank = begin as f64 + (places.len() as f64 + 1.0) / 2.0;
-        places.iter().for_each(|&place| ranks[place] = rank);
+    let mut ranked = 0;
+    for ties in order.chunk_by(|&a, &b| series[a] == series[b]) {
+        let rank = ranked as f64 + (ties.len() as f64 + 1.0) / 2.0;
+        for &index in ties {
+            ranks[index] = rank;
+        }
+        ranked += ties.len();
     }
     ranks
 }
@@ -75,7 +69,7 @@ mod tests {
         let dependent =
             |seed: &u64| autocorrelation(&known::exponential(500, *seed)).abs() > critical(500);
         let failures = (0..1000).filter(dependent).count();
-        // 10 expected; four standard deviations are 13.
+        // We expect 10, and allow four standard deviations.
         assert!(failures <= 23, "{failures}");
     }
 
