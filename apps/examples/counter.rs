@@ -1,11 +1,11 @@
-//! A replicated counter in one process: three nodes and one client. The example stops the leader
-//! and continues.
+//! Runs a replicated counter with three nodes and a client in one process, then stops the leader to
+//! show that the counter survives.
 //!
 //! `cargo run --release --example counter`
 //!
-//! The library needs two things from you: a [`Service`], and a configuration that all nodes and
-//! clients share. The rest is the choice of this example: nodes that are threads of one process,
-//! ports that are free now, and a temporary directory for the key of the cluster.
+//! All the library needs is a [`Service`] and a configuration shared by nodes and clients. To stay
+//! self-contained, this example runs the nodes as threads on free local ports, and keeps the
+//! cluster key in a temporary directory.
 
 use std::error::Error;
 use std::time::Duration;
@@ -55,8 +55,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     if config.fan_out_works().is_err() {
         config.fan_out = FanOut::Unicast;
     }
+
     let directory = std::env::temp_dir().join(format!("hovercraft-example-{}", std::process::id()));
     config.runtime_dir = Some(directory.clone());
+
     let result = run(&config);
     std::fs::remove_dir_all(&directory)?;
     result

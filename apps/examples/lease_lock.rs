@@ -1,4 +1,5 @@
-//! A lock with leases, fencing tokens and waiting clients. It shows timers, messages and sessions.
+//! A lock service with leases, fencing tokens and wait queues, built from timers, events and
+//! sessions.
 //!
 //! ```console
 //! $ cargo run --release --example lease_lock -- up
@@ -12,10 +13,10 @@ use std::time::Duration;
 use hovercraft::{Class, ClientId, Context, QueryContext, Service, SessionEnd};
 use serde::{Deserialize, Serialize};
 
-/// A holder loses its lock after this time, unless it acquires it again.
+/// How long a holder keeps a lock without renewing it.
 const LEASE: Duration = Duration::from_millis(500);
 
-/// The locks that have a holder. The number of a lock is also the id of its timer.
+/// The locks in use. Each has a timer whose id is the lock's number.
 #[derive(Default, Serialize, Deserialize)]
 struct Locks {
     held: BTreeMap<u16, Lock>,
@@ -24,10 +25,20 @@ struct Locks {
 
 #[derive(Default, Serialize, Deserialize)]
 struct Lock {
-    /// The holder, and behind it the waiting clients.
+    /// The holder, followed by the waiting clients. Never empty.
     queue: VecDeque<ClientId>,
-    /// The holder's token. `None` while the first client waits for an earlier timeline.
+    /// The holder's fencing token, or `None` while waiting out leases from an earlier timeline.
     token: Option<u64>,
+}
+
+impl Lock {
+    fn token_of(&self, client: ClientId) -> Option<u64> {
+        if self.queue.front() == Some(&client) {
+            self.token
+        } else {
+            None
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -37,7 +48,7 @@ enum Request {
     Token(u16),
 }
 
-/// The message for a client that has got a lock.
+/// The event that tells a client it now holds a lock.
 #[derive(Serialize, Deserialize)]
 struct Granted {
     lock: u16,
@@ -45,36 +56,72 @@ struct Granted {
 }
 
 impl Locks {
-    /// Gives a lock to the first client in its queue.
+    /// Grants a lock to the first client in its queue, or frees it if nobody is waiting.
     fn grant(&mut self, number: u16, context: &mut Context<'_, Granted>) {
-        let Some(lock) = self
-            .held
-            .get_mut(&number)
-            .filter(|lock| !lock.queue.is_empty())
-        else {
-            self.held.remove(&number);
-            context.cancel_timer(number.into());
-            return;
+        let lock = match self.held.get_mut(&number) {
+            Some(lock) if !lock.queue.is_empty() => lock,
+            _ => {
+                self.held.remove(&number);
+                context.cancel_timer(number.into());
+                return;
+            }
         };
-        // After a restore or an empty start, the state may not know of the last holder.
+
+        // After a restore or an empty start, a client we have no record of may still hold a lease.
         let free_at = context.timeline().earlier_leases_end(LEASE);
         if context.now() < free_at {
             lock.token = None;
-            return context
+            context
                 .set_timer(number.into(), free_at)
                 .expect("there are more timers than locks");
+            return;
         }
-        // A counter alone would go back with the state. One entry can cause several grants.
-        self.last_token = context.token().max(self.last_token + 1);
-        lock.token = Some(self.last_token);
-        context.send(
-            lock.queue[0],
-            &Granted {
-                lock: number,
-                token: self.last_token,
-            },
-        );
+
+        // Our own counter would be rolled back by a restore, and `context.token()` is the same for
+        // all grants in one entry. Combining them keeps tokens increasing.
+        let token = context.token().max(self.last_token + 1);
+        self.last_token = token;
+        lock.token = Some(token);
+
+        let granted = Granted {
+            lock: number,
+            token,
+        };
+        context.send(lock.queue[0], &granted);
         renew(number, context);
+    }
+
+    /// Renews the lease if `client` holds the lock, and queues it otherwise. Returns its token if
+    /// it holds the lock afterwards.
+    fn acquire(
+        &mut self,
+        number: u16,
+        client: ClientId,
+        context: &mut Context<'_, Granted>,
+    ) -> Option<u64> {
+        let lock = self.held.entry(number).or_default();
+        if lock.token_of(client).is_some() {
+            renew(number, context);
+        } else if !lock.queue.contains(&client) {
+            lock.queue.push_back(client);
+            if lock.queue.len() == 1 {
+                self.grant(number, context);
+            }
+        }
+
+        self.held.get(&number)?.token_of(client)
+    }
+
+    fn release(&mut self, number: u16, client: ClientId, context: &mut Context<'_, Granted>) {
+        let Some(lock) = self.held.get_mut(&number) else {
+            return;
+        };
+
+        let was_holder = lock.queue[0] == client;
+        lock.queue.retain(|other| *other != client);
+        if was_holder {
+            self.grant(number, context);
+        }
     }
 }
 
@@ -86,8 +133,8 @@ fn renew(number: u16, context: &mut Context<'_, Granted>) {
 
 impl Service for Locks {
     type Request = Request;
-    /// The fencing token of the holder. A client that has to wait gets `None`. So does a caller
-    /// without a session of its own, which can neither hold a lock nor wait for one.
+    /// The holder's fencing token. It's `None` for a client that must wait, and for a caller
+    /// without its own session, which can neither hold a lock nor queue for one.
     type Reply = Option<u64>;
     type Event = Granted;
 
@@ -102,28 +149,9 @@ impl Service for Locks {
     fn apply(&mut self, request: Request, context: &mut Context<'_, Granted>) -> Option<u64> {
         let client = context.client()?;
         match request {
-            Request::Acquire(number) => {
-                let Lock { queue, token } = self.held.entry(number).or_default();
-                if queue.front() == Some(&client) && token.is_some() {
-                    renew(number, context);
-                } else if !queue.contains(&client) {
-                    queue.push_back(client);
-                    if queue.len() == 1 {
-                        self.grant(number, context);
-                    }
-                }
-                self.held
-                    .get(&number)
-                    .filter(|lock| lock.queue[0] == client)?
-                    .token
-            }
+            Request::Acquire(number) => self.acquire(number, client, context),
             Request::Release(number) => {
-                let queue = &mut self.held.get_mut(&number)?.queue;
-                let was_holder = queue[0] == client;
-                queue.retain(|other| *other != client);
-                if was_holder {
-                    self.grant(number, context);
-                }
+                self.release(number, client, context);
                 None
             }
             Request::Token(_) => self.query(request, context),
@@ -138,24 +166,23 @@ impl Service for Locks {
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_, Granted>) {
-        if let Some(lock) = self
-            .held
-            .get_mut(&(id as u16))
-            .filter(|lock| lock.token.is_some())
+        let number = id as u16;
+        // Without a token, the timer marks the end of an earlier timeline's leases, and the first
+        // client hasn't had its turn yet.
+        if let Some(lock) = self.held.get_mut(&number)
+            && lock.token.is_some()
         {
             lock.queue.pop_front();
         }
-        self.grant(id as u16, context);
+        self.grant(number, context);
     }
 
-    /// A holder may be cut off and still rely on its lease, so only waiting clients leave.
+    /// Only removes waiting clients, because a partitioned holder may still rely on its lease.
     fn session_closed(&mut self, client: ClientId, _: SessionEnd, _: &mut Context<'_, Granted>) {
-        for lock in self
-            .held
-            .values_mut()
-            .filter(|lock| lock.queue[0] != client)
-        {
-            lock.queue.retain(|other| *other != client);
+        for lock in self.held.values_mut() {
+            if lock.queue[0] != client {
+                lock.queue.retain(|other| *other != client);
+            }
         }
     }
 }
@@ -170,7 +197,7 @@ fn a_waiting_client_gets_the_lock_when_the_lease_of_a_lost_holder_ends() {
     let ada = locks.connect();
     let bob = locks.connect();
 
-    // A new cluster first waits for the leases of a possible predecessor.
+    // A new cluster first waits out any leases granted by a predecessor.
     assert_eq!(locks.call_from(ada, &Request::Acquire(7)), Ok(None));
     locks.advance(LEASE);
     let first = locks.events(ada).pop().expect("ada has the lock");
@@ -181,6 +208,7 @@ fn a_waiting_client_gets_the_lock_when_the_lease_of_a_lost_holder_ends() {
         locks.events(bob).is_empty(),
         "ada may still rely on her lease"
     );
+
     locks.advance(LEASE);
     let second = locks.events(bob).pop().expect("bob has the lock");
     assert!(second.token > first.token);
@@ -189,6 +217,7 @@ fn a_waiting_client_gets_the_lock_when_the_lease_of_a_lost_holder_ends() {
 #[test]
 fn every_held_lock_has_a_holder_and_a_token_of_its_own_under_faults() {
     use std::collections::BTreeSet;
+
     let tokens = |locks: &Locks| {
         locks
             .held
@@ -196,6 +225,7 @@ fn every_held_lock_has_a_holder_and_a_token_of_its_own_under_faults() {
             .filter_map(|lock| lock.token)
             .collect::<Vec<_>>()
     };
+
     hovercraft::simulator::check(Locks::default)
         .invariant(|locks| locks.held.values().all(|lock| !lock.queue.is_empty()))
         .invariant(move |locks| tokens(locks).len() == BTreeSet::from_iter(tokens(locks)).len())

@@ -1,5 +1,6 @@
-//! A payments ledger whose state is in tables. docs/guide/tables.md explains it, and
-//! docs/guide/feeds.md its feed of transfers.
+//! A payments ledger that keeps its state in tables and publishes transfers to a feed.
+//!
+//! See docs/guide/tables.md and docs/guide/feeds.md.
 //!
 //! ```console
 //! $ cargo run --release --example ledger -- up --data ./data --dir ./run
@@ -17,18 +18,21 @@ use hovercraft::{Class, Client, ClusterConfig, Context, Feed, QueryContext, Serv
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+/// How long a hold lasts before its money is returned.
 const HOLD_FOR: Duration = Duration::from_secs(600);
+/// Transfers per page of a statement.
 const PAGE: usize = 50;
+/// How much history the feed retains.
 const FEED_BYTES: u64 = 16 << 20;
 
 #[derive(Default, Serialize, Deserialize)]
 struct Ledger {
-    /// The money that each account can spend.
+    /// The available balance of each account.
     balances: Table<Uuid, u64>,
-    /// Money that is set aside. The number of a hold is also the id of its timer.
+    /// The account and amount of each hold. A hold's id is also its timer id.
     holds: Table<u64, (Uuid, u64)>,
     transfers: Table<u64, Transfer>,
-    /// An index: the numbers of the transfers of each account.
+    /// An index of `transfers` by account.
     by_account: Table<(Uuid, u64), ()>,
     changes: Feed<Change>,
 }
@@ -43,23 +47,21 @@ struct Transfer {
     from: Uuid,
     to: Uuid,
     amount: u64,
-    /// The number of the key with which it was ordered, for audits.
+    /// The client key that requested the transfer, for auditing.
     by: Option<u32>,
 }
 
 #[derive(Serialize, Deserialize)]
 enum Request {
+    /// Opens an account with an initial balance.
     Open(Uuid, u32),
+    /// Sets money aside until it's captured or the hold expires.
     Hold(Uuid, u32),
-    /// Pays the money of a hold into an account.
-    Capture {
-        hold: u64,
-        to: Uuid,
-    },
-    Statement {
-        account: Uuid,
-        after: Option<u64>,
-    },
+    /// Transfers the held money to an account.
+    Capture { hold: u64, to: Uuid },
+    /// Returns an account's balance and a page of its transfers.
+    Statement { account: Uuid, after: Option<u64> },
+    /// Reads the feed after a cursor.
     Changes(Cursor),
 }
 
@@ -86,50 +88,59 @@ enum Error {
 impl Ledger {
     fn write(&mut self, request: Request, context: &mut Context<'_>) -> Result<Reply, Error> {
         match request {
-            Request::Open(account, _) if self.balances.contains(&account) => {
-                return Err(Error::Exists);
-            }
-            Request::Open(account, amount) => self.balances.put(&account, &amount.into()),
-            Request::Hold(account, amount) => {
-                let balance = self.balances.get(&account).ok_or(Error::NoAccount)?;
-                self.balances.put(
-                    &account,
-                    &balance
-                        .checked_sub(amount.into())
-                        .ok_or(Error::Insufficient)?,
-                );
-                self.holds.put(&context.token(), &(account, amount.into()));
-                context
-                    .set_timer(context.token(), context.now() + HOLD_FOR)
-                    .map_err(|_| Error::Busy)?;
-                return Ok(Reply::Held(context.token()));
-            }
-            Request::Capture { hold, to } => {
-                let (from, amount) = self.holds.delete(&hold).ok_or(Error::NoHold)?;
-                context.cancel_timer(hold);
-                // If this fails, the hold and its timer come back.
-                self.credit(to, amount)?;
-                let number = self.transfers.len();
-                self.transfers.put(
-                    &number,
-                    &Transfer {
-                        from,
-                        to,
-                        amount,
-                        by: context.client_key(),
-                    },
-                );
-                [from, to]
-                    .iter()
-                    .for_each(|account| self.by_account.put(&(*account, number), &()));
-
-                self.changes
-                    .push(Change::Transferred { from, to, amount }, context)
-                    .expect("the event is small");
-                self.changes.keep(FEED_BYTES);
-            }
-            Request::Statement { .. } | Request::Changes(_) => return self.query(request, context),
+            Request::Open(account, amount) => self.open(account, amount.into()),
+            Request::Hold(account, amount) => self.hold(account, amount.into(), context),
+            Request::Capture { hold, to } => self.capture(hold, to, context),
+            Request::Statement { .. } | Request::Changes(_) => self.query(request, context),
         }
+    }
+
+    fn open(&mut self, account: Uuid, amount: u64) -> Result<Reply, Error> {
+        if self.balances.contains(&account) {
+            return Err(Error::Exists);
+        }
+        self.balances.put(&account, &amount);
+        Ok(Reply::Done)
+    }
+
+    fn hold(
+        &mut self,
+        account: Uuid,
+        amount: u64,
+        context: &mut Context<'_>,
+    ) -> Result<Reply, Error> {
+        let balance = self.balances.get(&account).ok_or(Error::NoAccount)?;
+        let remaining = balance.checked_sub(amount).ok_or(Error::Insufficient)?;
+        self.balances.put(&account, &remaining);
+
+        let hold = context.token();
+        let expiry = context.now() + HOLD_FOR;
+        self.holds.put(&hold, &(account, amount));
+        context.set_timer(hold, expiry).map_err(|_| Error::Busy)?;
+        Ok(Reply::Held(hold))
+    }
+
+    fn capture(&mut self, hold: u64, to: Uuid, context: &mut Context<'_>) -> Result<Reply, Error> {
+        let (from, amount) = self.holds.delete(&hold).ok_or(Error::NoHold)?;
+        context.cancel_timer(hold);
+        // If this fails, the transaction restores the hold and its timer.
+        self.credit(to, amount)?;
+
+        let number = self.transfers.len();
+        let transfer = Transfer {
+            from,
+            to,
+            amount,
+            by: context.client_key(),
+        };
+        self.transfers.put(&number, &transfer);
+        self.by_account.put(&(from, number), &());
+        self.by_account.put(&(to, number), &());
+
+        self.changes
+            .push(Change::Transferred { from, to, amount }, context)
+            .expect("the event is small");
+        self.changes.keep(FEED_BYTES);
         Ok(Reply::Done)
     }
 
@@ -142,10 +153,9 @@ impl Ledger {
         let transfers = page
             .filter_map(|((_, number), ())| Some((number, self.transfers.get(&number)?)))
             .collect();
-        Ok(Reply::Statement {
-            balance: self.balances.get(&account).ok_or(Error::NoAccount)?,
-            transfers,
-        })
+
+        let balance = self.balances.get(&account).ok_or(Error::NoAccount)?;
+        Ok(Reply::Statement { balance, transfers })
     }
 
     fn credit(&mut self, account: Uuid, amount: u64) -> Result<(), Error> {
@@ -168,8 +178,7 @@ impl Service for Ledger {
         }
     }
 
-    /// A payment that has started can complete. That adds little, because no new holds are
-    /// accepted.
+    /// Lets pending payments complete. They can't add much data, since new holds are rejected.
     fn allow_over_quota(request: &Request) -> bool {
         matches!(request, Request::Capture { .. })
     }
@@ -194,7 +203,7 @@ impl Service for Ledger {
     }
 }
 
-/// Prints the transfers that the feed still has, and then each new one.
+/// Prints the transfers retained in the feed, then each new one as it happens.
 fn follow(config: &str) -> Result<(), BoxError> {
     let client = Client::<Ledger>::connect(&ClusterConfig::load(config)?.client_options())?;
     let mut consumer = Consumer::new(
@@ -209,12 +218,13 @@ fn follow(config: &str) -> Result<(), BoxError> {
 
     while let Some(batch) = consumer.next() {
         match batch {
-            Ok(batch) => batch
-                .entries
-                .iter()
-                .for_each(|entry| println!("{}: {:?}", entry.cursor, entry.event)),
+            Ok(batch) => {
+                for entry in &batch.entries {
+                    println!("{}: {:?}", entry.cursor, entry.event);
+                }
+            }
             Err(FeedError::Trimmed { oldest } | FeedError::Diverged { oldest }) => {
-                eprintln!("the list has a gap, and continues after {oldest}");
+                eprintln!("missed some transfers, resuming after {oldest}");
                 consumer.seek(oldest);
             }
             Err(error) => eprintln!("retrying: {error}"),
@@ -224,10 +234,15 @@ fn follow(config: &str) -> Result<(), BoxError> {
 }
 
 fn main() -> Result<ExitCode, BoxError> {
-    match Vec::from_iter(std::env::args()).as_slice() {
-        [_, command, config] if command == "follow" => follow(config).map(|()| ExitCode::SUCCESS),
-        _ => Ok(hovercraft::main("ledger", Ledger::default)),
+    let args: Vec<String> = std::env::args().collect();
+    if let [_, command, config] = args.as_slice()
+        && command == "follow"
+    {
+        follow(config)?;
+        return Ok(ExitCode::SUCCESS);
     }
+
+    Ok(hovercraft::main("ledger", Ledger::default))
 }
 
 #[cfg(test)]
@@ -242,25 +257,20 @@ mod tests {
     #[test]
     fn money_is_conserved_under_faults() {
         let is_conserved = |ledger: &Ledger| {
-            let held = ledger.holds.iter().map(|(_, (_, amount))| amount);
-            ledger
-                .balances
-                .iter()
-                .map(|(_, balance)| balance)
-                .chain(held)
-                .sum::<u64>()
-                == 100 * ledger.balances.len()
+            let available: u64 = ledger.balances.iter().map(|(_, balance)| balance).sum();
+            let held: u64 = ledger.holds.iter().map(|(_, (_, amount))| amount).sum();
+            available + held == 100 * ledger.balances.len()
         };
-        let check = simulator::check(Ledger::default)
+
+        simulator::check(Ledger::default)
             .invariant(is_conserved)
+            .invariant(|ledger| ledger.changes.head().number() == ledger.transfers.len())
             .requests(|rng, client| {
                 let account = Uuid::from_u128(rng.random_range(0..4));
-                match (
-                    client.last_reply::<Result<Reply, Error>>(),
-                    rng.random_range(0..4),
-                ) {
+                let last_reply = client.last_reply::<Result<Reply, Error>>();
+                match (last_reply, rng.random_range(0..4)) {
                     (Some(Ok(Reply::Held(hold))), 0..3) => Request::Capture { hold, to: account },
-                    // Account 0 is never opened, so that captures fail half-way.
+                    // Never open account 0, so that some captures fail halfway.
                     (_, 0) => Request::Open(account.max(ADA), 100),
                     (_, 1) => Request::Statement {
                         account,
@@ -268,10 +278,8 @@ mod tests {
                     },
                     _ => Request::Hold(account, rng.random_range(1..20)),
                 }
-            });
-        let check =
-            check.invariant(|ledger| ledger.changes.head().number() == ledger.transfers.len());
-        check.runs(prerequisites::sample_size(20, 5));
+            })
+            .runs(prerequisites::sample_size(20, 5));
     }
 
     #[test]
@@ -281,20 +289,17 @@ mod tests {
             ledger.call(&Request::Open(ADA, 100)).unwrap(),
             Ok(Reply::Done)
         );
+
         for _ in 0..60 {
             let Ok(Reply::Held(hold)) = ledger.call(&Request::Hold(ADA, 1)).unwrap() else {
                 panic!("no hold")
             };
-            assert_eq!(
-                ledger
-                    .call(&Request::Capture {
-                        hold,
-                        to: Uuid::nil()
-                    })
-                    .unwrap(),
-                Err(Error::NoAccount)
-            );
+
+            let to = Uuid::nil();
+            let reply = ledger.call(&Request::Capture { hold, to }).unwrap();
+            assert_eq!(reply, Err(Error::NoAccount));
             assert!(ledger.next_timer().is_some());
+
             assert_eq!(
                 ledger.call(&Request::Capture { hold, to: ADA }).unwrap(),
                 Ok(Reply::Done)
@@ -302,13 +307,11 @@ mod tests {
             assert_eq!(ledger.next_timer(), None);
         }
 
-        let page = ledger
-            .call(&Request::Statement {
-                account: ADA,
-                after: Some(49),
-            })
-            .unwrap();
-        let Ok(Reply::Statement { transfers, .. }) = page else {
+        let request = Request::Statement {
+            account: ADA,
+            after: Some(49),
+        };
+        let Ok(Reply::Statement { transfers, .. }) = ledger.call(&request).unwrap() else {
             panic!("no statement")
         };
         assert!(transfers.iter().map(|(number, _)| *number).eq(50..60));

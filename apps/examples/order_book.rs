@@ -1,4 +1,4 @@
-//! A replicated order book. Orders match the best price first, and the oldest order at that price.
+//! A replicated order book with price-time priority.
 //!
 //! ```console
 //! $ cargo run --release --example order_book -- up
@@ -12,8 +12,8 @@ use std::process::ExitCode;
 use hovercraft::{Class, Context, QueryContext, Service};
 use serde::{Deserialize, Serialize};
 
-/// Quantities of open orders by price and id. The prices of bids are negative, so that the first
-/// order of either side is the best one.
+/// The quantities of open orders, keyed by price and id. Bid prices are negated, so the best order
+/// sorts first on both sides.
 type Side = BTreeMap<(i64, u64), u32>;
 
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ enum Request {
     Cancel {
         id: u64,
     },
-    /// The best bid and the best ask.
+    /// Returns the best bid and ask.
     Quote,
 }
 
@@ -53,21 +53,33 @@ struct Fill {
     quantity: u32,
 }
 
+#[derive(Clone, Copy)]
+enum Direction {
+    Buy,
+    Sell,
+}
+
 impl Book {
-    fn place(&mut self, id: u64, buys: bool, price: u32, mut quantity: u32) -> Reply {
-        let (own, other, price) = match buys {
-            true => (&mut self.bids, &mut self.asks, -i64::from(price)),
-            false => (&mut self.asks, &mut self.bids, i64::from(price)),
+    /// Matches an order against the opposite side, and leaves any remainder in the book.
+    fn place(&mut self, id: u64, direction: Direction, price: u32, mut quantity: u32) -> Reply {
+        let (own, opposite, price) = match direction {
+            Direction::Buy => (&mut self.bids, &mut self.asks, -i64::from(price)),
+            Direction::Sell => (&mut self.asks, &mut self.bids, i64::from(price)),
         };
+
         let mut fills = Vec::new();
         while quantity > 0
-            && let Some(mut best) = other.first_entry()
-            && best.key().0 <= -price
+            && let Some(mut best) = opposite.first_entry()
         {
+            let (best_price, order) = *best.key();
+            if best_price > -price {
+                break;
+            }
+
             let filled = quantity.min(*best.get());
             fills.push(Fill {
-                order: best.key().1,
-                price: best.key().0.unsigned_abs() as u32,
+                order,
+                price: best_price.unsigned_abs() as u32,
                 quantity: filled,
             });
             quantity -= filled;
@@ -76,10 +88,19 @@ impl Book {
                 best.remove();
             }
         }
+
         if quantity > 0 {
             own.insert((price, id), quantity);
         }
         Reply::Placed { id, fills }
+    }
+
+    /// Returns whether the order was still open.
+    fn cancel(&mut self, id: u64) -> bool {
+        let before = self.bids.len() + self.asks.len();
+        self.bids.retain(|(_, order), _| *order != id);
+        self.asks.retain(|(_, order), _| *order != id);
+        self.bids.len() + self.asks.len() < before
     }
 }
 
@@ -98,25 +119,21 @@ impl Service for Book {
 
     fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Reply {
         match request {
-            Request::Buy { price, quantity } => self.place(context.token(), true, price, quantity),
+            Request::Buy { price, quantity } => {
+                self.place(context.token(), Direction::Buy, price, quantity)
+            }
             Request::Sell { price, quantity } => {
-                self.place(context.token(), false, price, quantity)
+                self.place(context.token(), Direction::Sell, price, quantity)
             }
-            Request::Cancel { id } => {
-                let before = self.bids.len() + self.asks.len();
-                self.bids.retain(|(_, order), _| *order != id);
-                self.asks.retain(|(_, order), _| *order != id);
-                Reply::Cancelled(self.bids.len() + self.asks.len() < before)
-            }
+            Request::Cancel { id } => Reply::Cancelled(self.cancel(id)),
             Request::Quote => self.query(request, context),
         }
     }
 
     fn query(&self, _: Request, _: &QueryContext) -> Reply {
         let best = |side: &Side| {
-            side.keys()
-                .next()
-                .map(|(price, _)| price.unsigned_abs() as u32)
+            let (price, _) = side.keys().next()?;
+            Some(price.unsigned_abs() as u32)
         };
         Reply::Quote {
             bid: best(&self.bids),

@@ -1,6 +1,8 @@
-//! A web shop in three processes, each with an axum server and an embedded node. Customers hold an
-//! item and then order it, holds expire, and every order triggers a webhook, whichever process
-//! crashes. A real shop would also authenticate its customers. See docs/guide/embedding.md.
+//! A web shop that runs as three processes, each with an axum server and an embedded node.
+//!
+//! Customers put an item on hold and then order it. Holds expire, and every order triggers a
+//! webhook even if a process crashes. A real shop would also authenticate its customers. See
+//! docs/guide/embedding.md.
 //!
 //! ```console
 //! $ cargo build --release --example shop && PATH=$PWD/target/release/examples:$PATH
@@ -38,14 +40,13 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-/// The replicated state. An order keeps the id of its hold, which is also the id of the hold's
-/// timer.
+/// The replicated state. A hold, its timer and the resulting order all share one id.
 #[derive(Default, Serialize, Deserialize)]
 struct Shop {
     stock: Table<String, u32>,
     holds: Table<u64, String>,
     orders: Table<u64, Order>,
-    /// Orders whose webhook has not been acknowledged.
+    /// Orders whose webhook hasn't been acknowledged yet.
     outbox: Feed<Order>,
 }
 
@@ -61,7 +62,7 @@ enum Request {
     GetOrder { id: u64 },
     Hold { item: String, seconds: u16 },
     Order { hold: u64 },
-    // These need an operator's key.
+    // The remaining requests need an operator key.
     Restock { item: String, count: u32 },
     ReadOutbox(Cursor),
     AckOutbox(Cursor),
@@ -88,30 +89,8 @@ enum Error {
 impl Shop {
     fn write(&mut self, request: Request, context: &mut Context<'_>) -> Result<Reply, Error> {
         match request {
-            Request::Hold { item, seconds } => {
-                let stock = self.stock.get(&item).ok_or(Error::NotFound)?;
-                self.stock
-                    .put(&item, &stock.checked_sub(1).ok_or(Error::SoldOut)?);
-
-                let id = context.token();
-                let expiry = context.now() + Duration::from_secs(seconds.into());
-                self.holds.put(&id, &item);
-                context
-                    .set_timer(id, expiry)
-                    .map_err(|_| Error::LimitExceeded)?;
-                Ok(Reply::Hold(id))
-            }
-            Request::Order { hold } => {
-                let item = self.holds.delete(&hold).ok_or(Error::NotFound)?;
-                context.cancel_timer(hold);
-
-                let order = Order { id: hold, item };
-                self.orders.put(&order.id, &order);
-                self.outbox
-                    .push(order.clone(), context)
-                    .map_err(|_| Error::LimitExceeded)?;
-                Ok(Reply::Order(order))
-            }
+            Request::Hold { item, seconds } => self.hold(item, seconds, context),
+            Request::Order { hold } => self.order(hold, context),
             Request::Restock { item, count } if context.is_operator() => {
                 Ok(Reply::Stock(self.restock(&item, count)))
             }
@@ -120,6 +99,37 @@ impl Shop {
             }
             _ => Err(Error::Forbidden),
         }
+    }
+
+    fn hold(
+        &mut self,
+        item: String,
+        seconds: u16,
+        context: &mut Context<'_>,
+    ) -> Result<Reply, Error> {
+        let stock = self.stock.get(&item).ok_or(Error::NotFound)?;
+        let remaining = stock.checked_sub(1).ok_or(Error::SoldOut)?;
+        self.stock.put(&item, &remaining);
+
+        let id = context.token();
+        let expiry = context.now() + Duration::from_secs(seconds.into());
+        self.holds.put(&id, &item);
+        context
+            .set_timer(id, expiry)
+            .map_err(|_| Error::LimitExceeded)?;
+        Ok(Reply::Hold(id))
+    }
+
+    fn order(&mut self, hold: u64, context: &mut Context<'_>) -> Result<Reply, Error> {
+        let item = self.holds.delete(&hold).ok_or(Error::NotFound)?;
+        context.cancel_timer(hold);
+
+        let order = Order { id: hold, item };
+        self.orders.put(&order.id, &order);
+        self.outbox
+            .push(order.clone(), context)
+            .map_err(|_| Error::LimitExceeded)?;
+        Ok(Reply::Order(order))
     }
 
     fn restock(&mut self, item: &str, count: u32) -> u32 {
@@ -153,16 +163,14 @@ impl Service for Shop {
 
     fn query(&self, request: Request, context: &QueryContext) -> Self::Reply {
         match request {
-            Request::GetStock { item } => self
-                .stock
-                .get(&item)
-                .map(Reply::Stock)
-                .ok_or(Error::NotFound),
-            Request::GetOrder { id } => self
-                .orders
-                .get(&id)
-                .map(Reply::Order)
-                .ok_or(Error::NotFound),
+            Request::GetStock { item } => {
+                let stock = self.stock.get(&item).ok_or(Error::NotFound)?;
+                Ok(Reply::Stock(stock))
+            }
+            Request::GetOrder { id } => {
+                let order = self.orders.get(&id).ok_or(Error::NotFound)?;
+                Ok(Reply::Order(order))
+            }
             Request::ReadOutbox(after) if context.is_operator() => {
                 Ok(Reply::Outbox(self.outbox.read(after)))
             }
@@ -186,8 +194,12 @@ impl Service for Shop {
     }
 }
 
-/// Header in the response to a write. A read that sends it back sees that write, in any process.
+/// Response header with the log position of a write. Sending it back with a read guarantees that
+/// the read sees the write, whichever process serves it.
 const POSITION: &str = "shop-position";
+
+/// How long a read waits for the local replica before asking the cluster.
+const LOCAL_READ_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[derive(Clone)]
 struct Web {
@@ -202,25 +214,20 @@ impl Web {
             Some(key) => self.client.call_idempotent(key, &request).await,
             None => self.client.call(&request).await,
         };
-        (
-            [(POSITION, self.client.position().to_string())],
-            respond(result),
-        )
-            .into_response()
+
+        let position = self.client.position().to_string();
+        ([(POSITION, position)], respond(result)).into_response()
     }
 
     async fn read(&self, headers: &HeaderMap, request: Request) -> Response {
         let position = header(headers, POSITION)
             .and_then(|text| text.parse().ok())
             .unwrap_or_default();
-        match timeout(
-            Duration::from_millis(200),
-            self.node.read_stale_after(position, &request),
-        )
-        .await
-        {
+
+        let local_read = self.node.read_stale_after(position, &request);
+        match timeout(LOCAL_READ_TIMEOUT, local_read).await {
             Ok(Ok(reply)) => respond(Ok(reply)),
-            // The other nodes can answer while this one restarts or catches up.
+            // Fall back to the other nodes while this one is restarting or catching up.
             _ => respond(self.client.call(&request).await),
         }
     }
@@ -237,19 +244,23 @@ fn respond(result: Result<Result<Reply, Error>, CallError>) -> Response {
         Ok(Err(Error::Forbidden)) => StatusCode::FORBIDDEN,
         Ok(Err(Error::SoldOut | Error::LimitExceeded)) => StatusCode::CONFLICT,
         Err(error) => {
-            tracing::warn!("a request has failed: {error}");
-            match error.kind() {
-                CallErrorKind::InvalidIdempotencyKey | CallErrorKind::IdempotencyKeyReused => {
-                    StatusCode::BAD_REQUEST
-                }
-                _ if !error.is_transient() => StatusCode::INTERNAL_SERVER_ERROR,
-                _ if error.executed() == Executed::No => StatusCode::SERVICE_UNAVAILABLE,
-                // It may have been executed, so a retry needs the same idempotency key.
-                _ => StatusCode::GATEWAY_TIMEOUT,
-            }
+            tracing::warn!("request failed: {error}");
+            status_of(&error)
         }
     };
     status.into_response()
+}
+
+fn status_of(error: &CallError) -> StatusCode {
+    match error.kind() {
+        CallErrorKind::InvalidIdempotencyKey | CallErrorKind::IdempotencyKeyReused => {
+            StatusCode::BAD_REQUEST
+        }
+        _ if !error.is_transient() => StatusCode::INTERNAL_SERVER_ERROR,
+        _ if error.executed() == Executed::No => StatusCode::SERVICE_UNAVAILABLE,
+        // The request may have executed, so a retry must use the same idempotency key.
+        _ => StatusCode::GATEWAY_TIMEOUT,
+    }
 }
 
 async fn get_stock(
@@ -269,14 +280,8 @@ async fn place_hold(
     Path(item): Path<String>,
     headers: HeaderMap,
 ) -> Response {
-    web.write(
-        &headers,
-        Request::Hold {
-            item,
-            seconds: web.hold_seconds,
-        },
-    )
-    .await
+    let seconds = web.hold_seconds;
+    web.write(&headers, Request::Hold { item, seconds }).await
 }
 
 async fn place_order(
@@ -288,12 +293,13 @@ async fn place_order(
 }
 
 async fn ready(State(web): State<Web>) -> Result<(), (StatusCode, String)> {
-    web.node.unready_reason().map_or(Ok(()), |reason| {
-        Err((StatusCode::SERVICE_UNAVAILABLE, reason))
-    })
+    match web.node.unready_reason() {
+        Some(reason) => Err((StatusCode::SERVICE_UNAVAILABLE, reason)),
+        None => Ok(()),
+    }
 }
 
-/// Runs the outbox worker while this node is the leader, so that duplicate webhooks are rare.
+/// Runs the outbox worker only on the leader, which keeps duplicate webhooks rare.
 async fn deliver_while_leader(node: Node<Shop>, client: AsyncClient<Shop>, url: String) {
     let mut roles = node.role_changes();
     let mut worker = JoinSet::new();
@@ -305,7 +311,7 @@ async fn deliver_while_leader(node: Node<Shop>, client: AsyncClient<Shop>, url: 
     }
 }
 
-/// Posts each order at least once. After a crash, the next worker repeats the unacknowledged batch.
+/// Posts each order at least once. After a crash, the next worker resends the unacknowledged batch.
 async fn deliver(client: AsyncClient<Shop>, url: String) {
     let http = ureq::Agent::config_builder()
         .timeout_global(Some(Duration::from_secs(5)))
@@ -322,19 +328,23 @@ async fn deliver(client: AsyncClient<Shop>, url: String) {
     );
 
     while let Some(batch) = outbox.next().await {
-        let Ok(batch) =
-            batch.inspect_err(|error| tracing::warn!("cannot read the outbox: {error}"))
-        else {
-            continue;
+        let batch = match batch {
+            Ok(batch) => batch,
+            Err(error) => {
+                tracing::warn!("cannot read the outbox: {error}");
+                continue;
+            }
         };
+
         for entry in &batch.entries {
             while let Err(error) = post_webhook(&http, &url, entry).await {
-                tracing::warn!("retrying the webhook of order {}: {error}", entry.event.id);
+                tracing::warn!("retrying the webhook for order {}: {error}", entry.event.id);
                 sleep(Duration::from_secs(1)).await;
             }
         }
+
         while let Err(error) = client.call(&Request::AckOutbox(batch.cursor)).await {
-            tracing::warn!("retrying to acknowledge webhooks: {error}");
+            tracing::warn!("cannot acknowledge webhooks, retrying: {error}");
             sleep(Duration::from_secs(1)).await;
         }
     }
@@ -343,15 +353,10 @@ async fn deliver(client: AsyncClient<Shop>, url: String) {
 async fn post_webhook(http: &ureq::Agent, url: &str, entry: &Entry<Order>) -> anyhow::Result<()> {
     let request = http
         .post(url)
-        .header("idempotency-key", entry.cursor.to_string());
+        .header("idempotency-key", entry.cursor.to_string())
+        .content_type("application/json");
     let body = serde_json::to_string(&entry.event)?;
-    spawn_blocking(move || {
-        request
-            .content_type("application/json")
-            .send(body)
-            .map(drop)
-    })
-    .await??;
+    spawn_blocking(move || request.send(body).map(drop)).await??;
     Ok(())
 }
 
@@ -365,7 +370,7 @@ struct Settings {
 
 #[derive(Parser)]
 enum Command {
-    /// Run a web server and a node, until SIGTERM or Ctrl-C.
+    /// Run a web server and a node until SIGTERM or Ctrl-C.
     Serve(Serve),
     #[command(flatten)]
     Hovercraft(hovercraft::Command),
@@ -375,10 +380,10 @@ enum Command {
 struct Serve {
     #[arg(long, default_value = "shop.toml")]
     config: PathBuf,
-    /// Id of this process's node.
+    /// Id of the node to run.
     #[arg(long)]
     id: u16,
-    /// Address of the web server.
+    /// Address for the web server to listen on.
     #[arg(long)]
     listen: SocketAddr,
 }
@@ -387,6 +392,7 @@ struct Serve {
 async fn serve(args: Serve) -> anyhow::Result<()> {
     tracing_subscriber::fmt::init();
     let mut terminate = signal(SignalKind::terminate())?;
+
     let text = std::fs::read_to_string(&args.config)
         .with_context(|| format!("cannot read {:?}", args.config))?;
     let settings: Settings = toml::from_str(&text)?;
@@ -399,8 +405,8 @@ async fn serve(args: Serve) -> anyhow::Result<()> {
         settings.webhook,
     ));
 
-    // Customers share a client with its own key, so no mistake in a handler can make them
-    // operators.
+    // Customers get a separate client and key, so a bug in a handler can't give them operator
+    // permissions.
     let options = settings
         .hovercraft
         .client_options()
@@ -409,6 +415,7 @@ async fn serve(args: Serve) -> anyhow::Result<()> {
         acts_for: ActsFor::Anyone,
         ..options
     })?;
+
     let router = Router::new()
         .route("/items/{item}", get(get_stock))
         .route("/items/{item}/holds", post(place_hold))
@@ -429,11 +436,13 @@ async fn serve(args: Serve) -> anyhow::Result<()> {
             _ = watched.stopped() => {}
         }
     };
-    axum::serve(TcpListener::bind(args.listen).await?, router)
+
+    let listener = TcpListener::bind(args.listen).await?;
+    axum::serve(listener, router)
         .with_graceful_shutdown(stop)
         .await?;
 
-    // All requests are answered. If a failure has stopped the node, this returns it.
+    // All requests have been answered by now. If the node failed, this returns its error.
     Ok(node.shutdown().await?)
 }
 

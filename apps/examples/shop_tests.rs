@@ -1,4 +1,4 @@
-//! Unit tests of the service in shop.rs. tests/system/suite/shop.rs runs its processes.
+//! Unit tests for the service in shop.rs. End-to-end tests are in tests/system/suite/shop.rs.
 
 use std::time::Duration;
 
@@ -9,27 +9,19 @@ use crate::{Error, Reply, Request, Shop};
 fn shop_with_tea(count: u32) -> Harness<Shop> {
     let mut shop = Harness::new(Shop::default);
     let operator = shop.connect_as(Caller::default().operator());
-    let reply = shop
-        .call_from(
-            operator,
-            &Request::Restock {
-                item: "tea".into(),
-                count,
-            },
-        )
-        .unwrap();
+    let item = "tea".into();
+    let restock = Request::Restock { item, count };
+    let reply = shop.call_from(operator, &restock).unwrap();
     assert_eq!(reply, Ok(Reply::Stock(count)));
     shop
 }
 
 fn hold_tea(shop: &mut Harness<Shop>) -> Result<u64, Error> {
-    match shop
-        .call(&Request::Hold {
-            item: "tea".into(),
-            seconds: 60,
-        })
-        .unwrap()?
-    {
+    let request = Request::Hold {
+        item: "tea".into(),
+        seconds: 60,
+    };
+    match shop.call(&request).unwrap()? {
         Reply::Hold(id) => Ok(id),
         other => panic!("unexpected reply: {other:?}"),
     }

@@ -1,14 +1,14 @@
-//! The files of the project that `hovercraft new` creates.
+//! The project template for `hovercraft new`.
 //!
-//! They form a project named `book`, which the tests build and use. The command replaces that name,
-//! and fills in `{hovercraft}`, the dependency in the manifest.
+//! The template is a working project named `book`, which the tests build and run. The command
+//! substitutes the real name, and replaces `{hovercraft}` in the manifest with the dependency.
 
 #![forbid(unsafe_code)]
 
-/// The source code of the project.
+/// The project's source code.
 pub const MAIN: &str = include_str!("main.rs");
 
-/// All files of the project, as (path, contents).
+/// The path and contents of every file in the project.
 pub const FILES: [(&str, &str); 5] = [
     ("Cargo.toml", include_str!("manifest.toml")),
     ("README.md", include_str!("README.md")),

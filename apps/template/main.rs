@@ -1,4 +1,4 @@
-//! A replicated service: the stock of some items.
+//! A replicated service that tracks items in stock.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use hovercraft::{Class, Context, QueryContext, Service};
 use serde::{Deserialize, Serialize};
 
-/// The state, of which every node has a copy: how many pieces there are of each item.
+/// The replicated state: how many of each item are in stock. Every node has a copy.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Book(BTreeMap<String, u32>);
 
@@ -29,7 +29,7 @@ impl Service for Book {
     type Reply = Reply;
     type Event = ();
 
-    /// Raise this when the types or the behaviour change, and then run `cargo run -- record`.
+    /// Increase this when the types or behaviour change, then run `cargo run -- record`.
     const VERSION: u32 = 1;
 
     fn classify(request: &Request) -> Class {
@@ -40,8 +40,8 @@ impl Service for Book {
         }
     }
 
-    /// Every node executes this for each write, in the same order. It may depend only on the state,
-    /// the request and the context.
+    /// Executes a write. Every node runs the same writes in the same order, so the result must
+    /// depend only on the state, the request and the context.
     fn apply(&mut self, request: Request, _: &mut Context<'_>) -> Reply {
         match request {
             Request::Add { item, count } => {
@@ -61,7 +61,7 @@ impl Service for Book {
         }
     }
 
-    /// One node executes this for each read.
+    /// Executes a read, on a single node.
     fn query(&self, _: Request, _: &QueryContext) -> Reply {
         Reply::Stock(self.0.clone())
     }
@@ -81,41 +81,30 @@ mod tests {
     #[test]
     fn nothing_is_taken_that_is_not_there() {
         let mut service = Harness::new(Book::default);
-        let item = || "bolt".to_owned();
-        assert_eq!(
-            service.call(&Request::Add {
-                item: item(),
-                count: 3
-            }),
-            Ok(Reply::Left(3))
-        );
-        assert_eq!(
-            service.call(&Request::Take {
-                item: item(),
-                count: 4
-            }),
-            Ok(Reply::NotEnough(3))
-        );
+        let add = |count| Request::Add {
+            item: "bolt".to_owned(),
+            count,
+        };
+        let take = |count| Request::Take {
+            item: "bolt".to_owned(),
+            count,
+        };
+
+        assert_eq!(service.call(&add(3)), Ok(Reply::Left(3)));
+        assert_eq!(service.call(&take(4)), Ok(Reply::NotEnough(3)));
 
         service.restart();
-        assert_eq!(
-            service.call(&Request::Take {
-                item: item(),
-                count: 3
-            }),
-            Ok(Reply::Left(0))
-        );
+        assert_eq!(service.call(&take(3)), Ok(Reply::Left(0)));
     }
 
-    /// Simulates whole clusters with random faults, and checks every reply. If a run fails, the
-    /// message explains the smallest one that does.
+    /// Simulates whole clusters under random faults and checks every reply. A failure is shrunk to
+    /// the smallest run that reproduces it.
     #[test]
     fn clients_get_correct_replies_under_faults() {
         simulator::check(Book::default).runs(50);
     }
 
-    /// Replays the file of each version, and fails if today's code would break a cluster that has
-    /// that version.
+    /// Replays each recorded version, and fails if this code would break a cluster that runs it.
     #[test]
     fn recorded_versions_still_work() {
         hovercraft::check_versions(Book::default, "versions");

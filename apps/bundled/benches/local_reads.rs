@@ -1,9 +1,9 @@
-//! Measures the latency of a local read of a cached table row, against a linearizable read of it.
+//! Compares the latency of local and linearizable reads of a cached table row.
 //!
 //! Run it with `cargo bench -p hovercraft-bundled --bench local_reads`.
 //!
-//! The three durable nodes run in this process, with keys, so the linearizable read crosses only
-//! the loopback device. One thread makes one read at a time, and the kinds of reads alternate in
+//! Three durable nodes run in this process with keys enabled, so linearizable reads only cross the
+//! loopback device. A single thread issues one read at a time, alternating between the two kinds in
 //! rounds.
 
 use std::error::Error;
@@ -108,16 +108,16 @@ fn compare(config: &ClusterConfig) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Adds the latencies of one round to `nanos`.
+/// Runs one round of reads and records their latencies in `nanos`.
 #[expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
 fn measure(
     nanos: &mut Histogram<u64>,
     mut read: impl FnMut(&Request) -> Result<Option<String>, CallError>,
 ) -> Result<(), Box<dyn Error>> {
     for number in 0..READS_PER_ROUND {
-        let began = Instant::now();
+        let start = Instant::now();
         let row = read(&Request::Get(number % ROWS))?;
-        nanos.record(began.elapsed().as_nanos() as u64)?;
+        nanos.record(start.elapsed().as_nanos() as u64)?;
         assert_eq!(row.as_deref(), Some(VALUE));
     }
     Ok(())

@@ -1,10 +1,10 @@
-//! Measures writes from many tasks that share one `AsyncClient`, to the key-value store and to a
-//! typed service with a table.
+//! Measures write throughput from many tasks that share one `AsyncClient`, against the key-value
+//! store and against a typed service with a table.
 //!
 //! `cargo bench -p hovercraft-bundled --bench tasks` uses 1000 tasks; append `-- 100` for 100.
 //!
-//! The three nodes run in this process, with keys. Rounds with and without bundles alternate, and
-//! the medians count.
+//! The three nodes run in this process with keys enabled. Rounds alternate between bundles on and
+//! off, and the median of each is reported.
 
 use std::borrow::Borrow;
 use std::error::Error;
@@ -14,9 +14,7 @@ use std::{env, fs};
 use bytes::Bytes;
 use hovercraft::client::AsyncClient;
 use hovercraft::{Class, Context, NodeId, QueryContext, Service, Table};
-use hovercraft_config::ClientOptions;
-use hovercraft_config::keys;
-use hovercraft_config::{ClusterConfig, FanOut, LocalPorts};
+use hovercraft_config::{ClientOptions, ClusterConfig, FanOut, LocalPorts, keys};
 use hovercraft_core::IntoStateMachine;
 use hovercraft_core::service::Interface;
 use hovercraft_kv::{Kv, Request};
@@ -26,7 +24,7 @@ use serde::{Deserialize, Serialize};
 const ROUNDS: usize = 5;
 const ROUND: Duration = Duration::from_secs(2);
 const RECORDS: u64 = 10_000;
-/// Number of writes after which a task looks at the clock.
+/// Writes between two clock checks in a task.
 const STRIDE: u64 = 10;
 const VALUE: &str = "twenty-four bytes a pair";
 
@@ -60,12 +58,13 @@ fn main() -> Result<(), Box<dyn Error>> {
         }
         .encode()
     };
+
     measure::<_, Kv, Bytes, _>("kv", set, tasks)?;
     measure::<_, Store, Store, _>("typed", |key| (key, VALUE.to_owned()), tasks)
 }
 
-/// Starts three nodes of the service `S`, and measures them with a client of the interface `I`.
-/// `set` makes the request for a key.
+/// Benchmarks three nodes of service `S` through a client with interface `I`. `set` builds the
+/// request for a key.
 fn measure<
     Kind,
     S: IntoStateMachine<Kind> + Default + 'static,
@@ -77,16 +76,16 @@ fn measure<
     tasks: u64,
 ) -> Result<(), Box<dyn Error>> {
     let directory = env::temp_dir().join(format!("hovercraft-bench-{}", std::process::id()));
-    let mut config = ClusterConfig::local(3, &LocalPorts::free(3)?);
-    config.fan_out = if config.fan_out_works().is_ok() {
-        config.fan_out
-    } else {
-        FanOut::Unicast
-    };
     let key = directory.join("cluster.key");
+    let mut config = ClusterConfig::local(3, &LocalPorts::free(3)?);
+    if config.fan_out_works().is_err() {
+        config.fan_out = FanOut::Unicast;
+    }
     fs::create_dir(&directory)?;
     keys::create_cluster(&key)?;
-    (config.key_file, config.runtime_dir) = (Some(key), Some(directory.clone()));
+    config.key_file = Some(key);
+    config.runtime_dir = Some(directory.clone());
+
     let nodes: Result<Vec<_>, _> = (1..=3)
         .map(|id| hovercraft::Node::spawn(&config, NodeId(id), name, S::default))
         .collect();
@@ -94,6 +93,7 @@ fn measure<
         .map_err(Box::from)
         .and_then(|_nodes| median_rates::<I, R>(&config, set, tasks));
     fs::remove_dir_all(&directory)?;
+
     let [with, without] = rates?;
     println!(
         "{name}, {tasks} tasks, writes of 24 B per second: {with} with bundles, {without} without"
@@ -111,17 +111,15 @@ fn median_rates<I: Interface<Reply: Send> + 'static, R: Borrow<I::Request> + 'st
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
+
     let mut rates = [Vec::new(), Vec::new()];
     for round in 1..=ROUNDS {
         for (rates, bundles) in rates.iter_mut().zip([true, false]) {
-            rates.push(runtime.block_on(rate::<I, R>(
-                &ClientOptions {
-                    bundles,
-                    ..config.client_options()
-                },
-                set,
-                tasks,
-            ))?);
+            let options = ClientOptions {
+                bundles,
+                ..config.client_options()
+            };
+            rates.push(runtime.block_on(rate::<I, R>(&options, set, tasks))?);
         }
         eprintln!("round {round} of {ROUNDS}");
     }
@@ -136,10 +134,10 @@ async fn rate<I: Interface<Reply: Send> + 'static, R: Borrow<I::Request> + 'stat
     tasks: u64,
 ) -> Result<u64, Box<dyn Error>> {
     let client = AsyncClient::<I>::connect(options)?;
-    let began = Instant::now();
+    let start = Instant::now();
     let write = |task: u64, client: AsyncClient<I>| async move {
         let mut written = 0;
-        while written % STRIDE != 0 || began.elapsed() < ROUND {
+        while written % STRIDE != 0 || start.elapsed() < ROUND {
             let key = format!("user{:012}", (task + written * tasks) % RECORDS);
             let reply = client.call(set(key).borrow());
             reply.await?;
@@ -147,12 +145,13 @@ async fn rate<I: Interface<Reply: Send> + 'static, R: Borrow<I::Request> + 'stat
         }
         Ok::<_, CallError>(written)
     };
-    let mut written = 0;
-    for task in (0..tasks)
+
+    let writers: Vec<_> = (0..tasks)
         .map(|task| tokio::spawn(write(task, client.clone())))
-        .collect::<Vec<_>>()
-    {
-        written += task.await??;
+        .collect();
+    let mut written = 0;
+    for writer in writers {
+        written += writer.await??;
     }
-    Ok((written as f64 / began.elapsed().as_secs_f64()) as u64)
+    Ok((written as f64 / start.elapsed().as_secs_f64()) as u64)
 }

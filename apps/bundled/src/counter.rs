@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Counter(u64);
 
-/// A request to the counter. The reply is the new value.
+/// A request to the counter, which replies with its current value.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// Return the value.
+    /// Reads the value.
     Get,
-    /// Add an amount.
+    /// Adds to the value, saturating at `u64::MAX`.
     Add(u64),
 }
 
@@ -52,13 +52,8 @@ mod tests {
         let mut counter = Harness::new(Counter::default);
         assert_eq!(counter.call(&Request::Add(5)), Ok(5));
         assert_eq!(counter.call(&Request::Get), Ok(5));
-        assert_eq!(
-            (
-                Counter::classify(&Request::Get),
-                Counter::classify(&Request::Add(0))
-            ),
-            (Class::Read, Class::Write)
-        );
+        assert_eq!(Counter::classify(&Request::Get), Class::Read);
+        assert_eq!(Counter::classify(&Request::Add(0)), Class::Write);
         assert_eq!(counter.call(&Request::Add(u64::MAX)), Ok(u64::MAX));
     }
 }

@@ -1,8 +1,8 @@
-//! The services of the `hovercraft` binary, with their simulations and workloads.
+//! The services built into the `hovercraft` binary, with their simulations and workloads.
 //!
-//! Generic code is compiled in the crate that instantiates it, and the `release` profile does not
-//! optimize the command line (`hovercraft-cli`). So [`add_to`] instantiates nodes, simulations and
-//! workloads for each service here, and must be neither generic nor `#[inline]`.
+//! Generic code is compiled in the crate that instantiates it, and the `release` profile doesn't
+//! optimize `hovercraft-cli`. [`add_to`] therefore instantiates each service here, and must not
+//! become generic or `#[inline]`.
 
 #![forbid(unsafe_code)]
 
@@ -23,18 +23,20 @@ use hovercraft_locks::Locks;
 use self::counter::Counter;
 use self::synthetic::Synthetic;
 
-/// Name of the key-value store, for `--app` and for its clients.
+/// Service name of the key-value store.
 pub const KV: &str = "kv";
-/// Name of the lock service, for `--app` and for its clients.
+/// Service name of the lock service.
 pub const LOCKS: &str = "locks";
-/// Name of the Redis service, for `--app` and for its clients.
+/// Service name of the Redis service.
 pub const REDIS: &str = "redis";
 
-/// Adds all services to `program`. The key-value store comes first, so it is the default.
+/// Registers all bundled services. The key-value store comes first, which makes it the default.
 pub fn add_to(program: Program) -> Program {
-    [add_kv, add_locks, add_counter, add_synthetic, add_redis]
-        .iter()
-        .fold(program, |program, add| add(program))
+    let program = add_kv(program);
+    let program = add_locks(program);
+    let program = add_counter(program);
+    let program = add_synthetic(program);
+    add_redis(program)
 }
 
 fn add_kv(program: Program) -> Program {
@@ -55,7 +57,7 @@ fn add_kv(program: Program) -> Program {
 
 fn add_locks(program: Program) -> Program {
     let app = App::new(LOCKS, Locks::default)
-        .about("A lock service, for the command `lock`")
+        .about("A lock service, used by the `lock` command")
         .suggest("lock backup -- echo locked");
     #[cfg(feature = "sim")]
     let app = app.simulation(simulations::locks::simulation());
@@ -75,13 +77,13 @@ fn add_synthetic(program: Program) -> Program {
         .about("A service for benchmarks, in which each request sets its own CPU time");
     #[cfg(feature = "bench")]
     let app = app.workload(workloads::synthetic::SyntheticLoad);
-    // `bench` uses it without `--workload`.
+    // The default workload of `bench`.
     #[cfg(feature = "bench")]
     let program = program.workload("synthetic");
     program.app(app)
 }
 
-/// Adds the Redis service. On systems where it cannot run, adds a stub that reports the reason.
+/// Adds the Redis service or, on unsupported systems, a stub that explains why it can't run.
 fn add_redis(program: Program) -> Program {
     #[cfg(target_os = "linux")]
     if hovercraft_platform::has_linux() {
@@ -101,12 +103,12 @@ fn add_redis(program: Program) -> Program {
     program.app(stub)
 }
 
-/// Returns the error message for a system on which the Redis service cannot run.
+/// Explains why the Redis service can't run on this system.
 pub fn why_no_redis() -> String {
     hovercraft_platform::needs_linux("the service `redis`").to_string()
 }
 
-/// The parts of the Redis server's sandbox that this kernel enforces, and those that it does not.
+/// Reports which parts of the Redis sandbox this kernel enforces.
 #[cfg(target_os = "linux")]
 fn redis_sandbox() -> Vec<hovercraft_commands::health::Finding> {
     use hovercraft_commands::health::Severity;
@@ -118,8 +120,7 @@ fn redis_sandbox() -> Vec<hovercraft_commands::health::Finding> {
     hovercraft_redis::sandbox().map(finding).into()
 }
 
-/// Returns the requests that increment and read a counter stored at the key `name` of the key-value
-/// store.
+/// Builds the requests that use the key `name` as a counter.
 fn counter_in_kv(name: &str) -> CounterRequests {
     let key = Bytes::copy_from_slice(name.as_bytes());
     let value = |reply: &Bytes| match Response::decode(reply).ok()? {

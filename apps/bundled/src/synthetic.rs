@@ -1,5 +1,4 @@
-//! A synthetic service for benchmarks: each request defines its own computing time and reply size,
-//! and whether it writes.
+//! A benchmark service whose requests specify their own class, CPU time and reply size.
 
 use std::ops::Sub;
 use std::time::{Duration, Instant};
@@ -9,22 +8,20 @@ use hovercraft::service::{
 };
 use hovercraft::{Class, ClientId, Context, QueryContext, SessionEnd};
 
-/// A request. Padding after it makes requests of any size.
+/// A synthetic request, which can be padded to any size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Request {
-    /// Whether the request is a write. A write changes a counter in the service's state, so every
-    /// replica executes it.
+    /// Whether this is a write, which every replica executes.
     pub write: bool,
-    /// Number of the partition of the service's state that the request accesses, below 64. Requests
-    /// for different partitions can run in parallel.
+    /// The partition to access, below 64. Different partitions can run in parallel.
     pub partition: u8,
-    /// CPU time that executing the request consumes, in nanoseconds, up to [`CPU_NS_MAX`].
+    /// CPU time to consume, in nanoseconds, up to [`CPU_NS_MAX`].
     pub cpu_ns: u32,
     /// Size of the reply in bytes.
     pub reply_len: u32,
 }
 
-/// Length of a request without padding, in bytes.
+/// Size of an unpadded request in bytes.
 pub const REQUEST_LEN: usize = 9;
 
 impl Request {
@@ -38,31 +35,29 @@ impl Request {
         bytes.into()
     }
 
-    /// Decodes a request. `None` if it is too short.
+    /// Decodes a request, or returns `None` if it's too short.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let &[first, a, b, c, d, e, f, g, h] = bytes.first_chunk::<REQUEST_LEN>()?;
-        let cpu_ns = u32::from_be_bytes([a, b, c, d]).min(CPU_NS_MAX);
+        let &[header, c0, c1, c2, c3, r0, r1, r2, r3] = bytes.first_chunk::<REQUEST_LEN>()?;
         Some(Self {
-            write: first & 1 == 1,
-            partition: first >> 1,
-            cpu_ns,
-            reply_len: u32::from_be_bytes([e, f, g, h]),
+            write: header & 1 == 1,
+            partition: header >> 1,
+            cpu_ns: u32::from_be_bytes([c0, c1, c2, c3]).min(CPU_NS_MAX),
+            reply_len: u32::from_be_bytes([r0, r1, r2, r3]),
         })
     }
 }
 
-/// Maximum CPU time of a request in nanoseconds. It limits how long one datagram can block a group.
+/// Caps a request's CPU time, in nanoseconds, so that one datagram can't stall a group for long.
 pub const CPU_NS_MAX: u32 = 100_000_000;
 
-/// The longest interval between two readings of the clock that counts as CPU time. A reading takes
-/// tens of nanoseconds, so a longer interval means that the thread was preempted or throttled.
+/// Caps the CPU time credited between two clock reads. A read takes tens of nanoseconds, so a
+/// longer gap means the thread was preempted or throttled.
 const INTERVAL_MAX: Duration = Duration::from_micros(2);
 
-/// Keeps the CPU busy until the calling thread has run for `cpu_time`.
+/// Busy-waits until the calling thread has run for `cpu_time`.
 ///
-/// A fixed number of loop iterations would need a calibration, and its duration would vary with the
-/// CPU's speed from run to run. The thread's CPU clock is no alternative, because reading it is a
-/// system call that takes as long as a short request.
+/// Counting loop iterations would need calibration and vary with CPU speed. Reading the thread's
+/// CPU clock is a system call, which costs as much as a short request.
 fn spin<T: Copy + Sub<Output = Duration>>(cpu_time: Duration, mut now: impl FnMut() -> T) {
     if cpu_time.is_zero() {
         return;
@@ -80,7 +75,7 @@ fn spin<T: Copy + Sub<Output = Duration>>(cpu_time: Duration, mut now: impl FnMu
 /// The synthetic service.
 pub type Synthetic = Parallel<Partition, Bytewise>;
 
-/// A partition of the service, which counts its writes.
+/// One partition of the service. Its only state is a write count.
 #[derive(Clone, Debug, Default)]
 pub struct Partition {
     writes: u64,
@@ -92,12 +87,13 @@ impl Partition {
             reply.write(b"a synthetic request has at least 9 bytes");
             return;
         };
+
         #[expect(
             clippy::disallowed_methods,
             reason = "the clock affects neither the state nor the reply"
         )]
         spin(Duration::from_nanos(request.cpu_ns.into()), Instant::now);
-        // The node limits the size of replies; below the limit, the request decides.
+
         let len = (request.reply_len as usize).min(reply.remaining());
         reply.write(&vec![0xa5; len]);
     }
@@ -149,11 +145,10 @@ impl StateMachine for Partition {
     }
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
-        self.writes = u64::from_be_bytes(
-            snapshot
-                .try_into()
-                .map_err(|_| "a synthetic state is 8 bytes")?,
-        );
+        let bytes = snapshot
+            .try_into()
+            .map_err(|_| "a synthetic snapshot must be 8 bytes")?;
+        self.writes = u64::from_be_bytes(bytes);
         Ok(())
     }
 }
@@ -189,17 +184,14 @@ mod tests {
 
     #[test]
     fn a_reply_is_truncated_at_the_limit() {
+        let request = Request {
+            write: false,
+            partition: 63,
+            cpu_ns: 0,
+            reply_len: u32::MAX,
+        };
         let mut reply = Reply::new(10);
-        Partition::execute(
-            &Request {
-                write: false,
-                partition: 63,
-                cpu_ns: 0,
-                reply_len: u32::MAX,
-            }
-            .encode(0),
-            &mut reply,
-        );
+        Partition::execute(&request.encode(0), &mut reply);
         assert_eq!(reply.as_bytes().len(), 10);
         assert!(!reply.overflowed());
     }

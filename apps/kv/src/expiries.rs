@@ -1,8 +1,8 @@
-//! [`Expiries`]: which keys expire, and when.
+//! Tracks when keys expire.
 //!
-//! Requests treat an expired value as deleted, so removing it is background work. A timer removes
-//! small batches with pauses in between, which no request has to wait long for. If values expire
-//! faster than that, the writes that add deadlines remove further batches.
+//! Requests already treat an expired value as deleted, so removing it is background work. A timer
+//! does that in small batches, with pauses so that requests never wait long. If values expire
+//! faster than the timer can keep up, writes that add deadlines remove extra batches.
 
 use std::time::Duration;
 
@@ -11,52 +11,49 @@ use hovercraft_core::table::ByteTable;
 use hovercraft_core::{Context, Instant, QueryContext};
 use serde::{Deserialize, Serialize};
 
-/// Id of the timer that expires keys. Each partition (shard) of the key-value store has only this
-/// one timer. A timer per key is avoided because timers are kept in memory.
+/// Each partition has a single timer rather than one per key, because timers are kept in memory.
 const TIMER: u64 = 0;
 
-/// Maximum number of expired values that a partition removes at a time.
+/// Maximum number of values removed in one batch.
 pub(super) const BATCH_MAX: usize = 16;
-/// Time for which the timer collects deadlines after a batch, so that they share a scan.
-const COLLECTED_FOR: Duration = Duration::from_millis(5);
-/// Pause between two batches while more values are due. Requests run meanwhile.
+/// Minimum delay after catching up, so that nearby deadlines share one scan.
+const COALESCE_DELAY: Duration = Duration::from_millis(5);
+/// Pause between batches while there's a backlog, to let requests run.
 pub(super) const BATCH_PAUSE: Duration = Duration::from_millis(1);
-/// Number of new deadlines that pay for one batch. It is less than a batch, so a backlog shrinks.
+/// Writes remove one batch per this many new deadlines. It's less than a batch, so a backlog
+/// shrinks.
 const DEADLINES_PER_BATCH: u64 = BATCH_MAX as u64 / 2;
 
-/// The keys whose values expire, with their deadlines. A deadline is stored as 8 bytes, in
-/// nanoseconds on the clock with which leaders timestamp log entries.
+/// Deadlines are in log time, stored as 8 big-endian bytes of nanoseconds.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Expiries {
-    /// Maps each expiring key to the time at which its value expires, on the clock that the leader
-    /// writes into log entries.
+    /// The deadline of each expiring key.
     deadlines: ByteTable,
-    /// The expiring keys in deadline order. Each table key is the deadline followed by the key, and
-    /// the value is empty.
+    /// Keyed by deadline followed by key, with empty values.
     queue: ByteTable,
-    /// Lower bound on all deadlines, so that most requests need not look theirs up.
+    /// Lower bound on all deadlines, which lets most requests skip the lookup.
     earliest: u64,
 }
 
 impl Expiries {
-    /// Records the deadline of a key that has none.
+    /// The key must not already have a deadline.
     pub(super) fn insert(&mut self, key: &[u8], at: Instant, context: &mut Context<'_>) {
-        let deadline = at.as_nanos().to_be_bytes();
         if self.queue.is_empty() || at.as_nanos() < self.earliest {
             self.earliest = at.as_nanos();
             set_timer(at, context);
         }
+
+        let deadline = at.as_nanos().to_be_bytes();
         self.deadlines.set(key, &deadline);
         self.queue.set(&[&deadline, key].concat(), &[]);
     }
 
-    /// Whether the write that has just added a deadline should remove a batch. The queue cannot
-    /// grow without passing such a length, so no counter is needed.
-    pub(super) fn is_batch_owed(&self, context: &QueryContext) -> bool {
+    /// Whether the write that just added a deadline should remove a batch. A growing queue passes
+    /// through every length, so no separate counter is needed.
+    pub(super) fn should_remove_batch(&self, context: &QueryContext) -> bool {
         self.may_be_overdue(context) && self.queue.len().is_multiple_of(DEADLINES_PER_BATCH)
     }
 
-    /// Forgets the deadline of a key.
     #[inline]
     pub(super) fn remove(&mut self, key: &[u8], context: &mut Context<'_>) {
         if !self.deadlines.is_empty() {
@@ -78,21 +75,24 @@ impl Expiries {
         }
     }
 
-    /// Whether `key` has expired, but the expiry timer has not removed it yet.
+    /// Whether `key` has expired but hasn't been removed yet.
     #[inline]
     pub(super) fn is_overdue(&self, key: &[u8], context: &QueryContext) -> bool {
-        let has_passed =
-            |deadline: Bytes| context.has_passed(Instant::from_nanos(deadline_in(&deadline)));
-        self.may_be_overdue(context) && self.deadlines.get(key).is_some_and(has_passed)
+        if !self.may_be_overdue(context) {
+            return false;
+        }
+        let Some(deadline) = self.deadlines.get(key) else {
+            return false;
+        };
+        context.has_passed(Instant::from_nanos(deadline_in(&deadline)))
     }
 
-    /// Whether any deadline may have passed.
     #[inline]
     pub(super) fn may_be_overdue(&self, context: &QueryContext) -> bool {
         !self.deadlines.is_empty() && context.has_passed(Instant::from_nanos(self.earliest))
     }
 
-    /// Removes and returns the next batch of expired keys, and sets the timer for the one after it.
+    /// Removes and returns a batch of expired keys, and rearms the timer.
     pub(super) fn take_batch(&mut self, context: &mut Context<'_>) -> Vec<Bytes> {
         let now = context.now();
         let mut due = Vec::new();
@@ -119,7 +119,7 @@ impl Expiries {
             let pause = if self.may_be_overdue(context) {
                 BATCH_PAUSE
             } else {
-                COLLECTED_FOR
+                COALESCE_DELAY
             };
             set_timer(Instant::from_nanos(deadline).max(now + pause), context);
         }
@@ -132,8 +132,6 @@ impl Expiries {
         }
     }
 
-    /// Returns a read-only copy for a long-running read. `None` if the tables cannot be copied
-    /// cheaply.
     pub(super) fn read_view(&self) -> Option<Self> {
         Some(Self {
             deadlines: self.deadlines.read_view()?,
@@ -142,7 +140,7 @@ impl Expiries {
         })
     }
 
-    /// Bytes that count against the quota.
+    /// Bytes counted against the quota.
     pub(super) fn usage(&self) -> u64 {
         self.deadlines.usage() + self.queue.usage()
     }
@@ -153,11 +151,10 @@ impl Expiries {
 }
 
 fn deadline_in(entry: &[u8]) -> u64 {
-    u64::from_be_bytes(
-        *entry
-            .first_chunk()
-            .expect("each entry starts with its deadline"),
-    )
+    let bytes = entry
+        .first_chunk()
+        .expect("each entry starts with its deadline");
+    u64::from_be_bytes(*bytes)
 }
 
 fn set_timer(at: Instant, context: &mut Context<'_>) {

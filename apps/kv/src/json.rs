@@ -1,5 +1,4 @@
-//! The requests, replies and changes of the store as JSON, for the commands `http`, `call` and
-//! `cluster log`. Nodes never see this form.
+//! The JSON format used by the `http`, `call` and `cluster log` commands. Nodes never see it.
 
 use std::fmt;
 use std::ops::Deref;
@@ -11,17 +10,17 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::codec::{self, Change, Field, Request, Response, collect};
 
-/// The JSON encoding of the key-value store's requests, replies and changes.
+/// Converts the store's requests, replies and changes to and from JSON.
 #[derive(Debug)]
 pub struct Json;
 
-/// A key or a value: a string if it is UTF-8, and otherwise an array of its bytes.
+/// A key or value, serialized as a string if it's valid UTF-8 and as a byte array otherwise.
 #[derive(Debug)]
 pub struct Text(Bytes);
 
-/// The store's [`Response`] in a form for JSON: keys and values are [`Text`] instead of raw bytes.
+/// The JSON form of a [`Response`].
 #[derive(Debug, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "each variant is that of `Response`")]
+#[expect(missing_docs, reason = "the variants mirror `Response`")]
 pub enum Reply {
     Value(Option<Text>),
     Stored,
@@ -41,9 +40,9 @@ pub enum Reply {
     Error(String),
 }
 
-/// A [`Change`] with its bytes as [`Text`].
+/// The JSON form of a [`Change`].
 #[derive(Debug, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "each variant is that of `Change`")]
+#[expect(missing_docs, reason = "the variants mirror `Change`")]
 pub enum Event {
     Set { key: Text, value: Text },
     Deleted(Text),
@@ -56,47 +55,44 @@ impl JsonForm for Json {
     type Event = Event;
 
     fn encode(request: Request<Text>) -> Result<Bytes, String> {
-        let encoded = collect(|to| request.write(to));
-        // Only decoding checks the lengths of keys and values.
-        Request::decode(&encoded)
-            .map(|_| encoded)
-            .map_err(|error| error.to_string())
+        let encoded = collect(|out| request.write(out));
+        // The size limits are only enforced when decoding.
+        Request::decode(&encoded).map_err(|error| error.to_string())?;
+        Ok(encoded)
     }
 
     fn decode_reply(reply: &Bytes) -> Result<Reply, String> {
-        Ok(
-            match Response::decode(reply).map_err(|error| error.to_string())? {
-                Response::Value(value) => Reply::Value(value.map(Text)),
-                Response::Stored => Reply::Stored,
-                Response::Deleted(existed) => Reply::Deleted(existed),
-                Response::Swapped => Reply::Swapped,
-                Response::Mismatch(found) => Reply::Mismatch(found.map(Text)),
-                Response::Number(sum) => Reply::Number(sum),
-                Response::Page(codec::Page { pairs, next }) => Reply::Page {
-                    pairs: pairs
-                        .into_iter()
-                        .map(|(key, value)| (Text(key), Text(value)))
-                        .collect(),
-                    next: next.map(Text),
-                },
-                Response::Watching => Reply::Watching,
-                Response::Usage { used, quota } => Reply::Usage { used, quota },
-                Response::Error(why) => Reply::Error(why),
+        let response = Response::decode(reply).map_err(|error| error.to_string())?;
+        Ok(match response {
+            Response::Value(value) => Reply::Value(value.map(Text)),
+            Response::Stored => Reply::Stored,
+            Response::Deleted(existed) => Reply::Deleted(existed),
+            Response::Swapped => Reply::Swapped,
+            Response::Mismatch(found) => Reply::Mismatch(found.map(Text)),
+            Response::Number(sum) => Reply::Number(sum),
+            Response::Page(codec::Page { pairs, next }) => Reply::Page {
+                pairs: pairs
+                    .into_iter()
+                    .map(|(key, value)| (Text(key), Text(value)))
+                    .collect(),
+                next: next.map(Text),
             },
-        )
+            Response::Watching => Reply::Watching,
+            Response::Usage { used, quota } => Reply::Usage { used, quota },
+            Response::Error(reason) => Reply::Error(reason),
+        })
     }
 
     fn decode_event(event: &Bytes) -> Result<Event, String> {
-        Ok(
-            match Change::decode(event).map_err(|error| error.to_string())? {
-                Change::Set { key, value } => Event::Set {
-                    key: Text(key),
-                    value: Text(value),
-                },
-                Change::Deleted(key) => Event::Deleted(Text(key)),
-                Change::Expired(key) => Event::Expired(Text(key)),
+        let change = Change::decode(event).map_err(|error| error.to_string())?;
+        Ok(match change {
+            Change::Set { key, value } => Event::Set {
+                key: Text(key),
+                value: Text(value),
             },
-        )
+            Change::Deleted(key) => Event::Deleted(Text(key)),
+            Change::Expired(key) => Event::Expired(Text(key)),
+        })
     }
 
     fn audit_request(request: &Bytes) -> Option<impl Serialize> {
@@ -133,17 +129,17 @@ impl Deref for Text {
 }
 
 impl Serialize for Text {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match std::str::from_utf8(self) {
-            Ok(text) => to.serialize_str(text),
-            Err(_) => to.serialize_bytes(self),
+            Ok(text) => serializer.serialize_str(text),
+            Err(_) => serializer.serialize_bytes(self),
         }
     }
 }
 
 impl<'de> Deserialize<'de> for Text {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_bytes(TextVisitor)
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_bytes(TextVisitor)
     }
 }
 
@@ -160,10 +156,12 @@ impl<'de> Visitor<'de> for TextVisitor {
         Ok(Text(Bytes::copy_from_slice(bytes)))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut bytes: A) -> Result<Text, A::Error> {
-        std::iter::from_fn(|| bytes.next_element::<u8>().transpose())
-            .collect::<Result<_, _>>()
-            .map(Text)
+    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Text, A::Error> {
+        let mut bytes = Vec::new();
+        while let Some(byte) = seq.next_element::<u8>()? {
+            bytes.push(byte);
+        }
+        Ok(Text(bytes.into()))
     }
 }
 

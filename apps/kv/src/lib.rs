@@ -1,5 +1,7 @@
-//! An ordered key-value store with get, set, del, cas, incr and scan. Values can expire, and
-//! clients can watch the changes of keys. A node with a data directory keeps the pairs on its disk.
+//! An ordered key-value store with get, set, del, cas, incr and scan.
+//!
+//! Values can expire, and clients can watch keys for changes. A node with a data directory keeps
+//! the store on disk.
 
 #![forbid(unsafe_code)]
 
@@ -29,21 +31,19 @@ use watches::Watches;
 /// The key-value store.
 pub type Kv = Parallel<Partition, Bytewise>;
 
-/// One partition of the store. A key's hash decides to which partition it belongs. Each partition
-/// knows all watches.
+/// One partition of the store. Keys are assigned by hash, while watches are copied to every
+/// partition.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Partition {
     pairs: ByteTable,
     expiries: Expiries,
     watches: Watches,
-    /// Has no effect. Earlier builds kept a quota here, which the layout and the state hash of
-    /// their logs and backups include.
+    /// Unused. Older builds kept a quota here, so it's part of the layout and state hash in their
+    /// logs and backups.
     reserved: u64,
 }
 
-/// First bytes of a snapshot, which identify its format.
 const SNAPSHOT_MAGIC: &[u8; 8] = b"hcraftkv";
-/// Version of the snapshot format.
 const SNAPSHOT_VERSION: u32 = 3;
 
 impl Default for Partition {
@@ -58,9 +58,8 @@ impl Default for Partition {
 }
 
 impl Partition {
-    /// Executes a write. On an error, the write has changed nothing and the message gives the
-    /// reason.
-    fn change(
+    /// Executes a write. A failed write changes nothing, and its error text becomes the reply.
+    fn execute(
         &mut self,
         request: Request<&[u8]>,
         context: &mut Context<'_>,
@@ -75,7 +74,7 @@ impl Partition {
                 self.set(key, value, context);
                 self.expiries.remove(key, context);
                 self.expiries.insert(key, context.now() + ttl, context);
-                if self.expiries.is_batch_owed(context) {
+                if self.expiries.should_remove_batch(context) {
                     self.remove_expired(context);
                 }
                 Response::Stored
@@ -112,17 +111,18 @@ impl Partition {
         })
     }
 
-    /// Adds `delta` to the number stored at `key`, and returns the sum. The key's expiry is
-    /// unchanged.
+    /// Adds `delta` to the number at `key` and returns the sum, leaving any expiry in place.
     fn incr(&mut self, key: &[u8], delta: i64, context: &mut Context<'_>) -> Result<i64, String> {
-        let number = self
-            .pairs
-            .get_pinned(key)
-            .map_or(Some(0), |value| number(&value));
-        let number = number.ok_or("the value is not a decimal number of 64 bits")?;
+        let number = match self.pairs.get_pinned(key) {
+            Some(value) => {
+                parse_number(&value).ok_or("the value is not a decimal number of 64 bits")?
+            }
+            None => 0,
+        };
         let sum = number
             .checked_add(delta)
             .ok_or_else(|| format!("{number} + {delta} does not fit 64 bits"))?;
+
         self.set(key, sum.to_string().as_bytes(), context);
         Ok(sum)
     }
@@ -130,21 +130,16 @@ impl Partition {
     #[inline]
     fn set(&mut self, key: &[u8], value: &[u8], context: &mut Context<'_>) {
         if !self.watches.is_empty() {
-            let [own_key, value] = [key, value].map(Bytes::copy_from_slice);
-            self.notify(
-                key,
-                &Change::Set {
-                    key: own_key,
-                    value,
-                },
-                context,
-            );
+            let change = Change::Set {
+                key: Bytes::copy_from_slice(key),
+                value: Bytes::copy_from_slice(value),
+            };
+            self.notify(key, &change, context);
         }
         self.pairs.set(key, value);
     }
 
-    /// Deletes the value of a key, and returns whether it existed. `change` builds the notification
-    /// for watching clients, which tells a deletion from an expiry.
+    /// Deletes `key` and returns whether it existed. `change` builds the event for its watchers.
     fn del(&mut self, key: &[u8], change: fn(Bytes) -> Change, context: &mut Context<'_>) -> bool {
         let existed = self.pairs.delete(key).is_some();
         if existed && !self.watches.is_empty() {
@@ -153,10 +148,9 @@ impl Partition {
         existed
     }
 
-    /// Sends a change to the clients that watch the key.
     fn notify(&self, key: &[u8], change: &Change, context: &mut Context<'_>) {
         let change = change.encode();
-        for client in self.watches.of(key) {
+        for client in self.watches.watchers(key) {
             context.send_bytes(client, change.clone());
         }
     }
@@ -167,7 +161,7 @@ impl Partition {
         }
     }
 
-    /// Iterates over the rows in `start..end` that have not expired.
+    /// Iterates over the unexpired rows in `start..end`.
     fn range(
         &self,
         start: &[u8],
@@ -183,19 +177,17 @@ impl Partition {
             .filter(move |(key, _)| !self.expiries.is_overdue(key, context))
     }
 
-    /// Number of bytes that count against the quota.
+    /// Bytes counted against the quota.
     fn usage(&self) -> u64 {
         self.pairs.usage() + self.expiries.usage()
     }
 }
 
 impl ParallelMachine for Partition {
-    /// Number of partitions. A scan searches every partition, so a higher number would slow down
-    /// short scans.
+    /// Every scan merges all partitions, so more of them would slow down short scans.
     const PARTITIONS: usize = 8;
 
-    /// Estimates the execution time of a request. A write copies and hashes its bytes, and a scan
-    /// merges and copies pairs.
+    /// Writes pay for copying and hashing their bytes, and scans for merging and copying rows.
     #[inline]
     fn cost(request: &[u8]) -> Duration {
         Duration::from_nanos(request.len() as u64 / 4 + Request::limit_in(request) * 200)
@@ -223,7 +215,8 @@ impl ParallelMachine for Partition {
         })
     }
 
-    /// Registers a watch in every partition. All of them give the same reply.
+    /// Registers a watch with every partition. They all give the same reply, so only the last is
+    /// kept.
     fn apply_across(
         parts: &mut Parts<Self>,
         request: &Bytes,
@@ -253,15 +246,17 @@ impl ParallelMachine for Partition {
                 used: parts.iter().map(Self::usage).sum(),
                 quota: context.quota(),
             },
-            _ => return parts[0].query(request, context, reply),
+            _ => {
+                parts[0].query(request, context, reply);
+                return;
+            }
         };
         response.write(|bytes| reply.write(bytes));
     }
 }
 
 impl StateMachine for Partition {
-    /// Classifies a request as a read or a write. A malformed request counts as a write, so that
-    /// its rejection is cached like the reply to any write.
+    /// Malformed requests count as writes, so their rejection is cached like any write's reply.
     fn classify(request: &[u8]) -> Class {
         if Request::is_valid_read(request) {
             Class::Read
@@ -278,33 +273,39 @@ impl StateMachine for Partition {
     }
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+        // Expired keys are removed in batches, so this one may still be waiting for its turn.
         if self.expiries.may_be_overdue(context)
-            && let Some(key) =
-                Request::key_in(request).filter(|key| self.expiries.is_overdue(key, context))
+            && let Some(key) = Request::key_in(request)
+            && self.expiries.is_overdue(key, context)
         {
             self.expiries.remove(key, context);
             self.del(key, Change::Expired, context);
         }
-        let response = match Request::read(&request[..]) {
-            Ok(request) => self
-                .change(request, context)
-                .unwrap_or_else(Response::Error),
-            Err(error) => return refuse(&error, reply),
-        };
-        response.write(|bytes| reply.write(bytes));
+
+        match Request::read(&request[..]) {
+            Ok(request) => {
+                let response = self
+                    .execute(request, context)
+                    .unwrap_or_else(Response::Error);
+                response.write(|bytes| reply.write(bytes));
+            }
+            Err(error) => refuse(&error, reply),
+        }
     }
 
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         match Request::read(&request[..]) {
             Ok(Request::Get { key }) => {
-                let value = self
-                    .pairs
-                    .get_pinned(key)
-                    .filter(|_| !self.expiries.is_overdue(key, context));
+                let value = match self.pairs.get_pinned(key) {
+                    Some(_) if self.expiries.is_overdue(key, context) => None,
+                    value => value,
+                };
                 Response::write_value(value.as_deref(), |bytes| reply.write(bytes));
             }
-            Ok(_) => Response::Error("a write was ordered as a read".to_owned())
-                .write(|bytes| reply.write(bytes)),
+            Ok(_) => {
+                let response = Response::Error("a write was ordered as a read".to_owned());
+                response.write(|bytes| reply.write(bytes));
+            }
             Err(error) => refuse(&error, reply),
         }
     }
@@ -331,11 +332,10 @@ impl StateMachine for Partition {
             self.watches.hash(),
             self.reserved,
         ];
-        Some(
-            parts
-                .into_iter()
-                .fold(0, |hash: u64, part| hash.rotate_left(16) ^ part),
-        )
+        let hash = parts
+            .into_iter()
+            .fold(0, |hash: u64, part| hash.rotate_left(16) ^ part);
+        Some(hash)
     }
 
     fn snapshot(&self) -> Vec<u8> {
@@ -348,17 +348,21 @@ impl StateMachine for Partition {
     }
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
-        let parts = snapshot
+        let (version, state) = snapshot
             .strip_prefix(SNAPSHOT_MAGIC)
-            .and_then(<[u8]>::split_first_chunk);
-        let (version, state) = parts.ok_or("this is not a snapshot of the key-value store")?;
-        match u32::from_be_bytes(*version) {
-            SNAPSHOT_VERSION => Ok(decode(state).map(|restored| *self = restored)?),
-            version => Err(format!(
-                "the snapshot has version {version}, this program reads {SNAPSHOT_VERSION}"
+            .and_then(<[u8]>::split_first_chunk)
+            .ok_or("this is not a snapshot of the key-value store")?;
+
+        let version = u32::from_be_bytes(*version);
+        if version != SNAPSHOT_VERSION {
+            return Err(format!(
+                "the snapshot has version {version}, but this build reads {SNAPSHOT_VERSION}"
             )
-            .into()),
+            .into());
         }
+
+        *self = decode(state)?;
+        Ok(())
     }
 }
 
@@ -368,10 +372,13 @@ fn refuse(error: &CodecError, reply: &mut Reply) {
     ));
 }
 
-/// Parses a value in the form that an increment writes: no plus sign, no leading zeros.
-fn number(value: &[u8]) -> Option<i64> {
-    let number: i64 = std::str::from_utf8(value).ok()?.parse().ok()?;
-    (number.to_string().as_bytes() == value).then_some(number)
+/// Parses a number in the canonical form that `incr` writes: no plus sign or leading zeros.
+fn parse_number(value: &[u8]) -> Option<i64> {
+    let number: i64 = str::from_utf8(value).ok()?.parse().ok()?;
+    if number.to_string().as_bytes() != value {
+        return None;
+    }
+    Some(number)
 }
 
 #[cfg(test)]

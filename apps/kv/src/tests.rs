@@ -13,15 +13,15 @@ use super::*;
 #[test]
 fn set_get_del() {
     let mut kv = Kv::default();
-    assert_eq!(ask(&mut kv, get("a")), Response::Value(None));
-    assert_eq!(ask(&mut kv, set("a", "1")), Response::Stored);
-    assert_eq!(ask(&mut kv, get("a")), Response::Value(Some("1".into())));
+    assert_eq!(call(&mut kv, get("a")), Response::Value(None));
+    assert_eq!(call(&mut kv, set("a", "1")), Response::Stored);
+    assert_eq!(call(&mut kv, get("a")), Response::Value(Some("1".into())));
     assert_eq!(
-        ask(&mut kv, Request::Del { key: "a".into() }),
+        call(&mut kv, Request::Del { key: "a".into() }),
         Response::Deleted(true)
     );
     assert_eq!(
-        ask(&mut kv, Request::Del { key: "a".into() }),
+        call(&mut kv, Request::Del { key: "a".into() }),
         Response::Deleted(false)
     );
     assert!(pairs(&kv).is_empty());
@@ -35,14 +35,14 @@ fn cas_replaces_only_the_expected_value() {
         expect: expect.map(Bytes::from),
         new: new.into(),
     };
-    assert_eq!(ask(&mut kv, cas(Some("1"), "2")), Response::Mismatch(None));
-    assert_eq!(ask(&mut kv, cas(None, "1")), Response::Swapped);
+    assert_eq!(call(&mut kv, cas(Some("1"), "2")), Response::Mismatch(None));
+    assert_eq!(call(&mut kv, cas(None, "1")), Response::Swapped);
     assert_eq!(
-        ask(&mut kv, cas(None, "9")),
+        call(&mut kv, cas(None, "9")),
         Response::Mismatch(Some("1".into()))
     );
-    assert_eq!(ask(&mut kv, cas(Some("1"), "2")), Response::Swapped);
-    assert_eq!(ask(&mut kv, get("a")), Response::Value(Some("2".into())));
+    assert_eq!(call(&mut kv, cas(Some("1"), "2")), Response::Swapped);
+    assert_eq!(call(&mut kv, get("a")), Response::Value(Some("2".into())));
 }
 
 #[test]
@@ -52,15 +52,17 @@ fn incr_adds_and_rejects_text_and_overflow() {
         key: key.into(),
         delta,
     };
-    assert_eq!(ask(&mut kv, incr("n", 5)), Response::Number(5));
-    assert_eq!(ask(&mut kv, incr("n", -7)), Response::Number(-2));
-    assert_eq!(ask(&mut kv, get("n")), Response::Value(Some("-2".into())));
-    ask(&mut kv, set("text", "hello"));
-    assert!(matches!(ask(&mut kv, incr("text", 1)), Response::Error(_)));
-    ask(&mut kv, incr("max", i64::MAX));
-    assert!(matches!(ask(&mut kv, incr("max", 1)), Response::Error(_)));
+    assert_eq!(call(&mut kv, incr("n", 5)), Response::Number(5));
+    assert_eq!(call(&mut kv, incr("n", -7)), Response::Number(-2));
+    assert_eq!(call(&mut kv, get("n")), Response::Value(Some("-2".into())));
+
+    call(&mut kv, set("text", "hello"));
+    assert!(matches!(call(&mut kv, incr("text", 1)), Response::Error(_)));
+
+    call(&mut kv, incr("max", i64::MAX));
+    assert!(matches!(call(&mut kv, incr("max", 1)), Response::Error(_)));
     assert_eq!(
-        ask(&mut kv, get("max")),
+        call(&mut kv, get("max")),
         Response::Value(Some(i64::MAX.to_string().into()))
     );
 }
@@ -69,8 +71,9 @@ fn incr_adds_and_rejects_text_and_overflow() {
 fn a_scan_continues_at_the_end_of_a_page() {
     let mut kv = Kv::default();
     for i in 0..100 {
-        ask(&mut kv, set(&format!("k{i:03}"), "v"));
+        call(&mut kv, set(&format!("k{i:03}"), "v"));
     }
+
     let mut start = Bytes::from("k010");
     let mut seen = Vec::new();
     loop {
@@ -79,7 +82,7 @@ fn a_scan_continues_at_the_end_of_a_page() {
             end: Some("k050".into()),
             limit: 7,
         };
-        let Response::Page(page) = ask(&mut kv, scan) else {
+        let Response::Page(page) = call(&mut kv, scan) else {
             panic!("a scan is answered with a page")
         };
         assert!(page.pairs.len() <= 7);
@@ -89,6 +92,7 @@ fn a_scan_continues_at_the_end_of_a_page() {
             None => break,
         }
     }
+
     let expected: Vec<Bytes> = (10..50).map(|i| format!("k{i:03}").into()).collect();
     assert_eq!(seen, expected);
 }
@@ -104,14 +108,12 @@ fn incr_accepts_only_canonical_numbers() {
         ("-0", false),
         ("", false),
     ] {
-        ask(&mut kv, set("a", text));
-        let response = ask(
-            &mut kv,
-            Request::Incr {
-                key: "a".into(),
-                delta: 1,
-            },
-        );
+        call(&mut kv, set("a", text));
+        let incr = Request::Incr {
+            key: "a".into(),
+            delta: 1,
+        };
+        let response = call(&mut kv, incr);
         assert_eq!(
             matches!(response, Response::Number(_)),
             is_number,
@@ -124,26 +126,24 @@ fn incr_accepts_only_canonical_numbers() {
 fn a_scan_never_exceeds_the_limit_of_a_reply() {
     let mut kv = Kv::default();
     for i in 0..20 {
-        ask(&mut kv, set(&format!("k{i:02}"), &"x".repeat(5000)));
+        call(&mut kv, set(&format!("k{i:02}"), &"x".repeat(5000)));
     }
+
     let scan = |start: &Bytes, limit| {
+        let request = Request::Scan {
+            start: start.clone(),
+            end: None,
+            limit: 1000,
+        };
         let mut reply = Reply::new(limit);
-        kv.query(
-            &Request::Scan {
-                start: start.clone(),
-                end: None,
-                limit: 1000,
-            }
-            .encode(),
-            &CONTEXT,
-            &mut reply,
-        );
+        kv.query(&request.encode(), &CONTEXT, &mut reply);
         assert!(!reply.overflowed(), "{limit}");
         Response::decode(&Bytes::copy_from_slice(reply.as_bytes())).expect("the response is valid")
     };
-    // Exactly enough for one pair and the next key; with one byte less, the scan fails.
-    let room = Page::EMPTY_LEN + Page::pair_len(b"k00", &[0; 5000]) + Page::next_len(b"k01");
-    for limit in [room, 2 * room, 64 << 10, 1 << 20] {
+
+    // The smallest reply that fits one row and the next key.
+    let min_len = Page::EMPTY_LEN + Page::pair_len(b"k00", &[0; 5000]) + Page::next_len(b"k01");
+    for limit in [min_len, 2 * min_len, 64 << 10, 1 << 20] {
         let mut start = Bytes::new();
         let mut seen = 0;
         loop {
@@ -159,7 +159,8 @@ fn a_scan_never_exceeds_the_limit_of_a_reply() {
         }
         assert_eq!(seen, 20);
     }
-    let Response::Error(why) = scan(&Bytes::new(), room - 1) else {
+
+    let Response::Error(why) = scan(&Bytes::new(), min_len - 1) else {
         panic!("the pair must not fit")
     };
     assert!(why.contains("reply_max"), "{why}");
@@ -172,14 +173,15 @@ fn a_scan_with_limit_0_is_rejected() {
         end: None,
         limit: 0,
     };
-    assert!(matches!(ask(&mut Kv::default(), scan), Response::Error(_)));
+    assert!(matches!(call(&mut Kv::default(), scan), Response::Error(_)));
 }
 
 #[test]
 fn malformed_requests_are_refused_as_writes_and_change_nothing() {
     let mut kv = Kv::default();
-    ask(&mut kv, set("a", "1"));
+    call(&mut kv, set("a", "1"));
     let hash = kv.state_hash();
+
     for garbage in [&b""[..], b"\xff\xff", b"\x01", b"\x02\0\0\0\xff"] {
         let request = Bytes::copy_from_slice(garbage);
         let mut reply = Reply::new(1000);
@@ -212,7 +214,8 @@ fn the_error_for_a_long_value_names_the_limit() {
 #[test]
 fn the_error_for_a_newer_snapshot_names_its_version() {
     let mut kv = Kv::default();
-    ask(&mut kv, set("a", "1"));
+    call(&mut kv, set("a", "1"));
+
     let mut newer = kv.snapshot();
     let at = newer
         .windows(8)
@@ -220,15 +223,19 @@ fn the_error_for_a_newer_snapshot_names_its_version() {
         .unwrap()
         + 8;
     newer[at..at + 4].copy_from_slice(&4_u32.to_be_bytes());
+
     let error = kv.restore(&newer).unwrap_err().to_string();
-    assert!(error.contains("version 4, this program reads 3"), "{error}");
+    assert!(
+        error.contains("version 4, but this build reads 3"),
+        "{error}"
+    );
     assert_eq!(pairs(&kv).len(), 1, "a rejected snapshot changes nothing");
 }
 
 #[test]
 fn invalid_snapshots_are_rejected() {
     let mut kv = Kv::default();
-    ask(&mut kv, set("a", "1"));
+    call(&mut kv, set("a", "1"));
     let good = kv.snapshot();
     for bad in [
         &good[..good.len() - 1],
@@ -245,19 +252,17 @@ fn invalid_snapshots_are_rejected() {
 fn a_view_never_changes_and_equal_states_have_equal_snapshots() {
     let mut kv = Kv::default();
     for n in 0..100 {
-        ask(&mut kv, set(&format!("{n:03}"), "1"));
+        call(&mut kv, set(&format!("{n:03}"), "1"));
     }
     let before = kv.snapshot();
     let view = kv.view();
+
     for n in 50..150 {
-        ask(&mut kv, set(&format!("{n:03}"), "2"));
-        ask(
-            &mut kv,
-            Request::Del {
-                key: format!("{:03}", n - 50).into(),
-            },
-        );
+        call(&mut kv, set(&format!("{n:03}"), "2"));
+        let key = format!("{:03}", n - 50).into();
+        call(&mut kv, Request::Del { key });
     }
+
     let mut other = Kv::default();
     other.restore(&kv.snapshot()).unwrap();
     let mut written = Vec::new();
@@ -273,25 +278,26 @@ fn a_view_never_changes_and_equal_states_have_equal_snapshots() {
 fn a_value_expires_unless_it_is_replaced() {
     let mut group = Group::default();
     for key in ["gone", "kept", "swapped", "deleted", "renewed", "counter"] {
-        assert_eq!(group.ask(set_for(key, "1", 10)), Response::Stored);
+        assert_eq!(group.call(set_for(key, "1", 10)), Response::Stored);
     }
-    group.ask(set("kept", "1"));
-    group.ask(Request::Cas {
+
+    group.call(set("kept", "1"));
+    group.call(Request::Cas {
         key: "swapped".into(),
         expect: Some("1".into()),
         new: "2".into(),
     });
-    group.ask(Request::Cas {
+    group.call(Request::Cas {
         key: "gone".into(),
         expect: Some("2".into()),
         new: "3".into(),
     });
-    group.ask(Request::Del {
+    group.call(Request::Del {
         key: "deleted".into(),
     });
-    group.ask(set("deleted", "again"));
-    group.ask(set_for("renewed", "1", 20));
-    group.ask(Request::Incr {
+    group.call(set("deleted", "again"));
+    group.call(set_for("renewed", "1", 20));
+    group.call(Request::Incr {
         key: "counter".into(),
         delta: 1,
     });
@@ -299,6 +305,7 @@ fn a_value_expires_unless_it_is_replaced() {
     group.sleep(Duration::from_millis(9999));
     assert_eq!(pairs(&group.kv).len(), 6);
     group.sleep(Duration::from_millis(1));
+
     let keys = |kv: &Kv| {
         pairs(kv)
             .into_iter()
@@ -314,44 +321,36 @@ fn a_value_expires_unless_it_is_replaced() {
 #[test]
 fn a_watching_client_receives_each_change_once() {
     let mut group = Group::default();
-    group.ask(set("a/0", "before"));
-    assert_eq!(
-        group.ask_as(
-            1,
-            Request::Watch {
-                prefix: "a/".into()
-            }
-        ),
-        Response::Watching
-    );
+    group.call(set("a/0", "before"));
+    let watch = Request::Watch {
+        prefix: "a/".into(),
+    };
+    assert_eq!(group.call_as(1, watch.clone()), Response::Watching);
     assert!(
-        matches!(
-            group.ask(Request::Watch {
-                prefix: "a/".into()
-            }),
-            Response::Error(_)
-        ),
+        matches!(group.call(watch), Response::Error(_)),
         "it has no session"
     );
-    group.ask(set("b", "elsewhere"));
-    group.ask(set_for("a/1", "x", 10));
-    group.ask(Request::Incr {
+
+    group.call(set("b", "elsewhere"));
+    group.call(set_for("a/1", "x", 10));
+    group.call(Request::Incr {
         key: "a/n".into(),
         delta: 2,
     });
-    group.ask(Request::Cas {
+    group.call(Request::Cas {
         key: "a/n".into(),
         expect: Some("1".into()),
         new: "3".into(),
     });
-    group.ask(Request::Cas {
+    group.call(Request::Cas {
         key: "a/n".into(),
         expect: Some("2".into()),
         new: "3".into(),
     });
-    group.ask(Request::Del { key: "a/n".into() });
-    group.ask(Request::Del { key: "a/n".into() });
+    group.call(Request::Del { key: "a/n".into() });
+    group.call(Request::Del { key: "a/n".into() });
     group.sleep(Duration::from_secs(10));
+
     let set = |key: &'static str, value: &'static str| Change::Set {
         key: key.into(),
         value: value.into(),
@@ -366,7 +365,7 @@ fn a_watching_client_receives_each_change_once() {
     assert_eq!(group.changes(1), expected);
 
     let hash = group.kv.state_hash();
-    group.ask_as(2, Request::Watch { prefix: "".into() });
+    group.call_as(2, Request::Watch { prefix: "".into() });
     assert_ne!(group.kv.state_hash(), hash);
     let context = QueryContext::at(100);
     group.kv.session_closed(
@@ -375,7 +374,7 @@ fn a_watching_client_receives_each_change_once() {
         &mut Context::new(context, &mut group.effects),
     );
     assert_eq!(group.kv.state_hash(), hash);
-    group.ask(self::set("a/0", "after"));
+    group.call(self::set("a/0", "after"));
     assert_eq!(group.changes(2), []);
 }
 
@@ -383,7 +382,7 @@ fn a_watching_client_receives_each_change_once() {
 fn values_expire_at_their_own_times_with_one_timer_for_each_partition() {
     let mut group = Group::default();
     for n in (1..=100).rev() {
-        group.ask(set_for(&format!("{n:03}"), "v", n));
+        group.call(set_for(&format!("{n:03}"), "v", n));
     }
     assert!(group.effects.timers.len() <= Partition::PARTITIONS);
     for left in (0..100).rev() {
@@ -396,10 +395,14 @@ fn values_expire_at_their_own_times_with_one_timer_for_each_partition() {
 fn many_equal_deadlines_take_several_entries_but_no_request_sees_an_expired_value() {
     let mut group = Group::default();
     let count = 16 * Partition::PARTITIONS * BATCH_MAX;
-    (0..count).for_each(|n| _ = group.ask(set_for(&n.to_string(), "7", 1)));
+    for n in 0..count {
+        group.call(set_for(&n.to_string(), "7", 1));
+    }
+
     group.sleep(Duration::from_secs(1));
     let left = pairs(&group.kv);
     assert_eq!(left.len(), count - Partition::PARTITIONS * BATCH_MAX);
+
     let read = |request: Request| {
         let mut reply = Reply::new(1000);
         group
@@ -422,18 +425,21 @@ fn many_equal_deadlines_take_several_entries_but_no_request_sees_an_expired_valu
         Response::Page(Page::default())
     );
     assert_eq!(
-        group.ask(Request::Incr {
+        group.call(Request::Incr {
             key: left[0].0.clone(),
             delta: 1
         }),
         Response::Number(1)
     );
+
     assert_eq!(
         group.sleep(BATCH_PAUSE / 2),
         0,
         "the next batch waits for its pause"
     );
-    (0..20).for_each(|_| _ = group.sleep(BATCH_PAUSE));
+    for _ in 0..20 {
+        group.sleep(BATCH_PAUSE);
+    }
     assert_eq!((pairs(&group.kv).len(), group.effects.timers.len()), (1, 0));
 }
 
@@ -442,7 +448,7 @@ fn expiry_keeps_up_with_writes_that_are_faster_than_its_timer() {
     // A million writes per second, whose values live for a millisecond.
     let mut group = Group::default();
     for number in 0..20_000 {
-        group.ask(Request::SetFor {
+        group.call(Request::SetFor {
             key: number.to_string().into(),
             value: "v".into(),
             ttl: Duration::from_millis(1),
@@ -456,25 +462,21 @@ fn expiry_keeps_up_with_writes_that_are_faster_than_its_timer() {
 #[test]
 fn only_deletes_and_watches_are_allowed_over_the_quota() {
     let is_allowed = |request: Request| Kv::allow_over_quota(&request.encode());
-    assert!(
-        is_allowed(Request::Del { key: "a".into() })
-            && is_allowed(Request::Watch { prefix: "a".into() })
-    );
-    assert!(
-        !is_allowed(set("a", ""))
-            && !is_allowed(Request::Incr {
-                key: "a".into(),
-                delta: 1
-            })
-    );
+    assert!(is_allowed(Request::Del { key: "a".into() }));
+    assert!(is_allowed(Request::Watch { prefix: "a".into() }));
+    assert!(!is_allowed(set("a", "")));
+    assert!(!is_allowed(Request::Incr {
+        key: "a".into(),
+        delta: 1
+    }));
 }
 
 #[test]
 fn the_usage_includes_deadlines_and_the_overhead_of_rows() {
     let mut group = Group::default();
-    group.ask(set_for("a", "1", 10));
+    group.call(set_for("a", "1", 10));
     assert_eq!(
-        ask(&mut group.kv, Request::Quota { bytes: None }),
+        call(&mut group.kv, Request::Quota { bytes: None }),
         Response::Usage {
             used: 20 + 3 * 32,
             quota: u64::MAX
@@ -485,14 +487,16 @@ fn the_usage_includes_deadlines_and_the_overhead_of_rows() {
 #[test]
 fn a_snapshot_contains_expiries_and_watches() {
     let mut group = Group::default();
-    group.ask(set_for("a", "1", 10));
-    group.ask_as(7, Request::Watch { prefix: "a".into() });
+    group.call(set_for("a", "1", 10));
+    group.call_as(7, Request::Watch { prefix: "a".into() });
+
     let mut kv = Kv::default();
     kv.restore(&group.kv.snapshot()).unwrap();
     assert_eq!(
         (kv.snapshot(), kv.state_hash()),
         (group.kv.snapshot(), group.kv.state_hash())
     );
+
     group.kv = kv;
     group.sleep(Duration::from_secs(10));
     assert_eq!(group.changes(7), [Change::Expired("a".into())]);
@@ -501,7 +505,9 @@ fn a_snapshot_contains_expiries_and_watches() {
 
 proptest! {
     #[test]
-    fn the_store_behaves_like_a_map(operations in prop::collection::vec((0..4u8, 0..5u8, 0..4u8), 0..100)) {
+    fn the_store_behaves_like_a_map(
+        operations in prop::collection::vec((0..4u8, 0..5u8, 0..4u8), 0..100),
+    ) {
         let mut kv = Kv::default();
         let mut map: BTreeMap<u8, u8> = BTreeMap::new();
         for (what, key, value) in operations {
@@ -525,29 +531,32 @@ proptest! {
                     (Request::Cas { key: k, expect, new: v }, expected)
                 }
             };
-            prop_assert_eq!(ask(&mut kv, request), expected);
+            prop_assert_eq!(call(&mut kv, request), expected);
         }
-        // Equal states have equal hashes, whatever the order of the changes.
+
+        // The hash depends only on the state, not on the order of the changes.
         let mut copy = Kv::default();
         copy.restore(&kv.snapshot()).unwrap();
         prop_assert_eq!(copy.state_hash(), kv.state_hash());
         let mut rebuilt = Kv::default();
         for (key, value) in map.iter().rev() {
-            ask(&mut rebuilt, Request::Set { key: vec![*key].into(), value: vec![*value].into() });
+            call(&mut rebuilt, Request::Set { key: vec![*key].into(), value: vec![*value].into() });
         }
         prop_assert_eq!(rebuilt.state_hash(), kv.state_hash());
     }
 }
 
 proptest! {
-    /// The model of the linearizability checker is independent of the store, and must accept every
-    /// response.
+    /// The checker's model is written independently of the store, so this keeps the two in sync.
     #[test]
-    fn the_model_of_the_checker_accepts_every_response(operations in prop::collection::vec(any_op(), 0..100), reply_max in 200..500_usize) {
+    fn the_model_of_the_checker_accepts_every_response(
+        operations in prop::collection::vec(any_op(), 0..100),
+        reply_max in 200..500_usize,
+    ) {
         let mut kv = Kv::default();
         let mut state = MapModel::init();
         for (op, request) in operations {
-            let ret = match ask_within(&mut kv, request, reply_max) {
+            let ret = match call_within(&mut kv, request, reply_max) {
                 Response::Value(value) => Ret::Value(value),
                 Response::Stored => Ret::Stored,
                 Response::Deleted(existed) => Ret::Deleted(existed),
@@ -555,7 +564,9 @@ proptest! {
                 Response::Mismatch(found) => Ret::Mismatch(found),
                 Response::Number(sum) => Ret::Number(sum),
                 Response::Page(Page { pairs, next }) => Ret::Page(model::Page { pairs, next }),
-                Response::Watching | Response::Usage { .. } => unreachable!("the model has no such request"),
+                Response::Watching | Response::Usage { .. } => {
+                    unreachable!("the model has no such request")
+                }
                 Response::Error(why) if why.contains("not a decimal") => Ret::NotANumber,
                 Response::Error(why) if why.contains("does not fit 64") => Ret::Overflow,
                 Response::Error(why) => {
@@ -571,7 +582,7 @@ proptest! {
     }
 }
 
-/// An operation, in the types of the checker and of the store.
+/// Generates an operation in both the checker's and the store's representation.
 fn any_op() -> impl Strategy<Value = (Op, Request)> {
     let key = || "[a-c]{0,2}".prop_map(Bytes::from);
     let value = || {
@@ -603,7 +614,7 @@ fn any_op() -> impl Strategy<Value = (Op, Request)> {
     ]
 }
 
-/// The store and what the group does for it.
+/// A store with a minimal stand-in for the cluster: a log index, a clock and timers.
 #[derive(Default)]
 struct Group {
     kv: Kv,
@@ -613,11 +624,11 @@ struct Group {
 }
 
 impl Group {
-    fn ask(&mut self, request: Request) -> Response {
+    fn call(&mut self, request: Request) -> Response {
         self.execute(None, request)
     }
 
-    fn ask_as(&mut self, client: u64, request: Request) -> Response {
+    fn call_as(&mut self, client: u64, request: Request) -> Response {
         self.execute(Some(ClientId(client)), request)
     }
 
@@ -634,7 +645,7 @@ impl Group {
         Response::decode(&Bytes::copy_from_slice(reply.as_bytes())).expect("the response is valid")
     }
 
-    /// Returns the number of timers that have fired.
+    /// Advances the clock and returns how many timers fired.
     fn sleep(&mut self, time: Duration) -> usize {
         let mut fired = 0;
         self.now += time;
@@ -647,18 +658,19 @@ impl Group {
         fired
     }
 
-    /// Takes all messages since the last call, and returns those to this client.
+    /// Drains all pending events and returns those for `client`.
     fn changes(&mut self, client: u64) -> Vec<Change> {
-        let all = std::mem::take(&mut self.effects.messages);
-        let own = all.into_iter().filter(|(to, _)| *to == ClientId(client));
-        own.map(|(_, change)| Change::decode(&change).expect("the change is valid"))
+        std::mem::take(&mut self.effects.messages)
+            .into_iter()
+            .filter(|(to, _)| *to == ClientId(client))
+            .map(|(_, change)| Change::decode(&change).expect("the change is valid"))
             .collect()
     }
 }
 
 const CONTEXT: QueryContext = QueryContext::at(1);
 
-/// Executes a request as a node does.
+/// Classifies and executes a request, as a node would.
 fn execute(kv: &mut Kv, request: &Bytes, reply: &mut Reply) {
     match Kv::classify(request) {
         Class::Read => kv.query(request, &CONTEXT, reply),
@@ -670,11 +682,11 @@ fn execute(kv: &mut Kv, request: &Bytes, reply: &mut Reply) {
     }
 }
 
-fn ask(kv: &mut Kv, request: Request) -> Response {
-    ask_within(kv, request, 64 << 10)
+fn call(kv: &mut Kv, request: Request) -> Response {
+    call_within(kv, request, 64 << 10)
 }
 
-fn ask_within(kv: &mut Kv, request: Request, reply_max: usize) -> Response {
+fn call_within(kv: &mut Kv, request: Request, reply_max: usize) -> Response {
     let bytes = request.encode();
     let mut reply = Reply::new(reply_max);
     execute(kv, &bytes, &mut reply);

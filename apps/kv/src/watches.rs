@@ -1,4 +1,4 @@
-//! [`Watches`]: which clients receive the changes of which keys.
+//! Tracks which clients watch which keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,23 +7,22 @@ use hovercraft_core::ClientId;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
-/// The clients that watch keys. Each client watches the keys with one prefix.
+/// The watched prefixes, at most one per client.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(from = "Stored", into = "Stored")]
 pub(super) struct Watches {
     clients: BTreeMap<ClientId, Bytes>,
-    /// Reverse index of `clients`: the watching clients, by prefix length and then by prefix.
+    /// Reverse index of `clients`, grouped by prefix length.
     prefixes: BTreeMap<usize, BTreeMap<Bytes, BTreeSet<ClientId>>>,
     /// Sum of the hashes of all watches.
     hash: u64,
 }
 
-/// The watches as a snapshot stores them: each watching client with the key prefix whose changes it
-/// receives.
+/// The serialized form of [`Watches`], without its index.
 type Stored = Vec<(ClientId, Vec<u8>)>;
 
 impl Watches {
-    /// Makes a client watch the keys with this prefix, and no others.
+    /// Replaces any watch that `client` already has.
     pub(super) fn insert(&mut self, client: ClientId, prefix: Bytes) {
         self.remove(client);
         self.hash = self.hash.wrapping_add(hash(client, &prefix));
@@ -36,10 +35,10 @@ impl Watches {
         self.clients.insert(client, prefix);
     }
 
-    /// Removes the watch of a client, and returns its prefix.
     pub(super) fn remove(&mut self, client: ClientId) -> Option<Bytes> {
         let prefix = self.clients.remove(&client)?;
         self.hash = self.hash.wrapping_sub(hash(client, &prefix));
+
         let same_length = self.prefixes.get_mut(&prefix.len())?;
         if let Some(clients) = same_length.get_mut(&prefix) {
             clients.remove(&client);
@@ -53,16 +52,15 @@ impl Watches {
         Some(prefix)
     }
 
-    /// Returns whether no client watches anything.
     pub(super) fn is_empty(&self) -> bool {
         self.clients.is_empty()
     }
 
-    /// Returns the clients that watch a prefix of `key`. This takes one lookup for each length of a
-    /// watched prefix, however many clients watch other keys.
-    pub(super) fn of<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = ClientId> + 'a {
-        let prefixes = self.prefixes.range(..=key.len());
-        prefixes
+    /// Returns the clients watching `key`. Costs one lookup per distinct prefix length, regardless
+    /// of the number of watches.
+    pub(super) fn watchers<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = ClientId> + 'a {
+        self.prefixes
+            .range(..=key.len())
             .filter_map(|(len, same_length)| same_length.get(&key[..*len]))
             .flatten()
             .copied()
@@ -80,9 +78,9 @@ fn hash(client: ClientId, prefix: &[u8]) -> u64 {
 impl From<Stored> for Watches {
     fn from(stored: Stored) -> Self {
         let mut watches = Self::default();
-        stored
-            .into_iter()
-            .for_each(|(client, prefix)| watches.insert(client, prefix.into()));
+        for (client, prefix) in stored {
+            watches.insert(client, prefix.into());
+        }
         watches
     }
 }
@@ -107,9 +105,10 @@ mod tests {
         for (client, prefix) in [(1, ""), (2, "a"), (3, "a/b"), (4, "a/b"), (5, "b")] {
             watches.insert(ClientId(client), prefix.into());
         }
+
         let of = |watches: &Watches, key: &str| {
             watches
-                .of(key.as_bytes())
+                .watchers(key.as_bytes())
                 .map(|client| client.0)
                 .collect::<Vec<_>>()
         };
@@ -122,6 +121,7 @@ mod tests {
         assert_eq!(watches.remove(ClientId(1)), None);
         assert_eq!(of(&watches, "a/b/c"), [2, 4]);
         assert_eq!(of(&watches, "b"), [3, 5]);
+
         for client in 2..=5 {
             watches.remove(ClientId(client));
         }

@@ -1,4 +1,4 @@
-//! The client's side of a claim to a lock.
+//! The client side of the lock protocol.
 
 use std::time::Duration;
 
@@ -6,29 +6,28 @@ use hovercraft::Instant;
 
 use super::{Event, Refusal, Reply, Request};
 
-/// The clocks of the client and of the cluster may drift apart by `1 / CLOCK_ERROR` of a lease (1
-/// %) while the lease runs. Clocks that NTP adjusts differ by at most 0.1 %.
+/// Allow for 1% drift between the client's and the cluster's clocks. NTP-disciplined clocks differ
+/// by at most 0.1%.
 const CLOCK_ERROR: u32 = 100;
-/// The client renews a lease after `1 / RENEW_AFTER` of it has passed, so that several attempts fit
-/// into each lease.
+/// Renew after a third of the lease, which leaves time for several attempts.
 const RENEW_AFTER: u32 = 3;
-/// The client retries a request that got no reply after `1 / RETRY_AFTER` of the lease.
+/// Retry an unanswered request after a tenth of the lease.
 const RETRY_AFTER: u32 = 10;
 
-/// Keeps a claim to a lock: decides which request to send next, and how long the client may rely on
-/// the lock.
+/// A client's claim on a lock, which decides what to send and how long the lock can be relied on.
 ///
-/// It performs no I/O. The caller
-/// 1. sends the request that [`poll`](Self::poll) returns, as a write with a session;
-/// 2. hands over its reply and all messages of the service;
-/// 3. looks at [`state`](Self::state);
-/// 4. calls `poll` again, at [`next`](Self::next) at the latest.
+/// This type performs no I/O. To drive it:
+///
+/// 1. Send each request returned by [`poll`](Self::poll), as a write with a session.
+/// 2. Pass in the reply, and any events from the service.
+/// 3. Check [`state`](Self::state).
+/// 4. Call `poll` again no later than [`next`](Self::next).
 ///
 /// # Clocks
-/// A lease begins after the client has sent the request that the service answers with
-/// [`Reply::Held`]. So the client counts the lease from that moment, and deducts 1 % for the
-/// difference between its clock and that of the group. It assumes that its clock does not stand
-/// still, as it does while a machine is suspended. Only the fencing token protects against that.
+///
+/// A lease is counted from when the request that got [`Reply::Held`] was sent, less 1% for clock
+/// drift. This assumes that the client's clock keeps running, which isn't true while its machine is
+/// suspended. Only the fencing token protects against that.
 #[derive(Clone, Debug)]
 pub struct Claim {
     name: String,
@@ -36,38 +35,37 @@ pub struct Claim {
     lease: Duration,
     wait: bool,
     state: State,
-    /// Time until which the service will not grant the lock to this client, according to its last
-    /// reply; see `delay`.
+    /// When the last reported [`delay`](Self::delay) ends.
     delayed_until: Instant,
-    /// When the request in flight was sent.
+    /// When the in-flight request was sent.
     sent: Option<Instant>,
     /// When to send the next request.
     next: Instant,
 }
 
-/// State of a claim, as the client knows it.
+/// The client's view of its claim.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum State {
-    /// The client does not hold the lock yet.
+    /// The lock hasn't been granted yet.
     Waiting,
     /// The client holds the lock.
     Held {
         /// The fencing token.
         token: u64,
-        /// Time on the client's clock until which no other client holds the lock.
+        /// The lock can be relied on until this time, by the client's clock.
         until: Instant,
     },
-    /// The lock is not free, and the client does not wait.
+    /// The lock isn't free, and the client chose not to wait.
     Busy,
-    /// The client held the lock, and can no longer rely on it.
+    /// The client held the lock but can no longer rely on it.
     Lost,
-    /// The service has refused the claim.
+    /// The service refused the claim.
     Refused(Refusal),
 }
 
 impl Claim {
-    /// Creates a claim, whose first request is due at once. The parameters are those of
-    /// [`Request::Claim`].
+    /// Creates a claim that is ready to send its first request. See [`Request::Claim`] for the
+    /// parameters.
     pub fn new(name: String, owner: String, lease: Duration, wait: bool) -> Self {
         Self {
             name,
@@ -81,35 +79,35 @@ impl Claim {
         }
     }
 
-    /// Name of the lock.
+    /// Returns the lock's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Time for which the claim holds the lock without a renewal.
+    /// Returns the length of the lease.
     pub fn lease(&self) -> Duration {
         self.lease
     }
 
-    /// State of the claim as of the last call that updated it. This method does not check whether
-    /// the lease has expired since.
+    /// Returns the state as of the last update, without checking whether the lease has since
+    /// expired.
     pub fn state(&self) -> State {
         self.state
     }
 
-    /// Returns how much longer the service refuses to grant the lock to this client, or `None` if
-    /// there is no such delay. The delay follows a restore, a recovery or a start without data,
-    /// when an earlier holder may still rely on the lock.
+    /// Returns how much longer the claim is [delayed](Reply::Delayed), if at all.
     pub fn delay(&self, now: Instant) -> Option<Duration> {
-        Some(self.delayed_until.since(now)).filter(|left| !left.is_zero())
+        let left = self.delayed_until.since(now);
+        if left.is_zero() { None } else { Some(left) }
     }
 
-    /// Returns the request to send now, if any. There is at most one in flight.
+    /// Returns the request to send now, if any. At most one is in flight at a time.
     pub fn poll(&mut self, now: Instant) -> Option<Request> {
         self.expire(now);
         if self.sent.is_some() || now < self.next {
             return None;
         }
+
         let request = match self.state {
             State::Waiting => Request::Claim {
                 name: self.name.clone(),
@@ -122,34 +120,33 @@ impl Claim {
             },
             State::Busy | State::Lost | State::Refused(_) => return None,
         };
+
         self.sent = Some(now);
-        // A waiting client asks again only if there is a reason.
+        // A waiting client doesn't poll, so only a reply or event schedules the next request.
         self.next = Instant::FAR_FUTURE;
         Some(request)
     }
 
-    /// Time at which [`poll`](Self::poll) must be called, if nothing happens before.
+    /// Returns the deadline for calling [`poll`](Self::poll) again.
     pub fn next(&self) -> Instant {
-        let ask = if self.sent.is_some() {
-            Instant::FAR_FUTURE
-        } else {
-            self.next
+        let next_request = match self.sent {
+            Some(_) => Instant::FAR_FUTURE,
+            None => self.next,
         };
-        if let State::Held { until, .. } = self.state {
-            ask.min(until)
-        } else {
-            ask
+        match self.state {
+            State::Held { until, .. } => next_request.min(until),
+            _ => next_request,
         }
     }
 
-    /// Handles the reply to the request in flight. `None` means that the client does not know
-    /// whether the request was executed.
+    /// Handles the reply to the in-flight request, or `None` if its outcome is unknown.
     pub fn handle_reply(&mut self, now: Instant, reply: Option<Reply>) {
         self.expire(now);
         let Some(sent) = self.sent.take() else { return };
+
         match (reply, self.state) {
             (Some(Reply::Held { token }), State::Waiting) => {
-                // After a late reply too little of the lease is left to begin with.
+                // A late reply leaves too little of the lease to be useful, so ask again.
                 if now < sent + self.lease / RENEW_AFTER {
                     self.hold(token, sent);
                 } else {
@@ -157,17 +154,18 @@ impl Claim {
                 }
             }
             (Some(Reply::Held { token }), State::Held { token: known, .. }) if token == known => {
-                self.hold(token, sent)
+                self.hold(token, sent);
             }
             (Some(Reply::Waiting), State::Waiting) => {}
             (Some(Reply::Delayed { left }), State::Waiting) => self.delayed_until = now + left,
             (Some(Reply::TooEarly { left }), State::Waiting) => {
-                (self.state, self.delayed_until) = (State::Busy, now + left)
+                self.state = State::Busy;
+                self.delayed_until = now + left;
             }
             (Some(Reply::Busy), State::Waiting) => self.state = State::Busy,
             (Some(Reply::Refused(reason)), State::Waiting) => self.state = State::Refused(reason),
             (None, State::Waiting | State::Held { .. }) => {
-                self.next = self.next.min(now + self.lease / RETRY_AFTER)
+                self.next = self.next.min(now + self.lease / RETRY_AFTER);
             }
             (_, State::Held { .. }) => self.state = State::Lost,
             (_, State::Waiting) => self.next = now + self.lease / RETRY_AFTER,
@@ -175,7 +173,7 @@ impl Claim {
         }
     }
 
-    /// Handles a message of the service.
+    /// Handles an event from the service.
     pub fn handle_event(&mut self, now: Instant, event: &Event) {
         let Event::Granted { name, .. } = event;
         if *name == self.name {
@@ -183,11 +181,10 @@ impl Claim {
         }
     }
 
-    /// Makes the client ask for the state of its claim. Call this after the client has missed
-    /// messages, or has got a new session.
+    /// Schedules a request for the claim's state. Call this after missing events or starting a new
+    /// session.
     pub fn check(&mut self, now: Instant) {
-        // If a request is in flight, its reply may be older than the reason for this call. So the
-        // client asks again after that reply.
+        // This applies even with a request in flight, because its reply may already be stale.
         self.next = now;
     }
 
@@ -199,8 +196,6 @@ impl Claim {
         self.next = self.next.min(since + self.lease / RENEW_AFTER);
     }
 
-    /// Marks the held lock as lost if, at `now`, this client can no longer be sure that its lease
-    /// is valid.
     fn expire(&mut self, now: Instant) {
         if matches!(self.state, State::Held { until, .. } if now >= until) {
             self.state = State::Lost;
@@ -270,7 +265,7 @@ mod tests {
         );
     }
 
-    /// The grant overtakes the reply to the request that began the wait.
+    /// The grant overtakes the `Waiting` reply.
     #[test]
     fn a_message_that_arrives_before_the_reply_is_not_forgotten() {
         for is_early in [true, false] {

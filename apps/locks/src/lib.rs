@@ -1,22 +1,20 @@
-//! A lock service with leases, fencing tokens, and waiting clients that are notified.
+//! A lock service with leases, fencing tokens and wait queues.
 //!
-//! Clients claim locks by name. The claims to a lock form a queue in the order of the log. The
-//! first claim holds the lock. The others wait, and each client receives an [`Event::Granted`] when
-//! its turn comes, so no client has to ask repeatedly.
+//! A *claim* is a client's place in the queue for a named lock. Claims queue in log order, and the
+//! first one holds the lock. The others receive an [`Event::Granted`] when their turn comes, so
+//! clients never need to poll.
 //!
-//! - *Lease.* A claim holds the lock for the time of its lease, measured in log time since the
-//!   grant or the last renewal. If the client stops renewing it, the next claim gets the lock. A
-//!   client knows from its own clock how long it may rely on the lock: [`Claim`] computes that.
-//! - *Fencing token.* Each claim has a token, and a later holder always has a greater one. A
-//!   resource that remembers the greatest token it has seen can refuse a former holder, such as one
-//!   whose machine was suspended. This also holds after the cluster was restored, recovered or
-//!   started empty.
-//! - *New timeline.* After these events the service may not know of a holder. So a claim gets no
-//!   lock until the length of its own lease has passed since then. Claims that it does know are
-//!   never granted or renewed again, and block their lock for one more lease.
-//! - *Sessions.* When a session ends, the client leaves all queues. The locks that it holds stay
-//!   taken until their leases end, because the client may still rely on them. Only a client that
-//!   closes its session gives them back at once.
+//! - **Leases.** A holder must renew its lease, measured in log time, or the lock passes to the
+//!   next claim. [`Claim`] works out how long a client can rely on the lock by its own clock.
+//! - **Fencing tokens.** Each holder has a higher token than the last, even after the cluster is
+//!   restored, recovered or started empty. A resource can therefore reject a former holder, such as
+//!   one whose machine was suspended, by tracking the highest token it has seen.
+//! - **New timelines.** After a restore, recovery or empty start, there may be a holder that the
+//!   service has no record of. A claim is therefore *delayed* until the timeline is as old as its
+//!   lease. Claims inherited from the earlier timeline are never granted or renewed, but block
+//!   their lock for one more lease.
+//! - **Sessions.** When a session ends, its client stops waiting. It keeps the locks it holds until
+//!   their leases expire, since it may still rely on them, unless it closed the session itself.
 
 #![forbid(unsafe_code)]
 
@@ -31,137 +29,130 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use hovercraft::service::TIMERS_MAX;
-use hovercraft::{Class, ClientId, Context, Metrics, QueryContext, Service, SessionEnd};
+use hovercraft::{Class, ClientId, Context, Instant, Metrics, QueryContext, Service, SessionEnd};
 use serde::{Deserialize, Serialize};
 
 pub use claim::{Claim, State};
 
-/// Maximum number of claims, summed over all clients and locks. A claim is a client's place in the
-/// queue of a lock, as its holder or as a waiter.
+/// Maximum number of claims across all clients and locks.
 pub const CLAIMS_MAX: usize = 100_000;
 const _: () = assert!(CLAIMS_MAX <= TIMERS_MAX, "each claim can have a timer");
-/// Maximum length of the name of a lock or an owner, in bytes.
+/// Maximum length of a lock or owner name, in bytes.
 pub const NAME_MAX: usize = 256;
-/// Shortest lease. A shorter one could end while the group elects a leader.
+/// Minimum lease. Anything shorter could expire during a leader election.
 pub const LEASE_MIN: Duration = Duration::from_millis(500);
-/// Longest lease.
+/// Maximum lease.
 pub const LEASE_MAX: Duration = Duration::from_secs(24 * 3600);
-/// Maximum number of locks in one [`Reply::Locks`], which must fit into a reply.
+/// Maximum number of locks in a [`Reply::Locks`], which keeps it within the reply size limit.
 pub const LIST_MAX: usize = 100;
 
-/// A request of a client.
+/// A request to the lock service.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// Claims a lock. A client has at most one claim to each lock. If it repeats the request, it
-    /// learns the state of that claim, and renews the lease if the claim holds the lock.
+    /// Claims a lock.
+    ///
+    /// A client has at most one claim per lock. Repeating the request reports the claim's state,
+    /// and renews the lease if it holds the lock.
     Claim {
-        /// Name of the lock.
+        /// The lock's name.
         name: String,
-        /// Name of the claiming client. It is shown as [`Lock::owner`] while this claim holds the
-        /// lock.
+        /// A label for the client, reported as [`Lock::owner`].
         owner: String,
-        /// Time for which the claim holds the lock without a renewal.
+        /// How long the lock is held without a renewal.
         lease: Duration,
-        /// Whether to wait if another client holds the lock.
+        /// Whether to queue if the lock isn't free.
         wait: bool,
     },
-    /// Restarts the client's lease on the lock, if the client holds the lock.
+    /// Renews the lease if the client holds the lock.
     Renew {
-        /// Name of the lock.
+        /// The lock's name.
         name: String,
     },
-    /// Ends the client's claim, whether it holds the lock or waits.
+    /// Releases the lock, or stops waiting for it.
     Release {
-        /// Name of the lock.
+        /// The lock's name.
         name: String,
     },
-    /// Returns the locks that are held, in the order of their names.
+    /// Lists the held locks in name order.
     List {
-        /// Name after which the list begins; `None` for the first locks.
+        /// The last name on the previous page, or `None` for the first page.
         after: Option<String>,
     },
 }
 
-/// A reply of the service.
+/// A reply from the lock service.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Reply {
-    /// The client holds the lock. The lock's lease began after the client had sent its request, so
-    /// the client can safely count the lease from the time of sending.
+    /// The client holds the lock. The lease started after the request was sent, so it's safe to
+    /// count it from then.
     Held {
         /// The fencing token.
         token: u64,
     },
-    /// The client waits for the lock, and will receive [`Event::Granted`].
+    /// The client is queued, and will receive [`Event::Granted`].
     Waiting,
-    /// Another client holds the lock or waits for it, and the client did not want to wait.
+    /// The lock isn't free, and the client asked not to wait.
     Busy,
-    /// The client no longer holds the lock or waits for it, because of its [`Request::Release`].
+    /// The claim was released.
     Released,
-    /// The client neither holds this lock nor waits for it. It has not asked for the lock, or its
-    /// lease or session has ended.
+    /// The client has no claim on this lock. It never made one, or its lease or session has ended.
     NotClaimed,
-    /// Reply to `List`: at most [`LIST_MAX`] locks. An empty list means that there are no further
-    /// locks.
+    /// Up to [`LIST_MAX`] locks. An empty list marks the end.
     Locks(Vec<Lock>),
-    /// The claim was refused, and nothing has changed.
+    /// The claim was refused, and nothing changed.
     Refused(Refusal),
-    /// The client must wait for the lock, as with [`Reply::Waiting`]. The reason is that the
-    /// cluster has just started empty, or was restored or recovered. A client that held the lock
-    /// before that may still rely on it.
+    /// Like [`Waiting`](Self::Waiting), but leases from an earlier timeline may still be valid.
     Delayed {
-        /// Minimum time that the client must still wait before it can get the lock.
+        /// Minimum time until the lock can be granted.
         left: Duration,
     },
-    /// The client did not want to wait, and the lock cannot be granted yet. The cluster has just
-    /// been started empty, restored or recovered, so an earlier holder may still rely on the lock.
-    /// A waiting client would be [delayed](Reply::Delayed).
+    /// The claim would be [delayed](Self::Delayed), and the client asked not to wait.
     TooEarly {
-        /// Time that the client must wait before the same request for the lock can succeed.
+        /// Time until the same request can succeed.
         left: Duration,
     },
 }
 
-/// A message to a waiting client.
+/// A notification for a waiting client.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Event {
-    /// The client's claim holds the lock now.
+    /// The client now holds the lock.
     ///
-    /// The message may have been delayed for a long time. So the client must renew the claim before
-    /// it relies on the lock.
+    /// The event may arrive arbitrarily late, so renew the claim before relying on the lock.
     Granted {
-        /// Name of the lock.
+        /// The lock's name.
         name: String,
         /// The fencing token.
         token: u64,
     },
 }
 
-/// A lock that a client holds.
+/// A held lock, as reported by [`Request::List`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Lock {
-    /// Name of the lock.
+    /// The lock's name.
     pub name: String,
-    /// Name that the holder has given itself.
+    /// The holder's label.
     pub owner: String,
     /// The holder's fencing token.
     pub token: u64,
-    /// Number of clients that wait for the lock.
+    /// Number of waiting clients.
     pub waiting: u64,
 }
 
-/// Reason why the service refuses a client's request for a lock.
+/// Why a claim was refused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// The request has no session, so the service could not notify the client.
+    /// The client has no session, so it couldn't be notified.
     #[error("only clients with a session can claim a lock")]
     NoSession,
-    /// The name of the lock or of the owner is too long.
+    /// The lock or owner name exceeds [`NAME_MAX`].
     #[error("the names of locks and owners have at most {NAME_MAX} bytes")]
     NameTooLong,
-    /// The lease is too short or too long.
+    /// The lease isn't between [`LEASE_MIN`] and [`LEASE_MAX`].
     #[error("a lease lasts from {LEASE_MIN:?} to {LEASE_MAX:?}")]
     LeaseOutOfRange,
-    /// The service has reached its limit on the number of claims (locks held or waited for).
+    /// There are already [`CLAIMS_MAX`] claims.
     #[error("the service has {CLAIMS_MAX} claims, which is the limit")]
     Full,
 }
@@ -169,22 +160,17 @@ pub enum Refusal {
 /// The lock service.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Locks {
-    /// All claims, by fencing token. Later claims have greater tokens. The token is also the id of
-    /// the claim's timer.
+    /// All claims by fencing token, which doubles as the claim's timer id.
     claims: BTreeMap<u64, Entry>,
-    /// For each lock name, the fencing tokens of the clients that hold or wait for that lock,
-    /// oldest first. The first token is that of the holder, unless it is in `delayed`.
+    /// Each lock's tokens, oldest first. The first is the holder, unless it's `delayed`.
     queues: BTreeMap<String, BTreeSet<u64>>,
-    /// The fencing token of each claim (a client holds a lock or waits for it), by client and lock
-    /// name.
+    /// Tokens by client and lock name.
     clients: BTreeMap<(ClientId, String), u64>,
-    /// Fencing tokens of the claims that are first in their queues but cannot be granted yet. After
-    /// the cluster is restored, recovered or started empty, leases granted earlier may still be
-    /// valid. A timer ends each claim's delay.
+    /// Claims at the front of their queue that are waiting out an earlier timeline's leases.
     delayed: BTreeSet<u64>,
 }
 
-/// A claim of a client to a lock.
+/// The service's record of a claim.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Entry {
     client: ClientId,
@@ -222,7 +208,7 @@ impl Service for Locks {
             },
             Request::Release { name } => match self.find(name, context) {
                 Some(token) => {
-                    self.end(token, context);
+                    self.remove(token, context);
                     Reply::Released
                 }
                 None => Reply::NotClaimed,
@@ -240,10 +226,6 @@ impl Service for Locks {
         }
     }
 
-    /// Handles the timer of a claim (a client's request to hold a lock), identified by its fencing
-    /// token `token`. If granting the lock was delayed, the client now gets the lock, unless
-    /// another delay is needed. Otherwise the timer means that the lease has expired, and the claim
-    /// ends.
     fn metrics(&self, metrics: &mut Metrics) {
         metrics.gauge(
             "locks_claimed",
@@ -257,11 +239,12 @@ impl Service for Locks {
         );
     }
 
+    /// A claim's timer marks the end of either its delay or its lease.
     fn timer(&mut self, token: u64, context: &mut Context<'_, Event>) {
         if self.delayed.contains(&token) {
-            self.pass_to(token, context);
+            self.grant(token, context);
         } else {
-            self.end(token, context);
+            self.remove(token, context);
         }
     }
 
@@ -273,27 +256,25 @@ impl Service for Locks {
     ) {
         let all = (client, String::new())..(ClientId(client.0 + 1), String::new());
         let tokens: Vec<u64> = self.clients.range(all).map(|(_, token)| *token).collect();
+
         for token in tokens {
             if token < context.timeline().first_token() {
-                // In the lost end of the earlier timeline, this claim may have been renewed or have
-                // got the lock.
+                // The claim may have been granted or renewed in the lost tail of the earlier
+                // timeline, so it blocks the lock for a full lease.
                 self.delayed.remove(&token);
-                let end = context
-                    .timeline()
-                    .earlier_leases_end(self.claims[&token].lease);
-                context
-                    .set_timer(token, end)
-                    .expect("there are fewer claims than timers");
+                let lease = self.claims[&token].lease;
+                let expiry = context.timeline().earlier_leases_end(lease);
+                set_timer(token, expiry, context);
             } else if reason == SessionEnd::Closed || !self.holds(token) {
-                self.end(token, context);
+                self.remove(token, context);
             }
         }
     }
 }
 
 impl Locks {
-    /// Checks the invariant of the state, for simulations: each claim is in the queue of its lock
-    /// and in the index by client, and only the first claim of a queue can be delayed.
+    /// Checks that the indexes agree with the claims, and that only the first claim in a queue is
+    /// delayed. Used as an invariant in simulations.
     pub fn is_consistent(&self) -> bool {
         let is_indexed = |(token, claim): (&u64, &Entry)| {
             self.queues
@@ -328,42 +309,43 @@ impl Locks {
         if !(LEASE_MIN..=LEASE_MAX).contains(&lease) {
             return Err(Refusal::LeaseOutOfRange);
         }
+
         if let Some(token) = self.find(name.clone(), context) {
-            // The client may rely on the lease of either request.
-            self.claims
-                .entry(token)
-                .and_modify(|claim| claim.lease = claim.lease.max(lease));
+            // The client may be relying on either request's lease, so keep the longer one.
+            if let Some(claim) = self.claims.get_mut(&token) {
+                claim.lease = claim.lease.max(lease);
+            }
             return Ok(self.renew(token, context));
         }
+
         if !wait && self.queues.contains_key(&name) {
             return Ok(Reply::Busy);
         }
-        if let Some(left) = delay(lease, context).filter(|_| !wait) {
+        if !wait && let Some(left) = remaining_delay(lease, context) {
             return Ok(Reply::TooEarly { left });
         }
         if self.claims.len() >= CLAIMS_MAX {
             return Err(Refusal::Full);
         }
+
         let token = context.token();
         self.queues.entry(name.clone()).or_default().insert(token);
         self.clients.insert((client, name.clone()), token);
-        self.claims.insert(
-            token,
-            Entry {
-                client,
-                name,
-                owner,
-                lease,
-            },
-        );
+        let entry = Entry {
+            client,
+            name,
+            owner,
+            lease,
+        };
+        self.claims.insert(token, entry);
+
         if self.is_first(token) {
-            self.delay_or_admit(token, context);
+            self.update_delay(token, context);
         }
         Ok(self.renew(token, context))
     }
 
-    /// Returns the fencing token with which the calling client holds or waits for the lock `name`,
-    /// if it does.
+    /// Returns the token of the calling client's claim on `name`.
     fn find(&self, name: String, context: &QueryContext) -> Option<u64> {
         self.clients.get(&(context.client()?, name)).copied()
     }
@@ -372,68 +354,52 @@ impl Locks {
         self.queues[&self.claims[&token].name].first() == Some(&token)
     }
 
-    /// Whether the claim (a client's request for a lock) with this `token` currently holds its
-    /// lock.
     fn holds(&self, token: u64) -> bool {
         self.is_first(token) && !self.delayed.contains(&token)
     }
 
-    /// Makes the claim `token`, which is first in its queue, the holder of the lock, or sets a
-    /// timer to do so later. The caller starts the lease. The grant is delayed just after a
-    /// restore, a recovery or a start without data, because an earlier holder may still rely on the
-    /// lock.
-    fn delay_or_admit(&mut self, token: u64, context: &mut Context<'_, Event>) {
-        if let Some(left) = delay(self.claims[&token].lease, context) {
+    /// Decides whether the first claim in a queue is delayed. If not, it now holds the lock and the
+    /// caller must start its lease.
+    fn update_delay(&mut self, token: u64, context: &mut Context<'_, Event>) {
+        if let Some(left) = remaining_delay(self.claims[&token].lease, context) {
             self.delayed.insert(token);
-            context
-                .set_timer(token, context.now() + left)
-                .expect("there are fewer claims than timers");
+            set_timer(token, context.now() + left, context);
         } else {
             self.delayed.remove(&token);
         }
     }
 
-    /// Grants the lock to the request with the fencing token `token`, which is first in the lock's
-    /// queue, and notifies its client.
-    ///
-    /// After a restore, a recovery or a start without data, an earlier holder may still rely on the
-    /// lock. In that case a timer grants the lock later.
-    fn pass_to(&mut self, token: u64, context: &mut Context<'_, Event>) {
-        self.delay_or_admit(token, context);
+    /// Grants the lock to the first claim in its queue and notifies the client. If the claim is
+    /// delayed, its timer retries later.
+    fn grant(&mut self, token: u64, context: &mut Context<'_, Event>) {
+        self.update_delay(token, context);
         if let Reply::Held { token } = self.renew(token, context) {
-            let Entry { client, name, .. } = &self.claims[&token];
-            context.send(
-                *client,
-                &Event::Granted {
-                    name: name.clone(),
-                    token,
-                },
-            );
+            let claim = &self.claims[&token];
+            let name = claim.name.clone();
+            context.send(claim.client, &Event::Granted { name, token });
         }
     }
 
-    /// Renews the lease of the lock request `token`, if that request holds the lock. Otherwise
-    /// replies that it is still waiting, or that grants are delayed until leases from before a
-    /// restore, recovery or empty start have expired.
+    /// Restarts the lease if the claim holds its lock, and reports the claim's state.
     fn renew(&self, token: u64, context: &mut Context<'_, Event>) -> Reply {
+        let lease = self.claims[&token].lease;
         if !self.holds(token) {
-            return delay(self.claims[&token].lease, context)
-                .map_or(Reply::Waiting, |left| Reply::Delayed { left });
+            return match remaining_delay(lease, context) {
+                Some(left) => Reply::Delayed { left },
+                None => Reply::Waiting,
+            };
         }
-        let end = context.now() + self.claims[&token].lease;
-        context
-            .set_timer(token, end)
-            .expect("there are fewer claims than timers");
+
+        set_timer(token, context.now() + lease, context);
         Reply::Held { token }
     }
 
-    /// Ends the claim with this `token`, whether it holds its lock or waits. If it was first in the
-    /// queue, the lock passes to the next claim, unless that one predates the last restore or
-    /// recovery.
-    fn end(&mut self, token: u64, context: &mut Context<'_, Event>) {
+    /// Removes a claim and, if it was first in its queue, passes the lock on.
+    fn remove(&mut self, token: u64, context: &mut Context<'_, Event>) {
         if !self.claims.contains_key(&token) {
             return;
         }
+
         let was_first = self.is_first(token);
         self.delayed.remove(&token);
         context.cancel_timer(token);
@@ -443,48 +409,60 @@ impl Locks {
         let Some(queue) = self.queues.get_mut(&name) else {
             return;
         };
+
         queue.remove(&token);
         let next = queue.first().copied();
         if next.is_none() {
             self.queues.remove(&name);
         }
         self.clients.remove(&(client, name));
-        // A claim of an earlier timeline only waits for its end.
-        if let Some(next) =
-            next.filter(|next| was_first && *next >= context.timeline().first_token())
+
+        // Claims from an earlier timeline are never granted. They just block the lock until they
+        // expire.
+        if was_first
+            && let Some(next) = next
+            && next >= context.timeline().first_token()
         {
-            self.pass_to(next, context);
+            self.grant(next, context);
         }
     }
 
     fn list(&self, after: Option<String>) -> Reply {
-        let begin = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let claimed = self.queues.range((begin, Bound::Unbounded));
-        let lock = |(name, queue): (&String, &BTreeSet<u64>)| {
-            let token = *queue
-                .first()
-                .filter(|first| !self.delayed.contains(first))?;
-            let owner = self.claims[&token].owner.clone();
-            Some(Lock {
-                name: name.clone(),
-                owner,
-                token,
-                waiting: queue.len() as u64 - 1,
-            })
-        };
-        Reply::Locks(claimed.filter_map(lock).take(LIST_MAX).collect())
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let locks = self
+            .queues
+            .range((start, Bound::Unbounded))
+            .filter_map(|(name, queue)| self.describe(name, queue))
+            .take(LIST_MAX)
+            .collect();
+        Reply::Locks(locks)
+    }
+
+    /// Returns `None` if the lock has no holder yet.
+    fn describe(&self, name: &str, queue: &BTreeSet<u64>) -> Option<Lock> {
+        let token = *queue.first()?;
+        if self.delayed.contains(&token) {
+            return None;
+        }
+
+        Some(Lock {
+            name: name.to_owned(),
+            owner: self.claims[&token].owner.clone(),
+            token,
+            waiting: queue.len() as u64 - 1,
+        })
     }
 }
 
-/// Remaining time for which no lock is granted with a lease of this length, or `None` if there is
-/// no delay. After the cluster was restored, recovered or started empty, a forgotten earlier holder
-/// may still rely on the lock.
-fn delay(lease: Duration, context: &QueryContext) -> Option<Duration> {
-    Some(
-        context
-            .timeline()
-            .earlier_leases_end(lease)
-            .since(context.now()),
-    )
-    .filter(|left| !left.is_zero())
+/// Returns how much longer a lease of this length from an earlier timeline could still be valid.
+fn remaining_delay(lease: Duration, context: &QueryContext) -> Option<Duration> {
+    let free_at = context.timeline().earlier_leases_end(lease);
+    let left = free_at.since(context.now());
+    if left.is_zero() { None } else { Some(left) }
+}
+
+fn set_timer(token: u64, at: Instant, context: &mut Context<'_, Event>) {
+    context
+        .set_timer(token, at)
+        .expect("there are fewer claims than timers");
 }

@@ -1,4 +1,4 @@
-//! The lock service and its clients in the simulator, under faults of nodes, network and clocks.
+//! Simulates the lock service and its clients under node, network and clock faults.
 
 use std::time::Duration;
 
@@ -17,13 +17,11 @@ use super::*;
 
 const CLIENTS: usize = 5;
 const LEASE: Duration = LEASE_MIN;
-/// Duration of the phase with faults. It is also the time limit in which every client must get the
-/// lock twice afterwards.
+/// How long faults are injected, and then how long each client has to get the lock twice.
 const PHASE: Duration = Duration::from_secs(20);
 
-/// Five clients compete for one lock. Even under faults, two of them must never rely on it at the
-/// same time. After the faults no client may wait for ever, although a waiting client asks again
-/// only when it is notified.
+/// Five clients compete for one lock, and no two may ever rely on it at once. Once the faults stop,
+/// none may starve, even though waiting clients only retry when notified.
 #[test]
 fn the_lock_never_has_two_holders_and_no_waiting_client_is_forgotten() {
     let mut taken = 0;
@@ -31,26 +29,26 @@ fn the_lock_never_has_two_holders_and_no_waiting_client_is_forgotten() {
     for seed in sample(0..16, 2) {
         let mut run = Run::new(seed);
         run.endure_faults();
+
         let before = run.rounds();
-        run.advance(PHASE, |run| {
+        let has_progressed = |run: &Run| {
             run.rounds()
                 .iter()
                 .zip(&before)
                 .all(|(now, before)| *now >= before + 2)
-        });
+        };
+        run.advance(PHASE, has_progressed);
         let after = run.rounds();
-        let all = after
-            .iter()
-            .zip(&before)
-            .all(|(now, before)| *now >= before + 2);
         assert!(
-            all,
-            "seed {seed}: a client waits for ever: {before:?}, {after:?}, {:?}",
+            has_progressed(&run),
+            "seed {seed}: a client is starving: {before:?}, {after:?}, {:?}",
             run.actors
         );
+
         taken += after.iter().sum::<u64>();
         lost += run.actors.iter().map(|actor| actor.lost).sum::<u64>();
     }
+
     if is_full_sweep() {
         assert!(
             taken > 500 && lost > 20,
@@ -64,24 +62,27 @@ struct Run {
     actors: Vec<Actor>,
     rng: SmallRng,
     seed: u64,
-    /// The last holder of the lock, as (client number, fencing token).
-    last: (usize, u64),
+    last_holder: Holder,
 }
 
-/// A client that takes the lock, keeps it for a while, and gives it back, again and again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+struct Holder {
+    client: usize,
+    token: u64,
+}
+
+/// A client that repeatedly takes the lock, holds it for a while and releases it.
 #[derive(Debug)]
 struct Actor {
     claim: Claim,
-    /// Ticket of this simulated client's request to claim the lock, while that request is in
-    /// flight.
-    asked: Option<Ticket>,
-    /// The request that gives back the lock, if it is in flight.
-    released: Option<Ticket>,
-    /// When this client will release the lock, by its own clock.
-    leaves: Option<Instant>,
-    /// Number of times that this client has held the lock. `lost` counts how often it has lost the
-    /// lock.
+    /// The in-flight claim or renewal.
+    pending: Option<Ticket>,
+    pending_release: Option<Ticket>,
+    /// By the client's own clock.
+    release_at: Option<Instant>,
+    /// Times the client has held the lock.
     rounds: u64,
+    /// Times the client has lost the lock.
     lost: u64,
 }
 
@@ -92,7 +93,7 @@ impl Run {
         config.node.durable = true;
         config.client.session_expiry = Some(LEASE);
         config.client.timeout = LEASE / 3;
-        // The difference between two clocks is then at most 0.8 %, less than a claim permits.
+        // Two clocks then differ by at most 0.8%, within what `Claim` tolerates.
         config.clocks = ClockConfig {
             drift_ppm_max: 4000,
             start_min: Duration::ZERO,
@@ -101,11 +102,12 @@ impl Run {
         config.network.loss = if seed.is_multiple_of(2) { 0.05 } else { 0.0 };
         config.network.latency =
             Latency::jittered(Duration::from_micros(20), Duration::from_micros(500));
+
         let actor = |_| Actor {
             claim: new_claim(),
-            asked: None,
-            released: None,
-            leaves: None,
+            pending: None,
+            pending_release: None,
+            release_at: None,
             rounds: 0,
             lost: 0,
         };
@@ -114,7 +116,7 @@ impl Run {
             actors: (0..CLIENTS).map(actor).collect(),
             rng: SmallRng::seed_from_u64(seed),
             seed,
-            last: (0, 0),
+            last_holder: Holder::default(),
         }
     }
 
@@ -122,12 +124,13 @@ impl Run {
         self.actors.iter().map(|actor| actor.rounds).collect()
     }
 
-    /// Kills and pauses nodes, and cuts off nodes and clients. Ends without faults.
+    /// Kills, pauses and partitions nodes and clients, healing each fault before the next.
     fn endure_faults(&mut self) {
         let end = self.world.now() + PHASE;
         while self.world.now() < end {
             let pause = Duration::from_millis(self.rng.random_range(50..800));
             self.advance(pause, |_| false);
+
             let leader = self.world.leader().unwrap_or(1);
             let node = if self.rng.random() {
                 leader
@@ -136,10 +139,11 @@ impl Run {
             };
             let hits_holder = self.rng.random_ratio(3, 4);
             let client = Party::Client(if hits_holder {
-                self.last.0
+                self.last_holder.client
             } else {
                 self.rng.random_range(0..CLIENTS)
             });
+
             let length = Duration::from_millis(self.rng.random_range(1..900));
             match self.rng.random_range(0..6) {
                 0 => {
@@ -153,18 +157,25 @@ impl Run {
                     self.world.node_mut(node).resume();
                 }
                 2 => self.world.network_mut().isolate(node, &[]),
-                // The client hears nothing any more, or is not heard.
+                // Cut the client off in one direction.
                 _ if self.rng.random() => {
-                    (1..=3).for_each(|id| self.world.network_mut().block(Party::Node(id), client))
+                    for id in 1..=3 {
+                        self.world.network_mut().block(Party::Node(id), client);
+                    }
                 }
-                _ => (1..=3).for_each(|id| self.world.network_mut().block(client, Party::Node(id))),
+                _ => {
+                    for id in 1..=3 {
+                        self.world.network_mut().block(client, Party::Node(id));
+                    }
+                }
             }
+
             self.advance(length, |_| false);
             self.world.network_mut().reconnect();
         }
     }
 
-    /// Runs for this time, or until `is_done`.
+    /// Runs for `time`, or until `is_done`.
     fn advance(&mut self, time: Duration, is_done: impl Fn(&Self) -> bool) {
         let end = self.world.now() + time;
         loop {
@@ -175,7 +186,7 @@ impl Run {
         }
     }
 
-    /// Lets all clients act, and checks that at most one relies on the lock.
+    /// Steps every client, and checks that at most one relies on the lock.
     fn act(&mut self) {
         let mut holders = Vec::new();
         for (number, actor) in self.actors.iter_mut().enumerate() {
@@ -184,24 +195,28 @@ impl Run {
             if let State::Held { token, until } = actor.claim.state()
                 && now < until
             {
-                holders.push((number, token));
+                holders.push(Holder {
+                    client: number,
+                    token,
+                });
             }
         }
+
         assert!(
             holders.len() < 2,
             "seed {}: two holders: {holders:?} {:?}",
             self.seed,
             self.actors
         );
-        if let Some(holder) = holders.first() {
-            let (last, token) = self.last;
-            let is_later = holder.1 > token || *holder == (last, token);
+
+        if let Some(&holder) = holders.first() {
+            let last = self.last_holder;
             assert!(
-                is_later,
-                "seed {}: {holder:?} after {:?}",
-                self.seed, self.last
+                holder.token > last.token || holder == last,
+                "seed {}: {holder:?} after {last:?}",
+                self.seed
             );
-            self.last = *holder;
+            self.last_holder = holder;
         }
     }
 }
@@ -209,10 +224,11 @@ impl Run {
 impl Actor {
     fn act(&mut self, now: Instant, world: &mut World, number: usize, rng: &mut SmallRng) {
         for (_, completion) in world.client_mut(number).take_completions() {
-            if self.released == Some(completion.ticket) {
-                (self.released, self.claim) = (None, new_claim());
-            } else if self.asked == Some(completion.ticket) {
-                self.asked = None;
+            if self.pending_release == Some(completion.ticket) {
+                self.pending_release = None;
+                self.claim = new_claim();
+            } else if self.pending == Some(completion.ticket) {
+                self.pending = None;
                 let reply = match completion.outcome {
                     Outcome::Ok(reply) => Some(decode(&reply).expect("the reply is valid")),
                     _ => None,
@@ -220,6 +236,7 @@ impl Actor {
                 self.claim.handle_reply(now, reply);
             }
         }
+
         for (_, event) in world.client_mut(number).take_events() {
             match event {
                 Event::Message { body, .. } => self
@@ -229,23 +246,21 @@ impl Actor {
                 _ => self.claim.check(now),
             }
         }
-        if self.released.is_some() {
+
+        if self.pending_release.is_some() {
             return;
         }
         match self.claim.state() {
             State::Held { .. } => {
-                let leaves = *self.leaves.get_or_insert_with(|| {
+                let release_at = *self.release_at.get_or_insert_with(|| {
                     self.rounds += 1;
                     now + LEASE.mul_f64(rng.random_range(0.0..2.5))
                 });
-                if now >= leaves {
+                if now >= release_at {
                     self.end_round();
                     let release = Request::Release { name: "a".into() };
-                    self.released = Some(
-                        world
-                            .client_mut(number)
-                            .submit(Class::Write, encode(&release)),
-                    );
+                    let mut client = world.client_mut(number);
+                    self.pending_release = Some(client.submit(Class::Write, encode(&release)));
                     return;
                 }
             }
@@ -256,19 +271,18 @@ impl Actor {
             State::Waiting => {}
             other => panic!("{other:?}"),
         }
+
         if let Some(request) = self.claim.poll(now) {
-            self.asked = Some(
-                world
-                    .client_mut(number)
-                    .submit(Class::Write, encode(&request)),
-            );
+            let mut client = world.client_mut(number);
+            self.pending = Some(client.submit(Class::Write, encode(&request)));
         }
     }
 
-    /// Ends this simulated client's attempt to get and hold the lock, and prepares a new attempt. A
-    /// pending reply to the old attempt's request is ignored.
+    /// Starts over with a new claim, ignoring any reply still due for the old one.
     fn end_round(&mut self) {
-        (self.claim, self.asked, self.leaves) = (new_claim(), None, None);
+        self.claim = new_claim();
+        self.pending = None;
+        self.release_at = None;
     }
 }
 

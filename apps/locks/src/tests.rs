@@ -11,16 +11,16 @@ const LEASE: Duration = Duration::from_secs(10);
 fn the_lock_passes_from_client_to_client_in_the_order_of_their_claims() {
     let mut group = Group::default();
     let first = group.hold(1, "a");
-    assert_eq!(group.ask(2, claim("a")), Reply::Waiting);
-    assert_eq!(group.ask(3, claim("a")), Reply::Waiting);
+    assert_eq!(group.call(2, claim("a")), Reply::Waiting);
+    assert_eq!(group.call(3, claim("a")), Reply::Waiting);
     group.hold(3, "b");
-    assert_eq!(group.ask(2, release("a")), Reply::Released);
+    assert_eq!(group.call(2, release("a")), Reply::Released);
     assert_eq!(group.messages(), []);
-    assert_eq!(group.ask(2, claim("a")), Reply::Waiting);
+    assert_eq!(group.call(2, claim("a")), Reply::Waiting);
 
     let mut last = first;
     for (from, to) in [(1, 3), (3, 2)] {
-        assert_eq!(group.ask(from, release("a")), Reply::Released);
+        assert_eq!(group.call(from, release("a")), Reply::Released);
         let messages = group.messages();
         let [(client, Event::Granted { name, token })] = &messages[..] else {
             panic!("{messages:?}")
@@ -28,36 +28,37 @@ fn the_lock_passes_from_client_to_client_in_the_order_of_their_claims() {
         assert_eq!((client.0, name.as_str()), (to, "a"));
         assert!(*token > last, "a later holder has a greater token");
         last = *token;
-        assert_eq!(group.ask(to, renew("a")), Reply::Held { token: last });
+        assert_eq!(group.call(to, renew("a")), Reply::Held { token: last });
     }
-    assert_eq!(group.ask(1, release("a")), Reply::NotClaimed);
+    assert_eq!(group.call(1, release("a")), Reply::NotClaimed);
 }
 
 #[test]
 fn a_lease_ends_unless_the_holder_renews_it() {
     let mut group = Group::default();
     let token = group.hold(1, "a");
-    group.ask(2, claim("a"));
+    group.call(2, claim("a"));
     group.sleep(LEASE - Duration::from_nanos(2));
-    assert_eq!(group.ask(1, renew("a")), Reply::Held { token });
+    assert_eq!(group.call(1, renew("a")), Reply::Held { token });
     group.sleep(LEASE - Duration::from_nanos(2));
     assert_eq!(group.messages(), []);
+
     group.sleep(Duration::from_nanos(2));
     assert!(matches!(
         group.messages()[..],
         [(ClientId(2), Event::Granted { .. })]
     ));
-    assert_eq!(group.ask(1, renew("a")), Reply::NotClaimed);
-    assert_eq!(group.ask(1, claim("a")), Reply::Waiting);
+    assert_eq!(group.call(1, renew("a")), Reply::NotClaimed);
+    assert_eq!(group.call(1, claim("a")), Reply::Waiting);
 }
 
 #[test]
 fn a_repeated_claim_returns_the_state_of_the_first() {
     let mut group = Group::default();
     let token = group.hold(1, "a");
-    assert_eq!(group.ask(1, claim("a")), Reply::Held { token });
-    assert_eq!(group.ask(2, claim("a")), Reply::Waiting);
-    assert_eq!(group.ask(2, claim("a")), Reply::Waiting);
+    assert_eq!(group.call(1, claim("a")), Reply::Held { token });
+    assert_eq!(group.call(2, claim("a")), Reply::Waiting);
+    assert_eq!(group.call(2, claim("a")), Reply::Waiting);
     assert_eq!(group.locks.claims.len(), 2);
 }
 
@@ -71,9 +72,9 @@ fn a_repeated_claim_gets_the_longer_lease() {
         lease: 3 * LEASE,
         wait: true,
     };
-    assert_eq!(group.ask(1, longer), Reply::Held { token });
+    assert_eq!(group.call(1, longer), Reply::Held { token });
     group.sleep(2 * LEASE);
-    assert_eq!(group.ask(2, claim("a")), Reply::Waiting);
+    assert_eq!(group.call(2, claim("a")), Reply::Waiting);
 }
 
 #[test]
@@ -86,12 +87,12 @@ fn a_client_that_does_not_wait_leaves_no_claim() {
         lease: LEASE,
         wait: false,
     };
-    assert_eq!(group.ask(2, request), Reply::Busy);
+    assert_eq!(group.call(2, request), Reply::Busy);
     assert_eq!(group.locks.claims.len(), 1);
 }
 
-/// A client whose session has expired may still rely on its lock, because it counts the lease by
-/// its own clock. A client that closes its session relies on nothing.
+/// A client whose session expired may still rely on its lock, since it times the lease by its own
+/// clock.
 #[test]
 fn the_end_of_a_session_ends_the_wait_and_only_a_closed_one_gives_back_locks() {
     for reason in [SessionEnd::Closed, SessionEnd::Expired, SessionEnd::Evicted] {
@@ -99,18 +100,20 @@ fn the_end_of_a_session_ends_the_wait_and_only_a_closed_one_gives_back_locks() {
         group.hold(1, "a");
         group.hold(2, "b");
         for (client, name) in [(1, "b"), (3, "a"), (2, "a"), (3, "b")] {
-            assert_eq!(group.ask(client, claim(name)), Reply::Waiting);
+            assert_eq!(group.call(client, claim(name)), Reply::Waiting);
         }
+
         group.close(1, reason);
         let released = usize::from(reason == SessionEnd::Closed);
         assert_eq!(group.messages().len(), released, "{reason:?}");
-        group.ask(2, release("b"));
+
+        group.call(2, release("b"));
         assert!(
             matches!(group.messages()[..], [(ClientId(3), _)]),
             "client 1 no longer waits for b"
         );
         group.sleep(LEASE);
-        assert_eq!(group.ask(1, renew("a")), Reply::NotClaimed);
+        assert_eq!(group.call(1, renew("a")), Reply::NotClaimed);
     }
 }
 
@@ -120,6 +123,7 @@ fn the_first_claim_of_a_timeline_waits_for_the_length_of_its_lease() {
     group.begin_timeline(&[]);
     group.sleep(LEASE / 4);
     let left = LEASE * 3 / 4;
+
     let without_waiting = Request::Claim {
         name: "a".into(),
         owner: String::new(),
@@ -127,19 +131,21 @@ fn the_first_claim_of_a_timeline_waits_for_the_length_of_its_lease() {
         wait: false,
     };
     assert_eq!(
-        group.ask(1, without_waiting.clone()),
+        group.call(1, without_waiting.clone()),
         Reply::TooEarly { left }
     );
     assert!(group.locks.claims.is_empty());
+
     for client in [1, 2] {
-        assert_eq!(group.ask(client, claim("a")), Reply::Delayed { left });
-        assert_eq!(group.ask(client, renew("a")), Reply::Delayed { left });
+        assert_eq!(group.call(client, claim("a")), Reply::Delayed { left });
+        assert_eq!(group.call(client, renew("a")), Reply::Delayed { left });
     }
     assert_eq!(
-        group.ask(3, Request::List { after: None }),
+        group.call(3, Request::List { after: None }),
         Reply::Locks(Vec::new())
     );
-    assert_eq!(group.ask(1, release("a")), Reply::Released);
+
+    assert_eq!(group.call(1, release("a")), Reply::Released);
     group.sleep(left - Duration::from_nanos(1));
     assert_eq!(group.messages(), []);
     group.sleep(Duration::from_nanos(1));
@@ -147,7 +153,7 @@ fn the_first_claim_of_a_timeline_waits_for_the_length_of_its_lease() {
         group.messages()[..],
         [(ClientId(2), Event::Granted { .. })]
     ));
-    assert_eq!(group.ask(1, without_waiting), Reply::Busy);
+    assert_eq!(group.call(1, without_waiting), Reply::Busy);
     assert!(group.hold(1, "b") > group.timeline.first_token());
 }
 
@@ -157,7 +163,7 @@ fn a_longer_wait_delays_waiting_claims_and_takes_no_lock_away() {
     group.begin_timeline(&[]);
     group.sleep(LEASE);
     let token = group.hold(1, "a");
-    group.ask(
+    group.call(
         2,
         Request::Claim {
             name: "b".into(),
@@ -166,11 +172,12 @@ fn a_longer_wait_delays_waiting_claims_and_takes_no_lock_away() {
             wait: true,
         },
     );
+
     group.timeline = group.timeline.with_lease_wait_s(3 * LEASE.as_secs());
-    assert_eq!(group.ask(1, renew("a")), Reply::Held { token });
+    assert_eq!(group.call(1, renew("a")), Reply::Held { token });
     group.sleep(LEASE);
     assert_eq!(
-        (group.messages(), group.ask(2, renew("b"))),
+        (group.messages(), group.call(2, renew("b"))),
         (vec![], Reply::Delayed { left: LEASE })
     );
     group.sleep(LEASE);
@@ -180,8 +187,8 @@ fn a_longer_wait_delays_waiting_claims_and_takes_no_lock_away() {
     ));
 }
 
-/// After the backup was taken, its holder may have renewed, or its waiting client may have got the
-/// lock. Their tokens may be below lost ones.
+/// Since the backup was taken, the holder may have renewed or the waiter may have got the lock.
+/// Their tokens may also be lower than ones that were lost.
 #[test]
 fn claims_of_a_backup_block_their_lock_for_a_whole_lease_and_never_get_it() {
     let mut group = Group::default();
@@ -192,27 +199,31 @@ fn claims_of_a_backup_block_their_lock_for_a_whole_lease_and_never_get_it() {
         wait: true,
     };
     group.hold(1, "a");
-    group.ask(2, with(2 * LEASE));
+    group.call(2, with(2 * LEASE));
     group.sleep(LEASE / 2);
+
     group.begin_timeline(&[1, 2]);
-    group.ask(3, with(LEASE_MIN));
+    group.call(3, with(LEASE_MIN));
     group.sleep(LEASE);
     group.sleep(LEASE - Duration::from_nanos(1));
     assert_eq!(group.messages(), []);
+
     group.sleep(Duration::from_nanos(1));
     let first = group.timeline.first_token();
-    assert!(
-        matches!(group.messages()[..], [(ClientId(3), Event::Granted { token, .. })] if token > first)
-    );
+    let messages = group.messages();
+    let [(ClientId(3), Event::Granted { token, .. })] = messages[..] else {
+        panic!("{messages:?}")
+    };
+    assert!(token > first);
 }
 
 #[test]
 fn claims_are_accepted_up_to_the_limits() {
     let mut group = Group::default();
-    let mut ask = |name: usize, owner: usize, lease| {
+    let mut call = |name: usize, owner: usize, lease| {
         let name = "n".repeat(name);
         let owner = "o".repeat(owner);
-        group.ask(
+        group.call(
             1,
             Request::Claim {
                 name,
@@ -222,17 +233,19 @@ fn claims_are_accepted_up_to_the_limits() {
             },
         )
     };
+
     assert!(matches!(
-        ask(NAME_MAX, NAME_MAX, LEASE_MIN),
+        call(NAME_MAX, NAME_MAX, LEASE_MIN),
         Reply::Held { .. }
     ));
-    assert!(matches!(ask(1, 0, LEASE_MAX), Reply::Held { .. }));
+    assert!(matches!(call(1, 0, LEASE_MAX), Reply::Held { .. }));
     for (name, owner) in [(NAME_MAX + 1, 0), (0, NAME_MAX + 1)] {
         assert_eq!(
-            ask(name, owner, LEASE),
+            call(name, owner, LEASE),
             Reply::Refused(Refusal::NameTooLong)
         );
     }
+
     let nano = Duration::from_nanos(1);
     for lease in [
         Duration::ZERO,
@@ -240,7 +253,7 @@ fn claims_are_accepted_up_to_the_limits() {
         LEASE_MAX + nano,
         Duration::MAX,
     ] {
-        assert_eq!(ask(2, 0, lease), Reply::Refused(Refusal::LeaseOutOfRange));
+        assert_eq!(call(2, 0, lease), Reply::Refused(Refusal::LeaseOutOfRange));
     }
 }
 
@@ -248,16 +261,16 @@ fn claims_are_accepted_up_to_the_limits() {
 fn the_number_of_claims_is_limited() {
     let mut group = Group::default();
     for number in 0..CLAIMS_MAX as u64 {
-        group.ask(number, claim("a"));
+        group.call(number, claim("a"));
     }
     assert_eq!(
-        group.ask(u64::MAX - 1, claim("b")),
+        group.call(u64::MAX - 1, claim("b")),
         Reply::Refused(Refusal::Full)
     );
     assert_eq!(
-        group.ask(7, claim("a")),
+        group.call(7, claim("a")),
         Reply::Waiting,
-        "an existing claim needs no room"
+        "an existing claim doesn't count against the limit"
     );
     group.close(7, SessionEnd::Closed);
     group.hold(u64::MAX - 1, "b");
@@ -279,7 +292,8 @@ fn the_list_continues_after_the_last_name() {
     for number in 0..LIST_MAX + 1 {
         group.hold(1, &format!("{number:04}"));
     }
-    group.ask(2, claim("0100"));
+    group.call(2, claim("0100"));
+
     let Reply::Locks(all) = group.locks.list(None) else {
         panic!("a list is answered with locks")
     };
@@ -315,7 +329,8 @@ fn any_step() -> impl Strategy<Value = Step> {
         Just(SessionEnd::Evicted)
     ];
     prop_oneof![
-        5 => (0..5_u64, 0..3_u8, any::<bool>()).prop_map(|(client, lock, wait)| Step::Claim(client, lock, wait)),
+        5 => (0..5_u64, 0..3_u8, any::<bool>())
+            .prop_map(|(client, lock, wait)| Step::Claim(client, lock, wait)),
         2 => (0..5_u64, 0..3_u8).prop_map(|(client, lock)| Step::Renew(client, lock)),
         2 => (0..5_u64, 0..3_u8).prop_map(|(client, lock)| Step::Release(client, lock)),
         1 => (0..5_u64, end).prop_map(|(client, end)| Step::Close(client, end)),
@@ -324,27 +339,34 @@ fn any_step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// A held lock without a timer would never be free again. A claim that is missing in one of the
-    /// maps would be forgotten.
+    /// A held lock without a timer would never be freed, and a claim missing from an index would
+    /// leak.
     #[test]
-    fn every_claim_ends_if_all_clients_fall_silent(steps in prop::collection::vec(any_step(), 0..60)) {
+    fn every_claim_ends_if_all_clients_fall_silent(
+        steps in prop::collection::vec(any_step(), 0..60),
+    ) {
         let mut group = Group::default();
         for step in steps {
             match step {
                 Step::Claim(client, lock, wait) => {
                     let name = lock.to_string();
-                    group.ask(client, Request::Claim { name, owner: String::new(), lease: LEASE, wait });
+                    let owner = String::new();
+                    group.call(client, Request::Claim { name, owner, lease: LEASE, wait });
                 }
-                Step::Renew(client, lock) => _ = group.ask(client, renew(&lock.to_string())),
-                Step::Release(client, lock) => _ = group.ask(client, release(&lock.to_string())),
+                Step::Renew(client, lock) => _ = group.call(client, renew(&lock.to_string())),
+                Step::Release(client, lock) => _ = group.call(client, release(&lock.to_string())),
                 Step::Close(client, reason) => group.close(client, reason),
                 Step::Sleep(time) => group.sleep(time),
             }
-            let holders: BTreeSet<u64> = group.locks.queues.values().filter_map(|queue| queue.first().copied()).collect();
-            let timers: BTreeSet<u64> = group.effects.timers.iter().map(|(_, token)| token).collect();
+
+            let Locks { claims, queues, clients, .. } = &group.locks;
+            let holders: BTreeSet<u64> =
+                queues.values().filter_map(|queue| queue.first().copied()).collect();
+            let timers: BTreeSet<u64> =
+                group.effects.timers.iter().map(|(_, token)| token).collect();
             prop_assert_eq!(holders, timers, "exactly the claims that hold locks have timers");
-            let queued = group.locks.queues.values().flatten().count();
-            prop_assert_eq!((group.locks.clients.len(), queued), (group.locks.claims.len(), group.locks.claims.len()));
+            prop_assert_eq!(clients.len(), claims.len());
+            prop_assert_eq!(queues.values().flatten().count(), claims.len());
         }
         for _ in 0..5 {
             group.sleep(LEASE);
@@ -353,7 +375,7 @@ proptest! {
     }
 }
 
-/// The service and what the group does for it.
+/// The service with a minimal stand-in for the cluster.
 #[derive(Default)]
 struct Group {
     locks: Locks,
@@ -364,7 +386,7 @@ struct Group {
 }
 
 impl Group {
-    /// Context of the next entry. Timers that are due fire before the entry is executed.
+    /// Fires any due timers, and returns the context for the next entry.
     fn next_entry(&mut self) -> QueryContext {
         self.index += 1;
         let context = QueryContext::at(self.index)
@@ -377,13 +399,13 @@ impl Group {
         context
     }
 
-    fn ask(&mut self, client: u64, request: Request) -> Reply {
+    fn call(&mut self, client: u64, request: Request) -> Reply {
         let context = self.next_entry().with_client(ClientId(client));
         self.locks
             .apply(request, &mut Context::new(context, &mut self.effects))
     }
 
-    /// Makes a client claim a free lock, and returns the token.
+    /// Claims a free lock and returns the token.
     #[track_caller]
     fn hold(&mut self, client: u64, name: &str) -> u64 {
         let request = Request::Claim {
@@ -392,7 +414,7 @@ impl Group {
             lease: LEASE,
             wait: true,
         };
-        match self.ask(client, request) {
+        match self.call(client, request) {
             Reply::Held { token } => token,
             other => panic!("{other:?}"),
         }
@@ -407,15 +429,14 @@ impl Group {
         );
     }
 
-    /// Begins a new timeline with this state. The sessions of these clients end with its first
-    /// entry.
+    /// Starts a new timeline from the current state, ending the sessions of `clients`.
     fn begin_timeline(&mut self, clients: &[u64]) {
         let date =
             UnixTime::EPOCH + Duration::from_secs(1_800_000_000) + self.now.since(Instant::ZERO);
         self.timeline = self.timeline.next(self.index + 1, self.now, date);
-        clients
-            .iter()
-            .for_each(|client| self.close(*client, SessionEnd::Evicted));
+        for client in clients {
+            self.close(*client, SessionEnd::Evicted);
+        }
     }
 
     fn sleep(&mut self, time: Duration) {
@@ -423,7 +444,7 @@ impl Group {
         self.next_entry();
     }
 
-    /// Takes the messages since the last call.
+    /// Drains the pending events.
     fn messages(&mut self) -> Vec<(ClientId, Event)> {
         let all = std::mem::take(&mut self.effects.messages);
         all.into_iter()

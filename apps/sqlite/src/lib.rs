@@ -1,7 +1,7 @@
-//! An unmodified SQLite as a replicated service. It needs the feature `sqlite`; see `README.md`.
+//! Unmodified SQLite as a replicated service. Requires the `sqlite` feature; see `README.md`.
 //!
-//! The pages of the database are in a table. Each request gets a new connection and is one
-//! transaction. So the pages are the whole state, and a restarted node continues like the others.
+//! The database pages live in a table. Each request runs as one transaction on a fresh connection,
+//! so the pages are the only state, and a restarted node behaves exactly like its peers.
 
 #![cfg(feature = "sqlite")]
 
@@ -15,39 +15,39 @@ use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::limits::Limit;
 use rusqlite::types::{ToSqlOutput, ValueRef};
-use rusqlite::{Batch, Connection, ErrorCode, OpenFlags};
+use rusqlite::{Batch, Connection, ErrorCode, OpenFlags, Statement};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of steps of SQLite's virtual machine in a request. Unlike a time limit, it ends
-/// an endless query at the same point on every node.
+/// Maximum SQLite VM steps per request. Unlike a timeout, this stops a runaway query at the same
+/// point on every node.
 pub const STEPS_MAX: i32 = 10_000_000;
-/// Maximum length of the encoded rows and column names of a reply. The default of
-/// `limits.reply_max` has room for them.
+/// Maximum encoded size of a result, chosen to fit the default `limits.reply_max`.
 pub const RESULT_BYTES_MAX: usize = 63 << 10;
-/// Maximum length of a text, a blob or a row, in bytes.
+/// Maximum size of a string, blob or row, in bytes.
 pub const VALUE_BYTES_MAX: i32 = 1 << 20;
 
-/// The replicated state: the file of one database.
+/// VM steps between calls to the progress handler.
+const STEPS_PER_CHECK: i32 = 100;
+
+/// The replicated state: one database file.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Database {
     pages: ByteTable,
     length: u64,
 }
 
-/// One transaction: statements that are separated by `;`, and the values of `?1`, `?2` and so on.
+/// A transaction: statements separated by `;`, and the values for `?1`, `?2` and so on.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// A read-only transaction: its SQL statements, and the values of their parameters. It runs on
-    /// one node only.
+    /// A read-only transaction, which runs on one node.
     Read(String, Vec<Value>),
-    /// A write transaction: its SQL statements, and the values of their parameters. It runs on all
-    /// nodes. If one statement fails, the whole transaction has no effect.
+    /// A write transaction, which runs on every node and has no effect if any statement fails.
     Write(String, Vec<Value>),
 }
 
-/// A value of one of SQLite's five types.
+/// A SQLite value.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the variants have the names of the types")]
+#[expect(missing_docs, reason = "the variants are SQLite's storage classes")]
 pub enum Value {
     Null,
     Integer(i64),
@@ -56,12 +56,12 @@ pub enum Value {
     Blob(Vec<u8>),
 }
 
-/// The result of the last statement of a request.
+/// The result of a request's last statement.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Rows {
-    /// The names of the columns.
+    /// Column names.
     pub columns: Vec<String>,
-    /// The values of each row.
+    /// The values in each row.
     pub rows: Vec<Vec<Value>>,
 }
 
@@ -93,7 +93,7 @@ impl Service for Database {
 }
 
 impl Database {
-    /// Returns the result of a request and the pages that it wants to change.
+    /// Runs a request and returns its result and modified pages, without storing them.
     fn execute(
         &self,
         request: &Request,
@@ -101,18 +101,16 @@ impl Database {
     ) -> Result<(Rows, vfs::File), String> {
         let stored = |number: u64| self.pages.get(&number.to_be_bytes());
         let (result, file) = vfs::run(&stored, self.length, context, || transaction(request));
-        result
-            .map(|rows| (rows, file))
-            .map_err(|error| explain(&*error))
+        let rows = result.map_err(|error| explain(&*error))?;
+        Ok((rows, file))
     }
 }
 
-/// Returns the name of the service, such as `sqlite-3.40.1-5f0c2e1a`, with SQLite's version and a
-/// hash of its build options. A different SQLite build may write different pages, and a cluster
-/// refuses a node with a different name.
+/// Returns the service name, such as `sqlite-3.40.1-5f0c2e1a`.
+///
+/// Different SQLite builds may write different pages. The name includes the version and a hash of
+/// the build options, so that a cluster rejects a node with a mismatched build.
 pub fn name() -> String {
-    let mut hash = crc32fast::Hasher::new();
-    hash.update(&usize::BITS.to_ne_bytes());
     let request = Request::Read(
         "SELECT * FROM pragma_compile_options".to_owned(),
         Vec::new(),
@@ -120,13 +118,16 @@ pub fn name() -> String {
     let options = Database::default()
         .query(request, &QueryContext::at(0))
         .expect("SQLite lists its options");
+
+    let mut hash = crc32fast::Hasher::new();
+    hash.update(&usize::BITS.to_ne_bytes());
     for option in options.rows.concat() {
         if let Value::Text(option) = option
             && !option.starts_with("COMPILER=")
         {
             assert_ne!(
                 option, "UNTESTABLE",
-                "this SQLite cannot refuse 'localtime': use another build"
+                "this SQLite build cannot disable 'localtime': use another build"
             );
             hash.update(option.as_bytes());
         }
@@ -142,19 +143,8 @@ fn transaction(request: &Request) -> Result<Rows, Box<dyn Error>> {
     if sql.contains('\0') {
         return Err("the SQL contains a zero byte: pass such a text as a parameter".into());
     }
-    let connection = Connection::open_with_flags("main", flags)?;
-    connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)?;
-    // Other threads would not find the files of this request.
-    connection.set_limit(Limit::SQLITE_LIMIT_WORKER_THREADS, 0)?;
-    connection.execute_batch("PRAGMA foreign_keys = ON; BEGIN")?;
-    connection.authorizer(Some(authorize));
-    let mut steps = 0;
-    let is_exhausted = move || {
-        steps += 100;
-        steps > STEPS_MAX
-    };
-    connection.progress_handler(100, Some(is_exhausted));
 
+    let connection = begin(flags)?;
     let mut result = Rows::default();
     let mut statements = Batch::new(&connection, sql);
     while let Some(mut statement) = statements.next()? {
@@ -165,61 +155,88 @@ fn transaction(request: &Request) -> Result<Rows, Box<dyn Error>> {
                     .into(),
             );
         }
-        let columns: Vec<_> = statement
-            .column_names()
-            .into_iter()
-            .map(str::to_owned)
-            .collect();
-        let count = columns.len();
-        let mut bytes = encode(&columns).len();
-        result = Rows {
-            columns,
-            rows: Vec::new(),
-        };
-        let used = parameters.iter().take(statement.parameter_count());
-        let mut rows = statement.query(rusqlite::params_from_iter(used))?;
-        while bytes <= RESULT_BYTES_MAX
-            && let Some(row) = rows.next()?
-        {
-            let row = (0..count)
-                .map(|at| row.get_ref(at).map(Value::from))
-                .collect::<Result<Vec<_>, _>>()?;
-            bytes += encode(&row).len();
-            result.rows.push(row);
-        }
-        if bytes > RESULT_BYTES_MAX {
-            return Err(format!(
-                "the result exceeds {RESULT_BYTES_MAX} bytes: select less, or use LIMIT"
-            )
-            .into());
-        }
+        result = run_statement(&mut statement, parameters)?;
     }
+
+    // The authorizer would reject our own COMMIT.
     connection.authorizer(None::<fn(AuthContext<'_>) -> Authorization>);
     connection.execute_batch("COMMIT")?;
     Ok(result)
 }
 
-/// SQLite's authorizer callback. It refuses statements that end the transaction, use other files,
-/// change settings or expose SQLite's internal memory.
+/// Opens a restricted connection and begins a transaction on it.
+fn begin(flags: OpenFlags) -> rusqlite::Result<Connection> {
+    let connection = Connection::open_with_flags("main", flags)?;
+    connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)?;
+    // The request's files are thread-local, so worker threads couldn't reach them.
+    connection.set_limit(Limit::SQLITE_LIMIT_WORKER_THREADS, 0)?;
+    connection.execute_batch("PRAGMA foreign_keys = ON; BEGIN")?;
+    connection.authorizer(Some(authorize));
+
+    let mut steps = 0;
+    let is_exhausted = move || {
+        steps += STEPS_PER_CHECK;
+        steps > STEPS_MAX
+    };
+    connection.progress_handler(STEPS_PER_CHECK, Some(is_exhausted));
+    Ok(connection)
+}
+
+fn run_statement(
+    statement: &mut Statement<'_>,
+    parameters: &[Value],
+) -> Result<Rows, Box<dyn Error>> {
+    let columns: Vec<_> = statement
+        .column_names()
+        .into_iter()
+        .map(str::to_owned)
+        .collect();
+    let parameters = parameters.iter().take(statement.parameter_count());
+    let mut cursor = statement.query(rusqlite::params_from_iter(parameters))?;
+
+    let mut rows = Vec::new();
+    let mut size = encode(&columns).len();
+    while size <= RESULT_BYTES_MAX
+        && let Some(row) = cursor.next()?
+    {
+        let row = (0..columns.len())
+            .map(|column| row.get_ref(column).map(Value::from))
+            .collect::<Result<Vec<_>, _>>()?;
+        size += encode(&row).len();
+        rows.push(row);
+    }
+
+    if size > RESULT_BYTES_MAX {
+        return Err(format!(
+            "the result exceeds {RESULT_BYTES_MAX} bytes: select less, or use LIMIT"
+        )
+        .into());
+    }
+    Ok(Rows { columns, rows })
+}
+
+/// Denies statements that would end the transaction, access other files, change settings or expose
+/// SQLite's memory.
 fn authorize(context: AuthContext<'_>) -> Authorization {
-    const REPORTS: [&str; 6] = [
+    const READ_ONLY_PRAGMAS: [&str; 7] = [
         "table_info",
         "index_list",
         "index_info",
         "foreign_key_list",
         "integrity_check",
         "compile_options",
+        // ALTER TABLE runs this internally.
+        "quick_check",
     ];
     const INTERNALS: [&str; 4] = ["sqlite_stmt", "sqlite_memstat", "sqlite_dbpage", "bytecode"];
+
     let is_allowed = match context.action {
         AuthAction::Transaction { .. } | AuthAction::Attach { .. } | AuthAction::Detach { .. } => {
             false
         }
         AuthAction::CreateVtable { .. } | AuthAction::Unknown { .. } => false,
-        // ALTER TABLE runs `quick_check` itself.
-        AuthAction::Pragma { pragma_name, .. } => REPORTS
+        AuthAction::Pragma { pragma_name, .. } => READ_ONLY_PRAGMAS
             .iter()
-            .chain(&["quick_check"])
             .any(|name| name.eq_ignore_ascii_case(pragma_name)),
         AuthAction::Function { function_name } => {
             !["load_extension", "fts3_tokenizer"].contains(&function_name)
@@ -229,6 +246,7 @@ fn authorize(context: AuthContext<'_>) -> Authorization {
         | AuthAction::Update { table_name, .. } => !INTERNALS.contains(&table_name),
         _ => true,
     };
+
     if is_allowed {
         Authorization::Allow
     } else {
@@ -236,12 +254,12 @@ fn authorize(context: AuthContext<'_>) -> Authorization {
     }
 }
 
-/// Returns the message for a client. SQLite's messages quote values, so they are shortened.
+/// Formats an error for the client. SQLite's own messages can quote values, so they're truncated.
 fn explain(error: &(dyn Error + 'static)) -> String {
-    match error
+    let code = error
         .downcast_ref()
-        .and_then(rusqlite::Error::sqlite_error_code)
-    {
+        .and_then(rusqlite::Error::sqlite_error_code);
+    match code {
         Some(ErrorCode::OperationInterrupted) => {
             format!("the request exceeds {STEPS_MAX} steps: split it, or add an index")
         }

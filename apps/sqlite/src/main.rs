@@ -1,4 +1,4 @@
-//! The program of the replicated SQLite: the usual commands, and `sql`.
+//! The replicated SQLite binary, which adds `sql` to the standard commands.
 
 use std::process::ExitCode;
 
@@ -14,7 +14,7 @@ use hovercraft_sqlite::{Database, Request, Rows, Value, name};
 struct Sql {
     /// The statements, separated by `;`.
     sql: String,
-    /// Only read: one node executes the statements, and they cannot change the database.
+    /// Run a read-only transaction, which only one node executes.
     #[arg(long)]
     read: bool,
     #[command(flatten)]
@@ -22,28 +22,34 @@ struct Sql {
 }
 
 fn sql(Sql { sql, read, client }: Sql) -> Result<ExitCode, Failure> {
-    let (class, request) = match read {
-        true => (Class::Read, Request::Read(sql, Vec::new())),
-        false => (Class::Write, Request::Write(sql, Vec::new())),
+    let (class, request) = if read {
+        (Class::Read, Request::Read(sql, Vec::new()))
+    } else {
+        (Class::Write, Request::Write(sql, Vec::new()))
     };
+
     let reply = client
         .connect_with(|options| options.service = Some(name()))?
         .call_as(class, &encode(&request))?;
     let result: Result<Rows, String> = decode(&reply).map_err(Failure::new)?;
-    for row in result
-        .map_err(|error| Failure::new(error).means("Nothing was changed."))?
-        .rows
-    {
-        let cells = row.into_iter().map(|value| match value {
-            Value::Null => String::new(),
-            Value::Integer(number) => number.to_string(),
-            Value::Real(number) => format!("{number:?}"),
-            Value::Text(text) => text,
-            Value::Blob(bytes) => format!("x'{}'", to_hex(&bytes)),
-        });
-        say_bytes((cells.collect::<Vec<_>>().join("|") + "\n").as_bytes());
+    let result = result.map_err(|error| Failure::new(error).means("Nothing was changed."))?;
+
+    for row in result.rows {
+        let cells: Vec<_> = row.into_iter().map(format_value).collect();
+        let line = cells.join("|") + "\n";
+        say_bytes(line.as_bytes());
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn format_value(value: Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::Integer(number) => number.to_string(),
+        Value::Real(number) => format!("{number:?}"),
+        Value::Text(text) => text,
+        Value::Blob(bytes) => format!("x'{}'", to_hex(&bytes)),
+    }
 }
 
 fn main() -> ExitCode {
@@ -53,11 +59,13 @@ fn main() -> ExitCode {
             let key = vec![Value::Integer(rng.random_range(0..1000))];
             let put = "CREATE TABLE IF NOT EXISTS demo (id INTEGER PRIMARY KEY, dice, at);
             REPLACE INTO demo VALUES (?1, random(), datetime()) RETURNING *";
-            match rng.random() {
-                true => Request::Read("SELECT * FROM demo WHERE id = ?1".to_owned(), key),
-                false => Request::Write(put.to_owned(), key),
+            if rng.random() {
+                Request::Read("SELECT * FROM demo WHERE id = ?1".to_owned(), key)
+            } else {
+                Request::Write(put.to_owned(), key)
             }
         });
+
     Program::new("hovercraft-sqlite")
         .about("A replicated SQLite database.")
         .app(app)

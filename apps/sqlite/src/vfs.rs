@@ -1,7 +1,7 @@
-//! SQLite's view of the operating system during one request: files, the clock and random numbers.
+//! A SQLite VFS that provides deterministic files, time and randomness for one request.
 //!
-//! All writes stay in memory until the request has succeeded. So the journal and temporary files
-//! never reach a disk, and a failed request changes nothing.
+//! Writes are buffered in memory until the request succeeds, so a failed request changes nothing,
+//! and the journal and temporary files never reach a disk.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -15,61 +15,62 @@ use hovercraft::QueryContext;
 use hovercraft::service::Bytes;
 use rusqlite::ffi::{self, SQLITE_OK, sqlite3_file, sqlite3_vfs};
 
-/// Length of a page in bytes.
+/// Page size in bytes.
 pub const PAGE: usize = 4096;
-/// Maximum number of pages that a request writes to the database, its journal and temporary files.
+/// Maximum pages written per request, including the journal and temporary files.
 pub const WRITTEN_PAGES_MAX: usize = 16 << 10;
-/// The Unix epoch in SQLite's time scale, which is the Julian day number in milliseconds.
+/// The Unix epoch as a Julian day number in milliseconds, which is how SQLite counts time.
 const UNIX_EPOCH_MS: i64 = 210_866_760_000_000;
+/// Index of the database in [`System::files`].
+const MAIN_DB: usize = 0;
 
-/// In-memory state of one of SQLite's files while a request executes: the file's length, and the
-/// pages that the request has written.
+/// A file's in-memory state during a request.
 #[derive(Debug, Default)]
 pub struct File {
-    /// Length of the whole file in bytes.
+    /// Size of the whole file in bytes.
     pub length: u64,
-    /// The written pages by their numbers.
+    /// The pages written by this request, by page number.
     pub written: BTreeMap<u64, Vec<u8>>,
 }
 
-/// Callback that returns the database page with the given number, as it was before the current
-/// request.
+/// Looks up a database page as it was before the request.
 pub type Stored<'a> = &'a dyn Fn(u64) -> Option<Bytes>;
 
-/// Everything that the callbacks of SQLite see during one request.
+/// The per-request state shared by the VFS callbacks.
 struct System {
     stored: Stored<'static>,
     context: QueryContext,
-    /// The files that SQLite uses in this request. The first file is the database.
     files: Vec<File>,
     written_pages: usize,
-    /// A panic that a callback has caught, such as that of a failed read of the disk.
+    /// A panic caught in a callback, such as from a failed disk read.
     panic: Option<Box<dyn Any + Send>>,
 }
 
 thread_local!(static SYSTEM: RefCell<Option<System>> = const { RefCell::new(None) });
 
-/// Calls `work` while SQLite sees a database of `length` bytes, whose pages `stored` supplies.
-/// SQLite gets its time and random seed from `context`. Returns the result of `work` and the
-/// changes to the database.
+/// Runs `work` against a database of `length` bytes whose pages come from `stored`, and returns its
+/// result along with the changes to the database.
 ///
-/// This VFS becomes SQLite's default VFS, because only the default one seeds SQLite's random
-/// numbers. So no other code of the process may use SQLite.
+/// The time and random seed come from `context`. SQLite only takes its seed from the default VFS,
+/// so this one installs itself as the default, and nothing else in the process may use SQLite.
 ///
 /// # Panics
-/// If `stored` has panicked. The unwinding skips the frames of SQLite, and continues from here.
+///
+/// Resumes any panic from `stored` once SQLite has returned.
 pub fn run<T>(
     stored: Stored<'_>,
     length: u64,
     context: &QueryContext,
     work: impl FnOnce() -> T,
 ) -> (T, File) {
-    // SQLite has one random number generator per process, and tests run several nodes in a process.
-    static TURN: Mutex<()> = Mutex::new(());
+    // SQLite's random number generator is global, and tests run several nodes in one process.
+    static LOCK: Mutex<()> = Mutex::new(());
     static INSTALLED: Once = Once::new();
-    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     INSTALLED.call_once(install);
-    // SAFETY: only `SYSTEM` has the longer lifetime. It is emptied below, even if `work` panics.
+
+    // SAFETY: the extended reference only lives in `SYSTEM`, which is cleared below even if `work`
+    // panics.
     let stored = unsafe { mem::transmute::<Stored<'_>, Stored<'static>>(stored) };
     let files = vec![File {
         length,
@@ -82,23 +83,26 @@ pub fn run<T>(
         written_pages: 0,
         panic: None,
     }));
-    // SAFETY: these are the documented arguments that make the generator ask for a new seed.
+
+    // SAFETY: these are the documented arguments for forcing a reseed.
     unsafe { ffi::sqlite3_randomness(0, ptr::null_mut()) };
     let result = catch_unwind(AssertUnwindSafe(work));
+
     let mut system = SYSTEM
         .take()
         .expect("only this function removes the system");
-    match system.panic.map_or(result, Err) {
-        Ok(result) => (result, system.files.swap_remove(0)),
-        Err(panic) => resume_unwind(panic),
+    match (system.panic, result) {
+        (Some(panic), _) | (None, Err(panic)) => resume_unwind(panic),
+        (None, Ok(result)) => (result, system.files.swap_remove(MAIN_DB)),
     }
 }
 
-/// Runs the body of a callback. A panic must not unwind through C, so SQLite gets an error instead.
+/// Runs a callback's body, turning a panic into an I/O error because it must not unwind through C.
 fn callback(body: impl FnOnce(&mut System) -> c_int) -> c_int {
     SYSTEM.with_borrow_mut(|system| {
-        let Some(system) = system.as_mut().filter(|system| system.panic.is_none()) else {
-            return ffi::SQLITE_IOERR;
+        let system = match system {
+            Some(system) if system.panic.is_none() => system,
+            _ => return ffi::SQLITE_IOERR,
         };
         catch_unwind(AssertUnwindSafe(|| body(system))).unwrap_or_else(|panic| {
             system.panic = Some(panic);
@@ -109,29 +113,31 @@ fn callback(body: impl FnOnce(&mut System) -> c_int) -> c_int {
 
 impl System {
     fn page(&self, file: usize, number: u64) -> Vec<u8> {
-        let stored = || (file == 0).then(|| (self.stored)(number))?.map(Vec::from);
-        self.files[file]
-            .written
-            .get(&number)
-            .cloned()
-            .or_else(stored)
-            .unwrap_or_else(|| vec![0; PAGE])
+        if let Some(page) = self.files[file].written.get(&number) {
+            return page.clone();
+        }
+        if file == MAIN_DB
+            && let Some(page) = (self.stored)(number)
+        {
+            return page.into();
+        }
+        vec![0; PAGE]
     }
 
     fn read(&self, file: usize, mut offset: u64, buffer: &mut [u8]) -> c_int {
-        let present = self.files[file]
-            .length
-            .saturating_sub(offset)
-            .min(buffer.len() as u64);
-        let (mut rest, missing) = buffer.split_at_mut(present as usize);
+        let available = self.files[file].length.saturating_sub(offset);
+        let len = available.min(buffer.len() as u64) as usize;
+        let (mut rest, missing) = buffer.split_at_mut(len);
+
         while !rest.is_empty() {
             let number = offset / PAGE as u64;
             let start = offset as usize % PAGE;
-            let part;
-            (part, rest) = rest.split_at_mut(rest.len().min(PAGE - start));
+            let (part, tail) = rest.split_at_mut(rest.len().min(PAGE - start));
             part.copy_from_slice(&self.page(file, number)[start..][..part.len()]);
             offset += part.len() as u64;
+            rest = tail;
         }
+
         if missing.is_empty() {
             SQLITE_OK
         } else {
@@ -143,19 +149,23 @@ impl System {
         while !rest.is_empty() {
             let number = offset / PAGE as u64;
             let start = offset as usize % PAGE;
-            self.written_pages += usize::from(!self.files[file].written.contains_key(&number));
+            if !self.files[file].written.contains_key(&number) {
+                self.written_pages += 1;
+            }
             if self.written_pages > WRITTEN_PAGES_MAX {
                 return ffi::SQLITE_FULL;
             }
-            let part;
-            (part, rest) = rest.split_at(rest.len().min(PAGE - start));
+
+            let (part, tail) = rest.split_at(rest.len().min(PAGE - start));
             let mut page = if part.len() == PAGE {
                 vec![0; PAGE]
             } else {
                 self.page(file, number)
             };
             page[start..][..part.len()].copy_from_slice(part);
+
             offset += part.len() as u64;
+            rest = tail;
             let file = &mut self.files[file];
             file.written.insert(number, page);
             file.length = file.length.max(offset);
@@ -164,11 +174,21 @@ impl System {
     }
 }
 
-/// An open file. SQLite allocates `szOsFile` bytes for it, and passes them to each method.
+/// An open file. SQLite allocates `szOsFile` bytes for it and passes them to every method.
 #[repr(C)]
 struct Handle {
     base: sqlite3_file,
     file: usize,
+}
+
+/// Returns an open file's index in [`System::files`].
+///
+/// # Safety
+///
+/// `handle` must have been initialized by [`open`].
+unsafe fn file_index(handle: *mut sqlite3_file) -> usize {
+    // SAFETY: `open` wrote a `Handle` here.
+    unsafe { (*handle.cast::<Handle>()).file }
 }
 
 fn install() {
@@ -183,24 +203,25 @@ fn install() {
         xFullPathname: Some(full_path),
         xRandomness: Some(seed),
         xCurrentTimeInt64: Some(time),
-        // SAFETY: the other fields are pointers and optional functions, for which zero means none.
-        // SQLite needs those functions only for extensions and to wait for locks.
+        // SAFETY: the remaining fields are nullable pointers and optional functions, which SQLite
+        // only needs for extensions and lock waits.
         ..unsafe { mem::zeroed() }
     }));
-    // SAFETY: the VFS is never freed, and this operation of `test_control` takes one integer.
+
+    // SAFETY: the VFS is never freed, and this `test_control` operation takes one integer.
     unsafe {
         assert_eq!(
             ffi::sqlite3_vfs_register(vfs, 1),
             SQLITE_OK,
             "SQLite cannot be initialised"
         );
-        // Time zones differ between machines, and bypass the VFS. This makes 'localtime' an error.
+        // Time zones differ between machines and bypass the VFS, so make 'localtime' an error.
         ffi::sqlite3_test_control(ffi::SQLITE_TESTCTRL_LOCALTIME_FAULT, 1 as c_int);
     }
 }
 
-/// The file methods of the VFS. Locks and syncs do nothing: a file has one connection, and the log
-/// makes requests durable.
+/// Locks and syncs are no-ops, because each file has one connection and durability comes from the
+/// replicated log.
 static METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
     iVersion: 1,
     xClose: Some(zero),
@@ -215,7 +236,7 @@ static METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
     xFileControl: Some(control),
     xSectorSize: Some(zero),
     xDeviceCharacteristics: Some(zero),
-    // SAFETY: the other fields are optional functions of later versions, for which zero means none.
+    // SAFETY: the remaining fields are optional functions from later versions.
     ..unsafe { mem::zeroed() }
 };
 
@@ -227,12 +248,14 @@ unsafe extern "C" fn open(
     granted: *mut c_int,
 ) -> c_int {
     callback(|system| {
-        let mut file = 0;
-        if flags & ffi::SQLITE_OPEN_MAIN_DB == 0 {
-            file = system.files.len();
+        let file = if flags & ffi::SQLITE_OPEN_MAIN_DB != 0 {
+            MAIN_DB
+        } else {
             system.files.push(File::default());
-        }
-        // SAFETY: `handle` has `szOsFile` aligned bytes, and `granted` is null or writable.
+            system.files.len() - 1
+        };
+
+        // SAFETY: `handle` points to `szOsFile` aligned bytes, and `granted` is null or writable.
         unsafe {
             handle.cast::<Handle>().write(Handle {
                 base: sqlite3_file { pMethods: &METHODS },
@@ -252,13 +275,12 @@ unsafe extern "C" fn read(
     count: c_int,
     offset: i64,
 ) -> c_int {
-    // SAFETY: `open` has filled the handle. The buffer has `count` bytes, and is zeroed here.
-    let (file, buffer) = unsafe {
+    // SAFETY: SQLite only passes open handles.
+    let file = unsafe { file_index(handle) };
+    // SAFETY: the buffer is `count` bytes long, and zeroing it makes it initialized.
+    let buffer = unsafe {
         buffer.cast::<u8>().write_bytes(0, count as usize);
-        (
-            (*handle.cast::<Handle>()).file,
-            slice::from_raw_parts_mut(buffer.cast(), count as usize),
-        )
+        slice::from_raw_parts_mut(buffer.cast(), count as usize)
     };
     callback(|system| system.read(file, offset as u64, buffer))
 }
@@ -269,51 +291,47 @@ unsafe extern "C" fn write(
     count: c_int,
     offset: i64,
 ) -> c_int {
-    // SAFETY: `open` has filled the handle, and the data have `count` bytes.
-    let (file, data) = unsafe {
-        (
-            (*handle.cast::<Handle>()).file,
-            slice::from_raw_parts(data.cast(), count as usize),
-        )
-    };
+    // SAFETY: SQLite only passes open handles.
+    let file = unsafe { file_index(handle) };
+    // SAFETY: `data` is `count` bytes long.
+    let data = unsafe { slice::from_raw_parts(data.cast(), count as usize) };
     callback(|system| system.write(file, offset as u64, data))
 }
 
 unsafe extern "C" fn truncate(handle: *mut sqlite3_file, length: i64) -> c_int {
+    // SAFETY: SQLite only passes open handles.
+    let file = unsafe { file_index(handle) };
     callback(|system| {
-        // SAFETY: `open` has filled the handle.
-        system.files[unsafe { (*handle.cast::<Handle>()).file }].length = length as u64;
+        system.files[file].length = length as u64;
         SQLITE_OK
     })
 }
 
 unsafe extern "C" fn length(handle: *mut sqlite3_file, length: *mut i64) -> c_int {
-    // SAFETY: `open` has filled the handle, and SQLite passes a place for the result.
-    callback(|system| unsafe {
-        answer(
-            length,
-            system.files[(*handle.cast::<Handle>()).file].length as i64,
-        )
-    })
+    // SAFETY: SQLite only passes open handles.
+    let file = unsafe { file_index(handle) };
+    // SAFETY: SQLite passes a valid output pointer.
+    callback(|system| unsafe { write_output(length, system.files[file].length as i64) })
 }
 
 unsafe extern "C" fn time(_: *mut sqlite3_vfs, now: *mut i64) -> c_int {
-    // SAFETY: SQLite passes a place for the result.
-    callback(|system| unsafe {
-        answer(
-            now,
-            UNIX_EPOCH_MS + (system.context.wall_clock().as_nanos() / 1_000_000) as i64,
-        )
+    callback(|system| {
+        let unix_ms = (system.context.wall_clock().as_nanos() / 1_000_000) as i64;
+        // SAFETY: SQLite passes a valid output pointer.
+        unsafe { write_output(now, UNIX_EPOCH_MS + unix_ms) }
     })
 }
 
 unsafe extern "C" fn seed(_: *mut sqlite3_vfs, count: c_int, buffer: *mut c_char) -> c_int {
     callback(|system| {
-        for (at, byte) in
-            (0..count as usize).zip(system.context.seed().to_le_bytes().into_iter().cycle())
-        {
-            // SAFETY: the buffer has `count` bytes.
-            unsafe { buffer.add(at).write(byte as c_char) };
+        let seed = system.context.seed().to_le_bytes();
+        for offset in 0..count as usize {
+            // SAFETY: the buffer is `count` bytes long.
+            unsafe {
+                buffer
+                    .add(offset)
+                    .write(seed[offset % seed.len()] as c_char)
+            };
         }
         count
     })
@@ -325,34 +343,34 @@ unsafe extern "C" fn full_path(
     _: c_int,
     path: *mut c_char,
 ) -> c_int {
-    // SAFETY: `path` has more than `mxPathname` bytes.
-    unsafe { answer(path.cast(), *b"main\0") }
+    // SAFETY: `path` is longer than `mxPathname` bytes.
+    unsafe { write_output(path.cast(), *b"main\0") }
 }
 
-/// Implements `xAccess`: reports that the file does not exist, because no journal outlives its
-/// request.
+/// Always reports that the file doesn't exist, because no journal outlives its request.
 unsafe extern "C" fn access(
     _: *mut sqlite3_vfs,
     _: *const c_char,
     _: c_int,
     exists: *mut c_int,
 ) -> c_int {
-    // SAFETY: SQLite passes a place for the result.
-    unsafe { answer(exists, 0) }
+    // SAFETY: SQLite passes a valid output pointer.
+    unsafe { write_output(exists, 0) }
 }
 
 unsafe extern "C" fn is_reserved(_: *mut sqlite3_file, is_reserved: *mut c_int) -> c_int {
-    // SAFETY: SQLite passes a place for the result.
-    unsafe { answer(is_reserved, 0) }
+    // SAFETY: SQLite passes a valid output pointer.
+    unsafe { write_output(is_reserved, 0) }
 }
 
-/// Writes `value` to SQLite's output parameter `place`, and returns `SQLITE_OK`.
+/// Stores `value` in an output parameter and returns `SQLITE_OK`.
 ///
 /// # Safety
-/// `place` is valid for a write.
-unsafe fn answer<T>(place: *mut T, value: T) -> c_int {
-    // SAFETY: the caller guarantees it.
-    unsafe { place.write(value) };
+///
+/// `out` must be valid for writes.
+unsafe fn write_output<T>(out: *mut T, value: T) -> c_int {
+    // SAFETY: guaranteed by the caller.
+    unsafe { out.write(value) };
     SQLITE_OK
 }
 
@@ -368,8 +386,8 @@ extern "C" fn ignore(_: *mut sqlite3_file, _: c_int) -> c_int {
     SQLITE_OK
 }
 
-/// File method that returns 0. That means success for `xClose`, the default for `xSectorSize`, and
-/// no special characteristics for `xDeviceCharacteristics`.
+/// Zero means success for `xClose`, the default for `xSectorSize`, and no special features for
+/// `xDeviceCharacteristics`.
 extern "C" fn zero(_: *mut sqlite3_file) -> c_int {
     0
 }

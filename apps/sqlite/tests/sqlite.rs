@@ -1,4 +1,4 @@
-//! Tests of the replicated SQLite: one copy, simulated clusters, and a durable cluster.
+//! Tests SQLite as a single instance, in simulated clusters and in a real durable cluster.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
@@ -52,7 +52,7 @@ fn with_one_row() -> Database {
     database
 }
 
-/// Checks that a write fails with this message, and that it undoes an earlier statement.
+/// Asserts that `sql` fails with `message` and rolls back the statement before it.
 #[track_caller]
 fn assert_fails(sql: &str, message: &str) {
     let mut database = with_one_row();
@@ -98,6 +98,7 @@ fn schema_changes_savepoints_and_temporary_files_work() {
     ] {
         write(&mut database, sql).expect(sql);
     }
+
     assert_eq!(
         read(&database, "SELECT count(DISTINCT v || 'x') FROM u"),
         Ok(vec![vec![Integer(2001)]])
@@ -134,7 +135,8 @@ fn statements_that_escape_the_transaction_or_differ_between_nodes_are_refused() 
     ] {
         assert_fails(sql, "not authorized");
     }
-    // Not every build of SQLite has these two, so the message varies.
+
+    // Some SQLite builds omit these two, so the message varies.
     assert_fails("SELECT fts3_tokenizer('simple')", "fts3_tokenizer");
     assert_fails("SELECT mem FROM SQLITE_STMT", "");
     assert_fails("VACUUM INTO 'copy'", "cannot VACUUM");
@@ -159,7 +161,7 @@ fn endless_requests_end_at_a_limit() {
 
 #[test]
 fn results_and_values_may_reach_their_limits() {
-    // The column name takes 3 bytes, and the row 5 beside its blob.
+    // Encoding adds 3 bytes for the column name and 5 for the row.
     let result = |length: usize| format!("SELECT zeroblob({}) AS b", length - 8);
     let reply = Database::default().query(
         Request::Read(result(RESULT_BYTES_MAX), Vec::new()),
@@ -175,11 +177,8 @@ fn results_and_values_may_reach_their_limits() {
 
 #[test]
 fn a_read_cannot_write() {
-    assert!(
-        read(&with_one_row(), "DELETE FROM t")
-            .unwrap_err()
-            .contains("readonly")
-    );
+    let error = read(&with_one_row(), "DELETE FROM t").unwrap_err();
+    assert!(error.contains("readonly"), "{error}");
 }
 
 #[test]
@@ -190,11 +189,9 @@ fn no_state_of_the_connection_outlives_a_request() {
         "CREATE TEMP TABLE gone (a); INSERT INTO t VALUES (2, 2)",
     )
     .unwrap();
-    assert!(
-        write(&mut database, "SELECT * FROM gone")
-            .unwrap_err()
-            .contains("no such table")
-    );
+
+    let error = write(&mut database, "SELECT * FROM gone").unwrap_err();
+    assert!(error.contains("no such table"), "{error}");
     assert_eq!(
         write(&mut database, "SELECT last_insert_rowid(), total_changes()"),
         Ok(vec![vec![Integer(0); 2]])
@@ -221,7 +218,7 @@ fn the_time_comes_from_the_context() {
 
 #[test]
 fn random_numbers_depend_only_on_the_seed_also_beside_other_threads() {
-    // After the greatest rowid, SQLite draws further ones at random.
+    // Once the maximum rowid is taken, SQLite picks new ones at random.
     let sql = "INSERT INTO t VALUES (9223372036854775807, 0);
         INSERT INTO t (v) VALUES (random()) RETURNING id, v, randomblob(8)";
     let run = |seed| {
@@ -233,6 +230,7 @@ fn random_numbers_depend_only_on_the_seed_also_beside_other_threads() {
         );
         (rows.unwrap().concat(), database)
     };
+
     let expected = [run(0), run(1)];
     assert!(
         expected[0]
@@ -241,9 +239,14 @@ fn random_numbers_depend_only_on_the_seed_also_beside_other_threads() {
             .zip(&expected[1].0)
             .all(|(first, second)| first != second)
     );
+
     std::thread::scope(|scope| {
         for (seed, expected) in (0..).zip(&expected) {
-            scope.spawn(move || (0..50).for_each(|_| assert_eq!(run(seed), *expected)));
+            scope.spawn(move || {
+                for _ in 0..50 {
+                    assert_eq!(run(seed), *expected);
+                }
+            });
         }
     });
 }
@@ -260,6 +263,7 @@ fn a_failed_read_of_the_disk_unwinds_only_after_sqlite_has_returned() {
     let panic = catch_unwind(AssertUnwindSafe(|| {
         vfs::run(&unreadable, 8192, &QueryContext::at(1), select)
     }));
+
     assert_eq!(panic.unwrap_err().downcast_ref(), Some(&"unreadable"));
     assert_eq!(
         seen.unwrap().sqlite_error_code(),
@@ -279,20 +283,21 @@ fn a_copy_from_a_snapshot_continues_like_the_original() {
 
 #[test]
 fn transfers_keep_the_sum_under_faults() {
-    const TRANSFER: &str = "CREATE TABLE IF NOT EXISTS a (id INTEGER PRIMARY KEY, balance CHECK \
-                            (balance > -20), note);
+    const TRANSFER: &str = "
+        CREATE TABLE IF NOT EXISTS a (id INTEGER PRIMARY KEY, balance CHECK (balance > -20), note);
         INSERT OR IGNORE INTO a VALUES (?1, 0, ''), (?2, 0, '');
         UPDATE a SET balance = balance + ?3 WHERE id = ?1;
-        UPDATE a SET balance = balance - ?3, note = random() || datetime() WHERE id = ?2 RETURNING \
-                            *";
+        UPDATE a SET balance = balance - ?3, note = random() || datetime() WHERE id = ?2
+        RETURNING *";
     const SUM: &str = "SELECT sum(balance) FROM a";
+
     simulator::check(Database::default)
-        .requests(|rng, _| match rng.random() {
-            true => Request::Read(SUM.to_owned(), Vec::new()),
-            false => Request::Write(
-                TRANSFER.to_owned(),
-                (0..3).map(|_| Integer(rng.random_range(0..9))).collect(),
-            ),
+        .requests(|rng, _| {
+            if rng.random() {
+                return Request::Read(SUM.to_owned(), Vec::new());
+            }
+            let parameters = (0..3).map(|_| Integer(rng.random_range(0..9))).collect();
+            Request::Write(TRANSFER.to_owned(), parameters)
         })
         .invariant(|database| {
             *database == Database::default() || read(database, SUM) == Ok(vec![vec![Integer(0)]])
@@ -305,7 +310,7 @@ struct Cluster {
     config: ClusterConfig,
     nodes: Vec<Node<Database>>,
     directory: PathBuf,
-    has_begun: bool,
+    is_initialized: bool,
 }
 
 impl Cluster {
@@ -326,14 +331,15 @@ impl Cluster {
             config,
             nodes: Vec::new(),
             directory,
-            has_begun: false,
+            is_initialized: false,
         }
     }
 
     fn start(&mut self, ids: impl IntoIterator<Item = u16>) {
         let start = |id| Node::spawn(&self.config, NodeId(id), &name(), Database::default).unwrap();
         self.nodes.extend(ids.into_iter().map(start));
-        if !std::mem::replace(&mut self.has_begun, true) {
+        if !self.is_initialized {
+            self.is_initialized = true;
             hovercraft::init(&self.config, std::time::Duration::from_secs(60)).unwrap();
         }
     }
@@ -342,17 +348,15 @@ impl Cluster {
         Client::connect(&self.config.client_options()).unwrap()
     }
 
-    /// Repeats a read until this counter has risen above `before` on every node. Each read must
-    /// return `expected`.
+    /// Repeats a read, checking its result, until `counter` exceeds `before` on every node.
     fn read_until(&self, counter: &str, before: [u64; 3], sql: &str, expected: &[Vec<Value>]) {
         let mut client = self.client();
         for _ in 0..10_000 {
-            assert_eq!(
-                rows(client.call(&Request::Read(sql.to_owned(), Vec::new()))),
-                expected
-            );
-            if self
-                .counters(counter)
+            let request = Request::Read(sql.to_owned(), Vec::new());
+            assert_eq!(rows(client.call(&request)), expected);
+
+            let counters = self.counters(counter);
+            if counters
                 .iter()
                 .zip(before)
                 .all(|(now, before)| *now > before)
@@ -397,7 +401,7 @@ impl Drop for Cluster {
 fn rows(reply: Result<<Database as Service>::Reply, CallError>) -> Vec<Vec<Value>> {
     match reply {
         Ok(Ok(result)) => result.rows,
-        other => panic!("the request has failed: {other:?}"),
+        other => panic!("request failed: {other:?}"),
     }
 }
 
@@ -407,18 +411,16 @@ fn three_rows_stay_the_same_on_all_nodes_after_restarts() {
         INSERT INTO t VALUES (random(), julianday()) RETURNING *";
     const SELECT: &str = "SELECT * FROM t";
     let insert = |cluster: &Cluster| {
-        rows(
-            cluster
-                .client()
-                .call(&Request::Write(INSERT.to_owned(), Vec::new())),
-        )
+        let request = Request::Write(INSERT.to_owned(), Vec::new());
+        rows(cluster.client().call(&request))
     };
+
     let mut cluster = Cluster::new("restart");
     cluster.start(1..=3);
     let mut expected = insert(&cluster);
     cluster.read_until("node.checkpoints_saved", [0; 3], SELECT, &expected);
 
-    // No further checkpoint is due. So each start finds one row, and inserts two again.
+    // With no more checkpoints, every restart loads one row and replays the other two inserts.
     cluster.nodes.clear();
     cluster.config.limits.snapshot_bytes = 1 << 30;
     cluster.start(1..=3);
@@ -450,20 +452,18 @@ fn a_node_with_another_sqlite_is_refused() {
             "{error}"
         );
     };
+
     let mut cluster = Cluster::new("versions");
     cluster.start(1..=3);
-    rows(
-        cluster
-            .client()
-            .call(&Request::Write("CREATE TABLE t (a)".to_owned(), Vec::new())),
-    );
+    let create = Request::Write("CREATE TABLE t (a)".to_owned(), Vec::new());
+    rows(cluster.client().call(&create));
     cluster.assert_every_node_reads("SELECT * FROM t", &[]);
 
-    // The running cluster refuses a node without data.
+    // A node without data is rejected by the running cluster.
     cluster.nodes.pop();
     std::fs::remove_dir_all(cluster.config.node_dir(NodeId(3)).unwrap()).unwrap();
     assert_refused(&cluster, 3);
-    // Without a running cluster, the node's own data refuse it.
+    // With no cluster running, the node detects the mismatch from its own data.
     cluster.nodes.clear();
     assert_refused(&cluster, 1);
 }

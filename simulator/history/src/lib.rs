@@ -1,7 +1,7 @@
-//! Operations as clients saw them: a [`History`] of [`Operation`]s, recorded while a system runs
-//! and checked afterwards for [`linearizability`]. Module [`subject`] draws the requests.
+//! Records the operations that clients observe in a [`History`], to be checked for
+//! [`linearizability`]. The [`subject`] module generates the requests.
 //!
-//! The simulator, `demo` and the tests with real processes all use this crate. It does no I/O.
+//! This crate does no I/O, and is shared by the simulator, `demo` and the system tests.
 
 #![forbid(unsafe_code)]
 
@@ -10,32 +10,31 @@ pub mod subject;
 
 use r2p2::Instant;
 
-/// One operation of one client, from its invocation to its reply, if it was answered.
+/// A client operation, from invocation to reply.
 ///
-/// | `ret` | `output` | meaning |
+/// | `ret` | `output` | Meaning |
 /// |---|---|---|
-/// | some | some | answered: took effect between `call` and `ret`, with this output |
-/// | some | none | executed by `ret`, but the reply is lost (docs/internals/protocol/sessions.md) |
-/// | none | none | unknown: takes effect at any time after `call`, or never (docs/internals/protocol/invariants.md#consistent-replies) |
+/// | `Some` | `Some` | Took effect between `call` and `ret`, with this output |
+/// | `Some` | `None` | Took effect by `ret`, but the reply was lost |
+/// | `None` | `None` | Unknown: may take effect at any time after `call`, or never |
 ///
-/// An operation that was certainly not executed is not kept. The history only counts it
-/// ([`History::not_executed_count`]).
+/// Operations known not to have executed are only [counted](History::not_executed_count). See
+/// docs/internals/protocol/invariants.md#consistent-replies.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Operation<I, O> {
-    /// The client. Only for reports: operations of one client may overlap (pipelining).
+    /// Used only in reports, since one client's operations may overlap.
     pub client: u64,
-    /// Time of the invocation.
+    /// When the operation was invoked.
     pub call: Instant,
-    /// Time by which the operation is known to have been executed. `None` if its outcome is
-    /// unknown.
+    /// When it was known to have executed, or `None` if the outcome is unknown.
     pub ret: Option<Instant>,
     /// The request.
     pub input: I,
-    /// The reply. `None` if the reply was lost or the outcome is unknown.
+    /// The reply, if one was received.
     pub output: Option<O>,
 }
 
-/// Operations of a set of clients, in the order of their invocation.
+/// The operations of a set of clients, in invocation order.
 ///
 /// ```
 /// use r2p2::Instant;
@@ -50,12 +49,11 @@ pub struct Operation<I, O> {
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct History<I, O> {
-    /// One slot for each invocation, indexed by ticket. `None` for an operation that turned out not
-    /// to have been executed.
+    /// Indexed by ticket. `None` marks an operation that wasn't executed.
     slots: Vec<Option<Operation<I, O>>>,
 }
 
-/// Handle of one operation of one [`History`], used to record its outcome.
+/// Identifies an operation in a [`History`], for recording its outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Ticket(usize);
 
@@ -65,7 +63,7 @@ impl<I, O> History<I, O> {
         Self { slots: Vec::new() }
     }
 
-    /// Records an invocation. The outcome is unknown until it is recorded.
+    /// Records an invocation, whose outcome is unknown for now.
     pub fn call(&mut self, client: u64, now: Instant, input: I) -> Ticket {
         self.slots.push(Some(Operation {
             client,
@@ -77,29 +75,32 @@ impl<I, O> History<I, O> {
         Ticket(self.slots.len() - 1)
     }
 
-    /// Records the reply of an operation.
+    /// Records an operation's reply.
     ///
     /// # Panics
-    /// If the operation already has an outcome, or if `now` is before its invocation.
+    ///
+    /// Panics if the operation already has an outcome, or was invoked after `now`.
     pub fn ret(&mut self, ticket: Ticket, now: Instant, output: O) {
-        self.close(ticket, now).output = Some(output);
+        self.complete(ticket, now).output = Some(output);
     }
 
-    /// Records that the operation has been executed, but that its reply is lost.
+    /// Records that an operation executed but its reply was lost.
     ///
     /// # Panics
-    /// If the operation already has an outcome, or if `now` is before its invocation.
+    ///
+    /// Panics if the operation already has an outcome, or was invoked after `now`.
     pub fn executed(&mut self, ticket: Ticket, now: Instant) {
-        self.close(ticket, now);
+        self.complete(ticket, now);
     }
 
-    /// Records that the operation was certainly not executed and never will be.
+    /// Records that an operation wasn't executed and never will be.
     ///
-    /// Do not use it after a timeout or a DROP (docs/internals/protocol/flow-control.md): the
-    /// operation may still be executed, so leave its outcome unknown.
+    /// Don't use this after a timeout or a DROP, because the operation may still execute. See
+    /// docs/internals/protocol/flow-control.md.
     ///
     /// # Panics
-    /// If the operation already has an outcome.
+    ///
+    /// Panics if the operation already has an outcome.
     pub fn not_executed(&mut self, ticket: Ticket) {
         let slot = &mut self.slots[ticket.0];
         assert!(
@@ -110,7 +111,7 @@ impl<I, O> History<I, O> {
         *slot = None;
     }
 
-    /// Appends a history that was recorded with the same clock. Tickets of `other` become invalid.
+    /// Appends a history recorded with the same clock, invalidating its tickets.
     pub fn append(&mut self, other: Self) {
         self.slots.extend(other.slots);
     }
@@ -120,43 +121,44 @@ impl<I, O> History<I, O> {
         self.slots.iter().flatten()
     }
 
-    /// Returns the positions of these tickets' operations among [`History::operations`], in the
-    /// given order. Operations that were certainly not executed are left out.
-    pub(crate) fn places(&self, tickets: &[Ticket]) -> Vec<usize> {
-        let mut before = 0;
-        let mut places = Vec::with_capacity(self.slots.len());
-        for slot in &self.slots {
-            places.push(slot.is_some().then_some(before));
-            before += usize::from(slot.is_some());
+    /// Maps tickets to indices into [`History::operations`], skipping those that weren't executed.
+    pub(crate) fn indices(&self, tickets: &[Ticket]) -> Vec<usize> {
+        let mut indices = vec![None; self.slots.len()];
+        let executed = indices
+            .iter_mut()
+            .zip(&self.slots)
+            .filter(|(_, slot)| slot.is_some());
+        for (next, (index, _)) in executed.enumerate() {
+            *index = Some(next);
         }
+
         tickets
             .iter()
-            .filter_map(|ticket| places[ticket.0])
+            .filter_map(|ticket| indices[ticket.0])
             .collect()
     }
 
-    /// Number of operations with an unknown outcome.
+    /// Counts the operations with an unknown outcome.
     pub fn unknown_count(&self) -> usize {
         self.operations()
             .filter(|operation| operation.ret.is_none())
             .count()
     }
 
-    /// Number of operations that were certainly not executed.
+    /// Counts the operations known not to have executed.
     pub fn not_executed_count(&self) -> usize {
         self.slots.iter().filter(|slot| slot.is_none()).count()
     }
 
-    fn close(&mut self, ticket: Ticket, now: Instant) -> &mut Operation<I, O> {
-        let slot = self.slots[ticket.0].as_mut();
-        let operation = slot.filter(|operation| operation.ret.is_none());
-        let Some(operation) = operation else {
+    fn complete(&mut self, ticket: Ticket, now: Instant) -> &mut Operation<I, O> {
+        let Some(operation @ Operation { ret: None, .. }) = &mut self.slots[ticket.0] else {
             panic!("{ticket:?} already has an outcome")
         };
         assert!(
             operation.call <= now,
             "{ticket:?} has a reply from before it was invoked"
         );
+
         operation.ret = Some(now);
         operation
     }
@@ -219,6 +221,7 @@ mod tests {
         let refused = two.call(2, at(1), 'b');
         two.not_executed(refused);
         two.call(2, at(2), 'c');
+
         one.append(two);
         assert_eq!(one.operations().map(|o| o.input).collect::<String>(), "ac");
         assert_eq!(one.not_executed_count(), 1);

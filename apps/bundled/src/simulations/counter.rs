@@ -1,4 +1,4 @@
-//! The counter under faults: every reply is the sum of all earlier additions.
+//! Checks that every reply from the counter is the sum of all earlier additions.
 
 use hovercraft::simulator::{Model, Simulation, check};
 use rand::Rng;
@@ -11,7 +11,7 @@ pub(crate) fn simulation() -> Simulation {
         Request::Add(amount) => amount,
     };
     check(Counter::default)
-        // The amounts differ, so that a sum shows which additions it contains.
+        // Random amounts make it possible to tell which additions a sum includes.
         .requests(|rng, _| {
             if rng.random() {
                 Request::Get
@@ -23,7 +23,7 @@ pub(crate) fn simulation() -> Simulation {
         .into()
 }
 
-/// A counter whose only operation adds an amount. A read adds 0.
+/// Models the counter, treating a read as adding 0.
 enum Sum {}
 
 impl Model for Sum {
@@ -36,7 +36,11 @@ impl Model for Sum {
     }
 
     fn step(sum: &u64, amount: &u64, reply: Option<&u64>) -> Option<u64> {
-        Some(sum + amount).filter(|next| reply.is_none_or(|reply| reply == next))
+        let next = sum + amount;
+        match reply {
+            Some(reply) if *reply != next => None,
+            _ => Some(next),
+        }
     }
 
     fn observes_only(amount: &u64, _: Option<&u64>) -> bool {

@@ -1,8 +1,8 @@
-//! The key-value store under faults, with requests of all kinds.
+//! Simulates the key-value store with every kind of request.
 //!
-//! Each plain value and each counter must be linearizable according to [`KeyModel`]. That model
-//! knows neither time nor other keys, so expiries, scans and watches get only the checks that the
-//! simulator applies to every service.
+//! Plain values and counters must be linearizable according to [`KeyModel`]. The model covers a
+//! single key and has no clock, so expiries, scans and watches only get the simulator's generic
+//! checks.
 
 use std::time::Duration;
 
@@ -13,14 +13,13 @@ use hovercraft_kv::{Kv, Request, Response, checked};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-// The prefixes of the three kinds of keys.
 const COUNTERS: &str = "counter/";
 const EXPIRING: &str = "expiring/";
 const VALUES: &str = "value/";
 
-/// Number of keys of each kind. It is small, so that operations conflict.
+/// Keys per prefix. Kept small to provoke conflicts.
 const KEYS: u32 = 3;
-/// Maximum lifetime of an expiring value. Most expire while faults still occur.
+/// Short enough that most values expire while faults are still being injected.
 const TTL_MAX_MS: u64 = 200;
 
 pub(crate) fn simulation() -> Simulation {
@@ -77,12 +76,12 @@ fn key(prefix: &str, rng: &mut SmallRng) -> Bytes {
     format!("{prefix}{}", rng.random_range(0..KEYS)).into()
 }
 
-/// Returns a value that is practically unique, so that a read shows which write it has seen.
+/// Generates a practically unique value, so that a read identifies the write it observed.
 fn value(rng: &mut SmallRng) -> Bytes {
     format!("{:08x}", rng.random::<u32>()).into()
 }
 
-/// Returns the value in the client's last reply. Expecting it lets some swaps succeed.
+/// Returns the value in the client's last reply, which gives a swap a chance to succeed.
 fn last_seen(client: &SimulatedClient) -> Option<Bytes> {
     match Response::decode(client.last_reply_bytes()?).ok()? {
         Response::Value(value) | Response::Mismatch(value) => value,
@@ -90,7 +89,7 @@ fn last_seen(client: &SimulatedClient) -> Option<Bytes> {
     }
 }
 
-/// Returns the key and the operation of a request that the model can judge.
+/// Translates a request for the model, or returns `None` if the model doesn't cover it.
 fn modelled(request: Bytes) -> Option<(Bytes, KeyOp)> {
     match checked::operation(&request).ok()? {
         Op::Key { key, op } if !key.starts_with(EXPIRING.as_bytes()) => Some((key, op)),
@@ -99,14 +98,15 @@ fn modelled(request: Bytes) -> Option<(Bytes, KeyOp)> {
 }
 
 fn describe_request(bytes: &[u8]) -> String {
-    let request = Request::decode(&Bytes::copy_from_slice(bytes));
-    request.map_or_else(|error| error.to_string(), |request| format!("{request:?}"))
+    match Request::decode(&Bytes::copy_from_slice(bytes)) {
+        Ok(request) => format!("{request:?}"),
+        Err(error) => error.to_string(),
+    }
 }
 
 fn describe_response(bytes: &[u8]) -> String {
-    let response = Response::decode(&Bytes::copy_from_slice(bytes));
-    response.map_or_else(
-        |error| error.to_string(),
-        |response| format!("{response:?}"),
-    )
+    match Response::decode(&Bytes::copy_from_slice(bytes)) {
+        Ok(response) => format!("{response:?}"),
+        Err(error) => error.to_string(),
+    }
 }

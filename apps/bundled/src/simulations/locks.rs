@@ -1,14 +1,14 @@
-//! The lock service under faults: a lock never returns to a former holder.
+//! Checks that a lock never reverts to a former holder.
 //!
-//! Clients here send requests at random. The tests of `hovercraft-locks` simulate clients that
-//! follow the protocol, and check that two of them never rely on a lock at the same time.
+//! These clients send random requests. The tests in `hovercraft-locks` simulate clients that follow
+//! the protocol, and check mutual exclusion.
 
 use hovercraft::simulator::{Model, SimulatedClient, Simulation, check};
 use hovercraft_locks::{LEASE_MIN, Locks, Reply, Request};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-/// Number of locks. It is small, so that clients wait for each other.
+/// Kept small to provoke contention.
 const LOCKS: u32 = 2;
 
 pub(crate) fn simulation() -> Simulation {
@@ -28,7 +28,7 @@ fn request(rng: &mut SmallRng, client: &SimulatedClient) -> Request {
         0..40 => Request::Claim {
             name,
             owner: format!("client {}", client.number()),
-            // Short leases can expire within a run.
+            // Short enough to expire within a run.
             lease: rng.random_range(LEASE_MIN..2 * LEASE_MIN),
             wait: rng.random_ratio(3, 4),
         },
@@ -49,15 +49,13 @@ fn lock_of(request: Request) -> Option<String> {
 }
 
 fn token_in(reply: &Reply) -> Option<u64> {
-    if let Reply::Held { token } = reply {
-        Some(*token)
-    } else {
-        None
+    match reply {
+        Reply::Held { token } => Some(*token),
+        _ => None,
     }
 }
 
-/// A resource that one lock protects. It remembers the greatest fencing token, and no reply may
-/// tell a client that it holds the lock with a smaller one.
+/// Models a resource that tracks the highest fencing token and rejects any lower one.
 enum Fencing {}
 
 impl Model for Fencing {
@@ -70,11 +68,11 @@ impl Model for Fencing {
         0
     }
 
-    fn step(greatest: &u64, (): &(), reply: Option<&Option<u64>>) -> Option<u64> {
+    fn step(highest: &u64, (): &(), reply: Option<&Option<u64>>) -> Option<u64> {
         match reply {
-            Some(Some(token)) if token < greatest => None,
+            Some(Some(token)) if token < highest => None,
             Some(Some(token)) => Some(*token),
-            Some(None) | None => Some(*greatest),
+            Some(None) | None => Some(*highest),
         }
     }
 

@@ -1,9 +1,9 @@
-//! The simulations of `hovercraft sim`: the requests, invariants and models of each service.
+//! Request generators, invariants and models for `hovercraft sim`.
 //!
-//! The simulator itself checks that all replicas agree, and that each reply is the one that the log
-//! gives. A model adds an independent opinion on what the service should have replied.
+//! The simulator already checks that replicas agree and that replies match the log. A model adds an
+//! independent check of what the service should have replied.
 //!
-//! Redis runs in another process, which the simulator cannot control. The synthetic service has no
+//! Redis isn't simulated because it runs in another process, and the synthetic service has no
 //! behaviour to check.
 
 pub(crate) mod counter;

@@ -1,4 +1,4 @@
-//! Workloads of the key-value store.
+//! Workloads for the key-value store.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -12,15 +12,12 @@ use hovercraft_measure::operations::{Mix, Operation, Operations, Ycsb};
 use hovercraft_measure::popularity::{Popularity, THETA_DEFAULT};
 use rand::RngCore;
 
-/// Key of the record 0.
+/// The key of record 0, which is the template for all others.
 const KEY: [u8; 16] = *b"user000000000000";
-/// Lifetime of a value of the workload `kv-expiring`.
 const TTL: Duration = Duration::from_secs(5);
-/// Number of the first record in the benchmark workload `kv-expiring`. This workload's keys thus
-/// sort after those of the other workloads, whose records must not expire.
+/// First record of `kv-expiring`, chosen so that it never expires another workload's records.
 const FIRST_EXPIRING: u64 = 900_000_000_000;
 
-/// Operations on the records of the key-value store.
 pub(crate) struct KvLoad {
     name: &'static str,
     about: &'static str,
@@ -29,17 +26,14 @@ pub(crate) struct KvLoad {
 
 #[derive(Clone, Copy)]
 enum KvMix {
-    /// A mix of sets and gets, whose ratio comes from the option `reads`. The field is the
-    /// distribution from which keys are drawn.
-    Own(Popularity),
-    /// A mix of `get` operations and of `set` operations whose values expire. Keys are chosen
-    /// uniformly at random.
+    /// Sets and gets in the ratio given by `--reads`.
+    Plain(Popularity),
+    /// Like `Plain` with uniform popularity, but values expire after [`TTL`].
     Expiring,
     Ycsb(Ycsb),
 }
 
 impl KvLoad {
-    /// All workloads of the store.
     pub(crate) fn all() -> Vec<Self> {
         let zipf = Popularity::Zipf {
             theta: THETA_DEFAULT,
@@ -53,12 +47,12 @@ impl KvLoad {
             Self {
                 name: "kv",
                 about: "Sets and gets in the key-value store; all records are equally popular",
-                mix: KvMix::Own(Popularity::Uniform),
+                mix: KvMix::Plain(Popularity::Uniform),
             },
             Self {
                 name: "kv-zipf",
                 about: "The same with skewed popularity of the records (Zipf, 0.99)",
-                mix: KvMix::Own(zipf),
+                mix: KvMix::Plain(zipf),
             },
             Self {
                 name: "kv-expiring",
@@ -90,7 +84,7 @@ impl KvLoad {
     fn value_len(&self, options: &WorkloadOptions) -> usize {
         match self.mix {
             KvMix::Ycsb(_) => options.value_size.unwrap_or(1000),
-            KvMix::Own(_) | KvMix::Expiring => options.value_len(),
+            KvMix::Plain(_) | KvMix::Expiring => options.value_len(),
         }
     }
 }
@@ -120,15 +114,15 @@ impl Workload for KvLoad {
     }
 
     fn requests(&self, options: &WorkloadOptions, part: Part) -> Box<dyn Requests> {
-        let own = Mix {
+        let plain = Mix {
             read: options.reads,
             update: 1.0 - options.reads,
             ..Mix::default()
         };
         let (mix, popularity) = match self.mix {
             KvMix::Ycsb(ycsb) => (ycsb.mix(), ycsb.popularity()),
-            KvMix::Own(popularity) => (own, popularity),
-            KvMix::Expiring => (own, Popularity::Uniform),
+            KvMix::Plain(popularity) => (plain, popularity),
+            KvMix::Expiring => (plain, Popularity::Uniform),
         };
         let operations = Operations::new(
             mix,
@@ -138,12 +132,15 @@ impl Workload for KvLoad {
             part.number,
             part.parts,
         );
-        let expires = matches!(self.mix, KvMix::Expiring);
-        let first = if expires { FIRST_EXPIRING } else { 0 };
-        Box::new(Kv {
+
+        let (first_record, ttl) = match self.mix {
+            KvMix::Expiring => (FIRST_EXPIRING, Some(TTL)),
+            KvMix::Plain(_) | KvMix::Ycsb(_) => (0, None),
+        };
+        Box::new(KvRequests {
             operations,
-            first,
-            sets: Sets::new(self.value_len(options), expires),
+            first_record,
+            sets: SetEncoder::new(self.value_len(options), ttl),
         })
     }
 
@@ -154,14 +151,14 @@ impl Workload for KvLoad {
         Some(Box::new(Fill {
             next: part.number,
             step: part.parts,
-            sets: Sets::new(self.value_len(options), false),
+            sets: SetEncoder::new(self.value_len(options), None),
         }))
     }
 
     fn describe(&self, options: &WorkloadOptions) -> String {
         let reads = match self.mix {
             KvMix::Ycsb(_) => String::new(),
-            KvMix::Own(_) | KvMix::Expiring => format!(", {:.0} % reads", options.reads * 100.0),
+            KvMix::Plain(_) | KvMix::Expiring => format!(", {:.0} % reads", options.reads * 100.0),
         };
         format!(
             "{}, {} records of {} B{reads}",
@@ -172,124 +169,110 @@ impl Workload for KvLoad {
     }
 }
 
-/// Requests to the service [`kv`].
-struct Kv {
+struct KvRequests {
     operations: Operations,
-    /// Number of the first key-value record that this benchmark workload uses. It is added to each
-    /// record number before the key is derived.
-    first: u64,
-    sets: Sets,
+    /// Offset added to each record number.
+    first_record: u64,
+    sets: SetEncoder,
 }
 
-impl Requests for Kv {
+impl KvRequests {
+    fn get(&self, record: u64) -> Bytes {
+        let key = key(self.first_record + record);
+        kv::Request::Get { key }.encode()
+    }
+
+    fn set(&mut self, record: u64) -> Bytes {
+        let rng = self.operations.rng();
+        self.sets
+            .encode(self.first_record + record, |value| rng.fill_bytes(value))
+    }
+}
+
+impl Requests for KvRequests {
     fn draw(&mut self) -> Request {
-        let first = self.first;
-        let get = |record| {
-            (
-                Class::Read,
-                kv::Request::Get {
-                    key: key(first + record),
-                }
-                .encode(),
-            )
-        };
-        let (class, body) = match self.operations.draw() {
-            Operation::Read(record) => get(record),
-            Operation::Write(record) => self.set(record),
-            Operation::Scan(record, limit) => (
-                Class::Read,
-                kv::Request::Scan {
-                    start: key(record),
-                    end: None,
-                    limit,
-                }
-                .encode(),
-            ),
-            Operation::ReadModifyWrite(record) => {
-                let (class, body) = get(record);
-                return Request {
-                    class,
-                    body,
-                    then: Some(self.set(record)),
-                };
-            }
-        };
-        Request {
+        let single = |class, body| Request {
             class,
             body,
             then: None,
+        };
+
+        match self.operations.draw() {
+            Operation::Read(record) => single(Class::Read, self.get(record)),
+            Operation::Write(record) => single(Class::Write, self.set(record)),
+            Operation::Scan(record, limit) => {
+                let scan = kv::Request::Scan {
+                    start: key(record),
+                    end: None,
+                    limit,
+                };
+                single(Class::Read, scan.encode())
+            }
+            Operation::ReadModifyWrite(record) => Request {
+                class: Class::Read,
+                body: self.get(record),
+                then: Some((Class::Write, self.set(record))),
+            },
         }
     }
 }
 
-impl Kv {
-    fn set(&mut self, record: u64) -> (Class, Bytes) {
-        (
-            Class::Write,
-            self.sets.encode(self.first + record, |value| {
-                self.operations.rng().fill_bytes(value)
-            }),
-        )
-    }
-}
-
-/// Encodes `Set` requests by overwriting key and value in a copy of a template. The copies share
-/// one allocation, because the load generator may share its CPU cores with the nodes.
-struct Sets {
+/// Encodes `Set` requests by patching the key and value into a copy of a template.
+///
+/// The copies share one allocation to save CPU time, since the load generator may compete with the
+/// nodes for cores.
+struct SetEncoder {
     template: Bytes,
-    memory: BytesMut,
-    key_at: usize,
+    buffer: BytesMut,
+    key_offset: usize,
     value: Range<usize>,
 }
 
-impl Sets {
-    fn new(value_len: usize, expires: bool) -> Self {
+impl SetEncoder {
+    fn new(value_len: usize, ttl: Option<Duration>) -> Self {
         let encode = |key: Bytes, byte| {
             let value = vec![byte; value_len].into();
-            if expires {
-                kv::Request::SetFor {
-                    key,
-                    value,
-                    ttl: TTL,
-                }
-            } else {
-                kv::Request::Set { key, value }
-            }
-            .encode()
+            let request = match ttl {
+                Some(ttl) => kv::Request::SetFor { key, value, ttl },
+                None => kv::Request::Set { key, value },
+            };
+            request.encode()
         };
         let template = encode(key(0), 0);
-        let difference = |other: Bytes| {
+
+        // Locate each field by changing it and looking for the first byte that differs.
+        let first_difference = |other: Bytes| {
             template
                 .iter()
                 .zip(other)
-                .take_while(|(own, other)| *own == other)
+                .take_while(|(a, b)| *a == b)
                 .count()
         };
-        let key_at = difference(encode(vec![0; KEY.len()].into(), 0));
-        let value_at = difference(encode(key(0), 1));
+        let key_offset = first_difference(encode(vec![0; KEY.len()].into(), 0));
+        let value_offset = first_difference(encode(key(0), 1));
+
         Self {
             template,
-            memory: BytesMut::with_capacity(16 << 10),
-            key_at,
-            value: value_at..value_at + value_len,
+            buffer: BytesMut::with_capacity(16 << 10),
+            key_offset,
+            value: value_offset..value_offset + value_len,
         }
     }
 
     fn encode(&mut self, record: u64, fill: impl FnOnce(&mut [u8])) -> Bytes {
-        let set = &mut self.memory;
+        let set = &mut self.buffer;
         set.extend_from_slice(&self.template);
-        number(&mut set[self.key_at..][..KEY.len()], record);
+        write_record_number(&mut set[self.key_offset..][..KEY.len()], record);
         fill(&mut set[self.value.clone()]);
         set.split().freeze()
     }
 }
 
-/// Requests that write one load thread's share of the records, in order: record `next`, and every
-/// `step`-th record after it.
+/// Writes one load thread's share of the initial records.
 struct Fill {
     next: u64,
     step: u64,
-    sets: Sets,
+    sets: SetEncoder,
 }
 
 impl Requests for Fill {
@@ -304,19 +287,19 @@ impl Requests for Fill {
     }
 }
 
-/// Key of a record. Keys sort by record number, so that a scan finds neighbouring records.
+/// Keys sort by record number, so a scan returns neighbouring records.
 fn key(record: u64) -> Bytes {
     let mut key = KEY;
-    number(&mut key, record);
+    write_record_number(&mut key, record);
     Bytes::copy_from_slice(&key)
 }
 
-/// Writes the decimal digits of `record` into the end of `key`, which must be a copy of the
-/// template [`KEY`]. Using `format!` instead would cost the load generator as much CPU time as the
-/// client's protocol code.
-fn number(key: &mut [u8], mut record: u64) {
+/// Writes `record` in decimal at the end of `key`, a copy of [`KEY`]. `format!` would cost as much
+/// CPU time as the client's entire protocol code.
+fn write_record_number(key: &mut [u8], mut record: u64) {
     for digit in key[4..].iter_mut().rev() {
-        (*digit, record) = (b'0' + (record % 10) as u8, record / 10);
+        *digit = b'0' + (record % 10) as u8;
+        record /= 10;
         if record == 0 {
             break;
         }
@@ -332,9 +315,9 @@ mod tests {
         for len in [0, 1, 300] {
             let key = Bytes::from("user000000010203");
             let value = Bytes::from(vec![7; len]);
-            let encode = |expires| Sets::new(len, expires).encode(10_203, |value| value.fill(7));
+            let encode = |ttl| SetEncoder::new(len, ttl).encode(10_203, |value| value.fill(7));
             assert_eq!(
-                encode(false),
+                encode(None),
                 kv::Request::Set {
                     key: key.clone(),
                     value: value.clone()
@@ -342,7 +325,7 @@ mod tests {
                 .encode()
             );
             assert_eq!(
-                encode(true),
+                encode(Some(TTL)),
                 kv::Request::SetFor {
                     key,
                     value,

@@ -1,4 +1,4 @@
-//! Workloads of `hovercraft bench` and `hovercraft redis bench`.
+//! Workloads for `hovercraft bench` and `hovercraft redis bench`.
 
 pub(crate) mod kv;
 pub mod redis;

@@ -1,4 +1,4 @@
-//! The workloads of `hovercraft redis bench` as Redis commands.
+//! Workloads for `hovercraft redis bench`.
 
 use std::io::Write as _;
 
@@ -8,13 +8,13 @@ use hovercraft_measure::tcp::RequestProtocol;
 
 const RECORDS: u64 = 10_000;
 const RECORD_LEN: usize = 1000;
-/// Maximum number of records in a scan.
+/// Maximum records per scan.
 const SCAN_MAX: u64 = 10;
-/// Number of fields in a record of YCSB-E.
+/// Fields per YCSB-E record.
 const FIELDS: usize = 10;
 
-/// Lua library for the benchmark. `fill` creates the records of all workloads. `scan` replaces the
-/// Redis module that the HovercRaft paper uses.
+/// Lua functions for the benchmark. `fill` creates the records for all workloads, and `scan` stands
+/// in for the Redis module used in the HovercRaft paper.
 pub const LIBRARY: &str = "#!lua name=ycsb
     redis.register_function('fill', function(_, args)
         local value = string.rep('x', args[2] / args[3])
@@ -23,26 +23,28 @@ pub const LIBRARY: &str = "#!lua name=ycsb
             redis.call('hset', 'user' .. n, 'field', record)
             redis.call('zadd', 'records', n, record)
             local fields = {}
-            for field = 1, args[3] do fields[2 * field - 1], fields[2 * field] = 'field' .. field, \
-                           value end
+            for field = 1, args[3] do \
+                fields[2 * field - 1], fields[2 * field] = 'field' .. field, value \
+            end
             redis.call('hset', 'post' .. n, unpack(fields))
         end
         return 'filled'
     end)
-    redis.register_function{function_name = 'scan', flags = {'no-writes'}, callback = function(_, \
-                           args)
+    redis.register_function{function_name = 'scan', flags = {'no-writes'}, \
+                            callback = function(_, args)
         local records = {}
-        for n = args[1], args[2] do records[#records + 1] = table.concat(redis.call('hvals', \
-                           'post' .. n)) end
+        for n = args[1], args[2] do \
+            records[#records + 1] = table.concat(redis.call('hvals', 'post' .. n)) \
+        end
         return records
     end}";
 
-/// The Redis command that fills the database with the records of the YCSB benchmark.
+/// Returns the command that populates the database.
 pub fn fill() -> String {
     format!("fcall fill 0 {RECORDS} {RECORD_LEN} {FIELDS}")
 }
 
-/// A workload that `--workloads` can name.
+/// A value for `--workloads`.
 #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 #[expect(
     missing_docs,
@@ -63,7 +65,7 @@ pub enum Workload {
 }
 
 impl Workload {
-    /// The YCSB workload that defines the mix of operations, if any.
+    /// Returns the YCSB workload that defines the operation mix, if any.
     pub fn ycsb(self) -> Option<Ycsb> {
         Some(match self {
             Self::A => Ycsb::A,
@@ -76,7 +78,7 @@ impl Workload {
         })
     }
 
-    /// Name in the table of results.
+    /// Returns the label used in the results table.
     pub fn name(self) -> String {
         match self {
             Self::Range => "ZRANGE".into(),
@@ -86,89 +88,98 @@ impl Workload {
     }
 }
 
-/// The commands of a workload, and the parser of their replies.
+/// Generates a workload's commands and recognizes their replies.
 pub struct Load {
     workload: Workload,
     operations: Operations,
-    /// Whether `WAIT 1` follows each write.
     waits: bool,
 }
 
 impl Load {
-    /// Creates the load. With `waits`, `WAIT 1` follows each write.
+    /// Creates the load. If `waits` is set, every write is followed by `WAIT 1`.
     pub fn new(workload: Workload, waits: bool) -> Self {
-        let ycsb = workload.ycsb();
-        let mix = ycsb.map_or(
-            Mix {
-                update: 1.0,
-                ..Mix::default()
-            },
-            Ycsb::mix,
-        );
-        let popularity = ycsb.map_or(Popularity::Uniform, Ycsb::popularity);
+        let (mix, popularity) = match workload.ycsb() {
+            Some(ycsb) => (ycsb.mix(), ycsb.popularity()),
+            None => {
+                let updates = Mix {
+                    update: 1.0,
+                    ..Mix::default()
+                };
+                (updates, Popularity::Uniform)
+            }
+        };
         Self {
             workload,
             operations: Operations::new(mix, popularity, RECORDS, 1, 0, 1),
             waits,
         }
     }
-}
 
-impl RequestProtocol for Load {
-    fn request(&mut self, to: &mut Vec<u8>) {
-        let mut send = |command: String| {
-            _ = write!(to, "*{}\r\n", command.split(' ').count());
-            command
-                .split(' ')
-                .for_each(|word| _ = write!(to, "${}\r\n{word}\r\n", word.len()));
-        };
-        let number = match self.operations.draw() {
-            Operation::Read(number) => return send(format!("HGET user{number} field")),
-            Operation::Scan(first, count) => {
-                let scan = if self.workload == Workload::E {
-                    "FCALL_RO scan 0"
-                } else {
-                    "ZRANGE records"
-                };
-                return send(format!("{scan} {first} {}", first + count % SCAN_MAX));
-            }
-            Operation::Write(number) => number,
-            Operation::ReadModifyWrite(number) => {
-                send(format!("HMGET user{number} field"));
-                number
-            }
-        };
-        send(match self.workload {
-            Workload::Set => format!("SET key{number} {number:024}"),
+    fn encode_write(&self, record: u64, out: &mut Vec<u8>) {
+        let command = match self.workload {
+            Workload::Set => format!("SET key{record} {record:024}"),
             Workload::E => {
                 let value = "y".repeat(RECORD_LEN / FIELDS);
-                (1..=FIELDS).fold(format!("HSET post{number}"), |command, field| {
+                (1..=FIELDS).fold(format!("HSET post{record}"), |command, field| {
                     format!("{command} field{field} {value}")
                 })
             }
-            Workload::Range => format!("ZADD records {number} {number}{}", "y".repeat(RECORD_LEN)),
-            _ => format!("HSET user{number} field {}", "y".repeat(RECORD_LEN)),
-        });
+            Workload::Range => format!("ZADD records {record} {record}{}", "y".repeat(RECORD_LEN)),
+            _ => format!("HSET user{record} field {}", "y".repeat(RECORD_LEN)),
+        };
+        encode(&command, out);
+
         if self.waits {
-            send("WAIT 1 0".to_owned());
+            encode("WAIT 1 0", out);
+        }
+    }
+}
+
+impl RequestProtocol for Load {
+    fn request(&mut self, out: &mut Vec<u8>) {
+        match self.operations.draw() {
+            Operation::Read(record) => encode(&format!("HGET user{record} field"), out),
+            Operation::Scan(first, count) => {
+                let scan = match self.workload {
+                    Workload::E => "FCALL_RO scan 0",
+                    _ => "ZRANGE records",
+                };
+                let last = first + count % SCAN_MAX;
+                encode(&format!("{scan} {first} {last}"), out);
+            }
+            Operation::Write(record) => self.encode_write(record, out),
+            Operation::ReadModifyWrite(record) => {
+                encode(&format!("HMGET user{record} field"), out);
+                self.encode_write(record, out);
+            }
         }
     }
 
-    /// Whether `bytes` has the complete reply to one operation. Counting lines suffices, because no
-    /// record contains a line break.
+    /// Counting lines is enough to detect a complete reply, because no record contains a line
+    /// break.
     fn answered(&self, bytes: &[u8]) -> Result<bool, String> {
         let text = str::from_utf8(bytes).map_err(|error| error.to_string())?;
         let Some((first, _)) = text.split_once('\r') else {
             return Ok(false);
         };
-        let write = 1 + usize::from(self.waits);
+
+        let write_lines = if self.waits { 2 } else { 1 };
         let lines = match first.split_at_checked(1) {
-            Some(("+" | ":", _)) => write,
-            Some(("$", len)) => 1 + usize::from(len != "-1"),
-            Some(("*", _)) if self.workload == Workload::F => 3 + write,
+            Some(("+" | ":", _)) => write_lines,
+            Some(("$", "-1")) => 1,
+            Some(("$", _)) => 2,
+            Some(("*", _)) if self.workload == Workload::F => 3 + write_lines,
             Some(("*", count)) => 1 + 2 * count.parse().unwrap_or(0),
-            _ => return Err(format!("the server has answered {first}")),
+            _ => return Err(format!("unexpected reply from the server: {first}")),
         };
         Ok(text.matches('\n').count() >= lines)
+    }
+}
+
+/// Appends a space-separated command to `out` as a RESP array.
+fn encode(command: &str, out: &mut Vec<u8>) {
+    _ = write!(out, "*{}\r\n", command.split(' ').count());
+    for word in command.split(' ') {
+        _ = write!(out, "${}\r\n{word}\r\n", word.len());
     }
 }

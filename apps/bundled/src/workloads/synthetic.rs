@@ -1,4 +1,4 @@
-//! The workload of the synthetic service.
+//! The workload for the synthetic service.
 
 use hovercraft::Class;
 use hovercraft::service::BoxError;
@@ -9,7 +9,6 @@ use rand::{Rng, SeedableRng};
 
 use crate::synthetic;
 
-/// Requests that define their own computing time and reply size.
 pub(crate) struct SyntheticLoad;
 
 impl Workload for SyntheticLoad {
@@ -18,7 +17,7 @@ impl Workload for SyntheticLoad {
     }
 
     fn about(&self) -> &str {
-        "Requests that define their own computing time and reply size"
+        "Requests that specify their own CPU time and reply size"
     }
 
     fn options(&self) -> &'static [&'static str] {
@@ -26,10 +25,10 @@ impl Workload for SyntheticLoad {
     }
 
     fn prepare(&self, options: &WorkloadOptions) -> Result<(), BoxError> {
-        let least = synthetic::REQUEST_LEN;
-        if options.request_size < least {
+        let min = synthetic::REQUEST_LEN;
+        if options.request_size < min {
             return Err(format!(
-                "--request-size is too small: a synthetic request has at least {least} bytes"
+                "--request-size is too small: a synthetic request has at min {min} bytes"
             )
             .into());
         }
@@ -38,7 +37,7 @@ impl Workload for SyntheticLoad {
 
     fn requests(&self, options: &WorkloadOptions, part: Part) -> Box<dyn Requests> {
         let rng = SmallRng::seed_from_u64(part.own_seed());
-        Box::new(Synthetic {
+        Box::new(SyntheticRequests {
             rng,
             options: options.clone(),
             label: None,
@@ -53,6 +52,7 @@ impl Workload for SyntheticLoad {
                 format!("{us} µs, {:.1} % of them {long_us} µs", share * 100.0)
             }
         };
+
         let request = options.request_size;
         let reply = options.reply_size;
         let reads = options.reads * 100.0;
@@ -60,20 +60,20 @@ impl Workload for SyntheticLoad {
     }
 }
 
-/// Requests to the service [`synthetic`].
-struct Synthetic {
+struct SyntheticRequests {
     rng: SmallRng,
     options: WorkloadOptions,
     label: Option<&'static str>,
 }
 
-impl Requests for Synthetic {
+impl Requests for SyntheticRequests {
     fn draw(&mut self) -> Request {
         let write = self.rng.random::<f64>() >= self.options.reads;
         let us = self.options.service_time.draw(&mut self.rng);
         self.label = self.options.service_time.class_of(us);
         let cpu_ns = (us * 1e3).round() as u32;
         let partition = self.rng.random_range(0..64);
+
         let request = synthetic::Request {
             write,
             partition,

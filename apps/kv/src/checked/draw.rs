@@ -1,4 +1,4 @@
-//! Random operations of a client whose replies are checked.
+//! Generates random operations.
 
 use std::collections::BTreeMap;
 
@@ -7,35 +7,36 @@ use history::linearizability::kv::{KeyOp, Op, Ret};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-/// Percentage of each kind of operation in a random test load. The remaining operations read
-/// registers, the keys that the load uses for plain values and not as counters.
+/// The percentage of each kind of operation. The remainder are register reads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Shares {
-    /// Percentage of operations that increment a counter.
+    /// Counter increments.
     pub incr: u32,
-    /// Percentage of the operations that read a counter.
+    /// Counter reads.
     pub count: u32,
-    /// Percentage of operations that write a new value to a register (a key that is not a counter).
+    /// Register writes.
     pub set: u32,
-    /// Percentage of the operations that compare-and-set a register (a key that is not a counter).
-    /// The expected value is the value that the client saw last.
+    /// Compare-and-sets on a register, expecting the value that the client last saw.
     pub cas: u32,
-    /// Percentage of the operations that delete a register (a key that the workload reads and
-    /// overwrites).
+    /// Register deletions.
     pub del: u32,
 }
 
-/// The value that a test client last saw for each register, a key that it uses for plain values and
-/// not as a counter.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum KeyKind {
+    Counter,
+    Register,
+}
+
+/// The last value that a client saw in each register.
 #[derive(Clone, Debug)]
 pub(super) struct Seen {
     values: BTreeMap<Bytes, Option<Bytes>>,
+    /// The cache is cleared at this size, because the workload keeps moving on to new keys.
     registers_max: usize,
 }
 
 impl Seen {
-    /// Creates an empty cache of the values that a test client has seen, by key. The cache is
-    /// cleared when it holds `registers_max` keys, because the workload keeps replacing its keys.
     pub(super) fn new(registers_max: usize) -> Self {
         Self {
             values: BTreeMap::new(),
@@ -43,8 +44,7 @@ impl Seen {
         }
     }
 
-    /// Records the value that the key of `op` has after that operation, if the reply `ret` reveals
-    /// that value.
+    /// Records the value that `op` left in its key, if the reply reveals it.
     pub(super) fn remember(&mut self, op: &Op, ret: &Ret) {
         let Op::Key { key, op } = op else { return };
         let value = match (op, ret) {
@@ -55,6 +55,7 @@ impl Seen {
             (KeyOp::Del, _) => None,
             _ => return,
         };
+
         if self.values.len() >= self.registers_max {
             self.values.clear();
         }
@@ -63,13 +64,13 @@ impl Seen {
 }
 
 impl Shares {
-    /// Draws the next operation. `key` chooses the key; its second argument says whether it must be
-    /// a counter. `fresh` creates a value that is written only once.
+    /// Generates an operation. `key` picks a key of the given kind, and `fresh` creates a unique
+    /// value.
     pub(super) fn draw(
         &self,
         rng: &mut SmallRng,
         seen: &Seen,
-        key: impl FnOnce(&mut SmallRng, bool) -> Bytes,
+        key: impl FnOnce(&mut SmallRng, KeyKind) -> Bytes,
         fresh: impl FnOnce(&mut SmallRng) -> Bytes,
     ) -> Op {
         let Self {
@@ -79,19 +80,26 @@ impl Shares {
             cas,
             del,
         } = *self;
-        let dice = rng.random_range(0..100);
+
+        let roll = rng.random_range(0..100);
         let counters = incr + count;
-        let key = key(rng, dice < counters);
-        if dice < incr {
+        let kind = if roll < counters {
+            KeyKind::Counter
+        } else {
+            KeyKind::Register
+        };
+        let key = key(rng, kind);
+
+        if roll < incr {
             Op::incr(key, 1)
-        } else if dice < counters {
+        } else if roll < counters {
             Op::get(key)
-        } else if dice < counters + set {
+        } else if roll < counters + set {
             Op::set(key, fresh(rng))
-        } else if dice < counters + set + cas {
+        } else if roll < counters + set + cas {
             let expected = seen.values.get(&key).cloned().flatten();
             Op::cas(key, expected, fresh(rng))
-        } else if dice < counters + set + cas + del {
+        } else if roll < counters + set + cas + del {
             Op::del(key)
         } else {
             Op::get(key)
@@ -117,10 +125,12 @@ mod tests {
         let mut rng = SmallRng::seed_from_u64(1);
         let mut seen = Seen::new(2);
         seen.remember(&Op::get("register"), &Ret::Value(Some("old".into())));
+
         let mut counts = [0; 5];
         for _ in 0..10_000 {
-            let key = |_: &mut SmallRng, counter| {
-                Bytes::from_static(if counter { b"counter" } else { b"register" })
+            let key = |_: &mut SmallRng, kind| match kind {
+                KeyKind::Counter => Bytes::from("counter"),
+                KeyKind::Register => Bytes::from("register"),
             };
             let Op::Key { key, op } = shares.draw(&mut rng, &seen, key, |_| "new".into()) else {
                 panic!("scans are never drawn")
@@ -138,6 +148,7 @@ mod tests {
             assert!(keys.contains(std::str::from_utf8(&key).expect("text")));
             counts[at] += 1;
         }
+
         for (count, share) in counts.into_iter().zip([20_u32, 30, 20, 5, 25]) {
             assert!(share.abs_diff(count / 100) <= 2, "{counts:?}");
         }

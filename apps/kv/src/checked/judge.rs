@@ -1,5 +1,5 @@
-//! Checks the clients' observations key by key: is the history linearizable, and was every
-//! acknowledged increment executed exactly once?
+//! Checks that each key's history is linearizable, and that every acknowledged increment executed
+//! exactly once.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -14,47 +14,46 @@ use hovercraft_runtime::client::Class;
 
 use super::wire;
 
-/// History of operations on the key-value store.
+/// A history of operations on the key-value store.
 pub type KvHistory = History<Op, Ret>;
 
-/// Result of checking a history that ends with a read of every key.
+/// The result of [`judge`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Findings {
-    /// Number of operations in the checked history, including those whose outcome is unknown.
+    /// All operations, including those with an unknown outcome.
     pub operations: u64,
-    /// Acknowledged writes of all kinds.
+    /// Acknowledged writes of any kind.
     pub acknowledged_writes: u64,
-    /// Operations of unknown outcome.
+    /// Operations with an unknown outcome.
     pub unknown: u64,
-    /// Number of distinct keys in the checked history.
+    /// Distinct keys.
     pub keys: u64,
     /// Acknowledged increments.
     pub increments: u64,
-    /// Acknowledged increments that are missing from the counters.
+    /// Acknowledged increments missing from the counters.
     pub lost: i128,
-    /// Amount by which the counters exceed the total of all increments that clients have sent. An
-    /// excess shows that an increment was executed more than once.
+    /// Increments in excess of those sent, which must have executed more than once.
     pub doubled: i128,
-    /// Number of keys whose history is not linearizable.
+    /// Keys whose history isn't linearizable.
     pub not_linearizable: u64,
     /// Violations, at most one per key.
     pub violations: Vec<Finding>,
-    /// Keys for which the linearizability check exceeded its search budget without a verdict.
+    /// Keys whose check ran out of search budget.
     pub undecided: Vec<Finding>,
-    /// Final value of each key, except where an operation of unknown outcome could still change it.
+    /// The final value of each key that no pending operation could still change.
     pub settled: BTreeMap<Bytes, Option<Bytes>>,
 }
 
-/// A violation or an undecided check for one key, with the history of that key.
+/// A violation or undecided check for one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
-    /// The key, and what is wrong with it.
+    /// The key and its problem.
     pub what: String,
     /// Every operation on the key, one per line.
     pub history: String,
 }
 
-/// Checks a history that ends with a read of every key.
+/// Checks a history, which must end with a read of every key.
 pub fn judge(history: &KvHistory) -> Findings {
     let mut parts: BTreeMap<&Bytes, Vec<_>> = BTreeMap::new();
     for operation in history.operations() {
@@ -62,6 +61,7 @@ pub fn judge(history: &KvHistory) -> Findings {
             parts.entry(key).or_default().push(operation.clone());
         }
     }
+
     let mut findings = Findings {
         keys: parts.len() as u64,
         ..Findings::default()
@@ -73,8 +73,7 @@ pub fn judge(history: &KvHistory) -> Findings {
 }
 
 impl Findings {
-    /// Merges `other` into these results. `other` must come from checking a history with a
-    /// different set of keys.
+    /// Merges in the findings for a disjoint set of keys.
     pub fn add(&mut self, other: Self) {
         self.operations += other.operations;
         self.acknowledged_writes += other.acknowledged_writes;
@@ -90,78 +89,69 @@ impl Findings {
     }
 
     fn judge_key(&mut self, key: &Bytes, part: &KvHistory) {
-        let mut found = Vec::new();
+        let mut problems = Vec::new();
         self.operations += part.operations().count() as u64;
         self.unknown += part.unknown_count() as u64;
-        let writes = part
+        self.acknowledged_writes += part
             .operations()
-            .filter(|operation| operation.ret.is_some() && !is_read(&operation.input));
-        self.acknowledged_writes += writes.count() as u64;
-        let last = part
+            .filter(|operation| operation.ret.is_some() && !is_read(&operation.input))
+            .count() as u64;
+
+        let final_reply = part
             .operations()
             .max_by_key(|operation| operation.call)
             .and_then(|last| last.output.clone());
-        match last {
-            Some(Ret::Value(value)) => {
-                if part.operations().any(|operation| {
-                    matches!(
-                        operation.input,
-                        Op::Key {
-                            op: KeyOp::Incr(_),
-                            ..
-                        }
-                    )
-                }) {
-                    found.extend(self.count(key, part, value.as_ref()));
-                }
-                if part
-                    .operations()
-                    .all(|operation| operation.ret.is_some() || is_read(&operation.input))
-                {
-                    self.settled.insert(key.clone(), value);
-                }
+        if let Some(Ret::Value(value)) = final_reply {
+            if part.operations().any(|operation| is_incr(&operation.input)) {
+                problems.extend(self.check_counter(key, part, value.as_ref()));
             }
-            _ => found.push("the final read got no reply".to_owned()),
+
+            let has_pending_write = part
+                .operations()
+                .any(|operation| operation.ret.is_none() && !is_read(&operation.input));
+            if !has_pending_write {
+                self.settled.insert(key.clone(), value);
+            }
+        } else {
+            problems.push("the final read got no reply".to_owned());
         }
+
         let verdict = kv::check(part, BUDGET_DEFAULT).verdict;
         match verdict {
             Verdict::Linearizable => {}
             Verdict::NotLinearizable(_) => {
                 self.not_linearizable += 1;
-                found.push(verdict.to_string());
+                problems.push(verdict.to_string());
             }
-            Verdict::Undecided(_) => self
-                .undecided
-                .push(finding(key, &verdict.to_string(), part)),
+            Verdict::Undecided(_) => {
+                let finding = finding(key, &verdict.to_string(), part);
+                self.undecided.push(finding);
+            }
         }
-        if !found.is_empty() {
-            self.violations.push(finding(key, &found.join("; "), part));
+
+        if !problems.is_empty() {
+            let finding = finding(key, &problems.join("; "), part);
+            self.violations.push(finding);
         }
     }
 
-    /// Checks `last`, the final value of the counter `key`, against the increments in the clients'
-    /// history `part`. Returns a description of the problem, such as a lost or duplicated
-    /// increment, or `None` if they agree.
-    fn count(&mut self, key: &Bytes, part: &KvHistory, last: Option<&Bytes>) -> Option<String> {
-        let last = match last {
-            None => 0,
-            Some(value) => match std::str::from_utf8(value)
-                .ok()
-                .and_then(|text| text.parse().ok())
-            {
-                Some(number) => number,
-                None => {
-                    return Some(format!(
-                        "the counter's value is not a number: {}",
-                        value.escape_ascii()
-                    ));
-                }
-            },
+    /// Compares a counter's final value with its increments, and describes any discrepancy.
+    fn check_counter(
+        &mut self,
+        key: &Bytes,
+        part: &KvHistory,
+        final_value: Option<&Bytes>,
+    ) -> Option<String> {
+        let value = final_value.map_or(&b"0"[..], |value| value);
+        let Ok(Ok(last)) = str::from_utf8(value).map(str::parse) else {
+            let value = value.escape_ascii();
+            return Some(format!("the counter's value is not a number: {value}"));
         };
         let increments = match kv::increments(part, key) {
             Ok(increments) => increments,
             Err(error) => return Some(error.to_string()),
         };
+
         let totals = Totals::new(0, last, increments);
         self.increments += u64::try_from(totals.acknowledged).unwrap_or(0);
         self.lost += totals.lost_acknowledged;
@@ -174,6 +164,13 @@ impl From<Findings> for Judgement {
     fn from(findings: Findings) -> Self {
         let is_refuted = findings.not_linearizable > 0;
         let is_undecided = !findings.undecided.is_empty();
+        // Report a proven violation in preference to an undecided key.
+        let first = findings
+            .violations
+            .into_iter()
+            .chain(findings.undecided)
+            .next();
+
         Self {
             linearizable: !is_refuted && !is_undecided,
             undecided: !is_refuted && is_undecided,
@@ -182,19 +179,23 @@ impl From<Findings> for Judgement {
             counted: "increment",
             parts: findings.keys as usize,
             parts_name: "keys",
-            // A proven violation has priority over an undecided key.
-            reason: findings
-                .violations
-                .into_iter()
-                .chain(findings.undecided)
-                .next()
-                .map(|finding| finding.what),
+            reason: first.map(|finding| finding.what),
         }
     }
 }
 
 fn is_read(op: &Op) -> bool {
     wire::class(op) == Class::Read
+}
+
+fn is_incr(op: &Op) -> bool {
+    matches!(
+        op,
+        Op::Key {
+            op: KeyOp::Incr(_),
+            ..
+        }
+    )
 }
 
 fn finding(key: &Bytes, what: &str, part: &KvHistory) -> Finding {
@@ -213,6 +214,7 @@ fn finding(key: &Bytes, what: &str, part: &KvHistory) -> Finding {
             operation.output
         );
     }
+
     Finding {
         what: format!("key {}: {what}", key.escape_ascii()),
         history,
@@ -234,28 +236,18 @@ mod tests {
         history.ret(ticket, at(to), ret);
     }
 
-    /// Two acknowledged increments and one of unknown outcome, and one register. Both keys are read
-    /// at the end.
+    /// Builds a history with two acknowledged increments, one pending increment and a register
+    /// write, then final reads that return the given values.
     fn history(counter: &str, register: &str) -> KvHistory {
         let mut history = KvHistory::new();
         done(&mut history, 0, 10, Op::incr("n", 1), Ret::Number(1));
         done(&mut history, 6, 16, Op::incr("n", 1), Ret::Number(2));
         history.call(2, at(17), Op::incr("n", 1));
         done(&mut history, 5, 15, Op::set("a", "one"), Ret::Stored);
-        done(
-            &mut history,
-            40,
-            50,
-            Op::get("n"),
-            Ret::Value(Some(Bytes::copy_from_slice(counter.as_bytes()))),
-        );
-        done(
-            &mut history,
-            40,
-            50,
-            Op::get("a"),
-            Ret::Value(Some(Bytes::copy_from_slice(register.as_bytes()))),
-        );
+
+        let value = |text: &str| Ret::Value(Some(Bytes::copy_from_slice(text.as_bytes())));
+        done(&mut history, 40, 50, Op::get("n"), value(counter));
+        done(&mut history, 40, 50, Op::get("a"), value(register));
         history
     }
 
@@ -263,30 +255,18 @@ mod tests {
     fn consistent_histories_have_no_violations() {
         for counter in ["2", "3"] {
             let findings = judge(&history(counter, "one"));
-            assert_eq!(
-                (&findings.violations[..], &findings.undecided[..]),
-                (&[][..], &[][..])
-            );
-            assert_eq!(
-                (
-                    findings.operations,
-                    findings.acknowledged_writes,
-                    findings.unknown
-                ),
-                (6, 3, 1)
-            );
-            assert_eq!(
-                (
-                    findings.keys,
-                    findings.increments,
-                    findings.lost,
-                    findings.doubled
-                ),
-                (2, 2, 0, 0)
-            );
+            assert_eq!(findings.violations, []);
+            assert_eq!(findings.undecided, []);
+            assert_eq!(findings.operations, 6);
+            assert_eq!(findings.acknowledged_writes, 3);
+            assert_eq!(findings.unknown, 1);
+            assert_eq!(findings.keys, 2);
+            assert_eq!(findings.increments, 2);
+            assert_eq!(findings.lost, 0);
+            assert_eq!(findings.doubled, 0);
             let judgement = Judgement::from(findings.clone());
             assert!(judgement.passed() && judgement.parts == 2, "{judgement:?}");
-            // The increment of unknown outcome could still change the counter.
+            // The pending increment could still change the counter.
             assert_eq!(
                 findings.settled,
                 BTreeMap::from([("a".into(), Some("one".into()))])
@@ -298,6 +278,7 @@ mod tests {
     fn lost_and_duplicated_increments_are_violations() {
         let lost = judge(&history("1", "one"));
         assert_eq!((lost.lost, lost.doubled, lost.violations.len()), (1, 0, 1));
+
         let doubled = judge(&history("4", "one"));
         assert_eq!(
             (doubled.lost, doubled.doubled, doubled.violations.len()),
@@ -307,6 +288,7 @@ mod tests {
             doubled.violations[0].history.contains("Incr"),
             "{doubled:?}"
         );
+
         for (findings, expected) in [(lost, (1, 0)), (doubled, (0, 1))] {
             let judgement = Judgement::from(findings);
             assert_eq!(

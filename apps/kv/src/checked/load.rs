@@ -1,5 +1,4 @@
-//! [`Load`]: operations on few keys, whose history is checked for linearizability. Every
-//! acknowledged increment must have been executed exactly once.
+//! Concurrent clients contending for a few keys.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,59 +11,51 @@ use hovercraft_runtime::client::Class;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::draw::{Seen, Shares};
+use super::draw::{KeyKind, Seen, Shares};
 use super::judge::{KvHistory, judge};
 use super::wire;
 
-/// Minimum number of registers (keys that hold plain values, not counters) that the test load uses
-/// at a time. It is small, so that clients access the same keys concurrently.
+/// Kept small so that clients contend for the same keys.
 const REGISTERS_MIN: usize = 8;
-/// Average number of operations in flight per register (a key that clients read and write). With
-/// many more, the linearizability check would have to try too many orders.
+/// With much more concurrency per key, the checker would have too many orders to try.
 const IN_FLIGHT_PER_REGISTER: usize = 4;
-/// Number of registers (keys that clients read and write) in the test load for each key that
-/// clients increment as a counter.
 const REGISTERS_PER_COUNTER: usize = 2;
-/// Number of operations on a [short-lived key](Mix::short_lived_keys).
+/// Operations per [short-lived key](Mix::short_lived_keys).
 const SHORT_LIFE: u64 = 2;
 
-/// Parameters that determine the operations of a [`Load`].
+/// The parameters of a [`Load`].
 ///
-/// The operations use a fixed number of registers and counters. Each register and counter gets a
-/// new key from time to time, because a short history is quick to check for linearizability.
+/// The number of registers and counters is fixed, but each periodically moves to a new key, because
+/// short histories are faster to check.
 #[derive(Clone, Debug)]
 pub struct Mix {
-    /// Start of every key. Loads with different prefixes can be checked separately.
+    /// Prefix for all keys. Loads with different prefixes can be checked independently.
     pub prefix: String,
-    /// Seed of the clients' random choices.
+    /// Seed for the clients' random choices.
     pub seed: u64,
-    /// Percentage of the generated operations for each kind, such as increment, set or delete.
+    /// The percentage of each kind of operation.
     pub shares: Shares,
     /// Number of registers. There are half as many counters.
     pub registers: usize,
-    /// Number of operations after which the test load replaces a key by a fresh one. This keeps
-    /// each key's history short, and so quick to check for linearizability.
+    /// Operations on a key before it's replaced.
     pub operations_per_key: u64,
-    /// Number of short-lived keys that each register or counter of the test load goes through at
-    /// the start of the run. Such a key is replaced by a new one after only two operations.
+    /// How many keys each register or counter starts with that are replaced after only two
+    /// operations.
     pub short_lived_keys: u64,
-    /// Percentage of the written values that are padded by 1 to 6 kB, mostly beyond one packet.
+    /// Percentage of values padded by 1 to 6 kB, which usually takes more than one packet.
     pub long_value_percent: u32,
 }
 
-/// A key-value workload that all clients share, and whose history is checked for linearizability.
+/// A key-value workload, shared by all clients, whose history is checked for linearizability.
 #[derive(Debug)]
 pub struct Load {
     mix: Mix,
-    /// For each register (a value that the workload reads and overwrites), the number of operations
-    /// on it so far. A register moves on to new keys over time, and the count covers all of them.
+    /// Operations so far on each register, across all of its keys.
     registers: Vec<AtomicU64>,
-    /// Number of operations on each counter of the workload. A counter moves to a new key from time
-    /// to time, and the number covers all its keys.
+    /// Likewise for each counter.
     counters: Vec<AtomicU64>,
 }
 
-/// One client of a `Load`, which draws random operations and remembers the values that it has seen.
 struct Client<'a> {
     load: &'a Load,
     id: u64,
@@ -84,7 +75,7 @@ impl From<Mix> for Load {
 }
 
 impl Load {
-    /// Creates the load of `demo`, for clients that together keep `in_flight` operations in flight.
+    /// Creates the load for `demo`, sized for `in_flight` concurrent operations across all clients.
     pub fn new(in_flight: usize) -> Self {
         Self::from(Mix {
             prefix: String::new(),
@@ -103,20 +94,17 @@ impl Load {
         })
     }
 
-    /// Picks a random register, or a random counter if `counter` is set, and returns the key under
-    /// which it is currently stored. Each register and counter switches to a fresh key after a
-    /// certain number of uses.
-    fn key(&self, rng: &mut SmallRng, counter: bool) -> Bytes {
-        let slots: &[AtomicU64] = if counter {
-            &self.counters
-        } else {
-            &self.registers
+    /// Picks a random register or counter and returns its current key.
+    fn key(&self, rng: &mut SmallRng, kind: KeyKind) -> Bytes {
+        let (name, slots) = match kind {
+            KeyKind::Counter => ("counter", &self.counters),
+            KeyKind::Register => ("key", &self.registers),
         };
+
         let slot = rng.random_range(0..slots.len());
         let uses = slots[slot].fetch_add(1, Ordering::Relaxed);
-        let generation =
-            (uses / SHORT_LIFE).min(self.mix.short_lived_keys) + uses / self.mix.operations_per_key;
-        let name = if counter { "counter" } else { "key" };
+        let short_lived = (uses / SHORT_LIFE).min(self.mix.short_lived_keys);
+        let generation = short_lived + uses / self.mix.operations_per_key;
         format!("{}{name}-{slot}-{generation:04}", self.mix.prefix).into()
     }
 }
@@ -127,7 +115,7 @@ impl CheckedLoad for Load {
     }
 
     fn client(&self, id: u64) -> Box<dyn CheckedClient + '_> {
-        // Only the current keys matter.
+        // Only the current keys matter, so the cache can be small.
         let seen = Seen::new(4 * self.registers.len());
         Box::new(Client {
             load: self,
@@ -144,14 +132,16 @@ impl CheckedLoad for Load {
     ) -> Judgement {
         let (mut all, mut errors) = decode(&history);
         drop(history);
+
         match read(reads_of(keys(&all))) {
-            Ok(last) => {
-                let (last, more) = decode(&last);
-                all.append(last);
-                errors.extend(more);
+            Ok(final_reads) => {
+                let (final_reads, final_errors) = decode(&final_reads);
+                all.append(final_reads);
+                errors.extend(final_errors);
             }
             Err(failure) => errors.push(failure.to_string()),
         }
+
         let judgement = Judgement::from(judge(&all));
         Judgement {
             reason: judgement.reason.or(errors.into_iter().next()),
@@ -165,25 +155,26 @@ impl CheckedClient for Client<'_> {
         let load = self.load;
         let id = self.id;
         let fresh = |rng: &mut SmallRng| {
-            let is_long = rng.random_ratio(load.mix.long_value_percent, 100);
-            let padding = ".".repeat(if is_long {
+            let padding_len = if rng.random_ratio(load.mix.long_value_percent, 100) {
                 rng.random_range(1_000..6_000)
             } else {
                 0
-            });
+            };
+            let padding = ".".repeat(padding_len);
             Bytes::from(format!("{id}.{:016x}{padding}", rng.random::<u64>()))
         };
+
         let op = load.mix.shares.draw(
             &mut self.rng,
             &self.seen,
-            |rng, counter| load.key(rng, counter),
+            |rng, kind| load.key(rng, kind),
             fresh,
         );
         (wire::class(&op), wire::encode(&op))
     }
 
     fn answered(&mut self, request: &Bytes, reply: &Bytes) {
-        // A reply that cannot be decoded is reported with the whole history.
+        // Undecodable replies are reported later, when the whole history is checked.
         if let Ok(op) = wire::operation(request)
             && let Ok(ret) = wire::decode(&op, reply)
         {
@@ -192,24 +183,28 @@ impl CheckedClient for Client<'_> {
     }
 }
 
-/// Decodes requests and replies. Also returns an error for each reply that is malformed, or is not
-/// a result that the checker knows.
+/// Decodes a raw history, and also returns an error for each malformed or unexpected reply.
 ///
 /// # Panics
-/// If a request is not one of a [`Load`] or of [`reads_of`].
+///
+/// Panics if a request didn't come from a [`Load`] or [`reads_of`].
 pub fn decode(history: &ClientHistory) -> (KvHistory, Vec<String>) {
     let mut errors = Vec::new();
     let operations = history.operations().map(|operation| {
-        let op = wire::operation(&operation.input.1).expect("the clients sent valid requests");
-        let ret = operation
+        let (_, request) = &operation.input;
+        let op = wire::operation(request).expect("the clients sent valid requests");
+        let output = match operation
             .output
             .as_ref()
             .map(|reply| wire::decode(&op, reply))
-            .transpose();
-        let output = ret.unwrap_or_else(|why| {
-            errors.push(format!("unexpected reply to {op:?}: {why}"));
-            None
-        });
+        {
+            Some(Ok(ret)) => Some(ret),
+            Some(Err(error)) => {
+                errors.push(format!("unexpected reply to {op:?}: {error}"));
+                None
+            }
+            None => None,
+        };
         history::Operation {
             client: operation.client,
             call: operation.call,
@@ -218,19 +213,20 @@ pub fn decode(history: &ClientHistory) -> (KvHistory, Vec<String>) {
             output,
         }
     });
+
     let decoded = operations.collect();
     (decoded, errors)
 }
 
-/// Returns the keys that a history has used.
+/// Returns the keys used in `history`.
 pub fn keys(history: &KvHistory) -> BTreeSet<&Bytes> {
-    let keys = history
+    history
         .operations()
         .filter_map(|operation| match &operation.input {
             Op::Key { key, .. } => Some(key),
             Op::Scan { .. } => None,
-        });
-    keys.collect()
+        })
+        .collect()
 }
 
 /// Returns one encoded `Get` request for each key.

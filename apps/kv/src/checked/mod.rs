@@ -1,5 +1,7 @@
-//! Operations of key-value clients whose replies are checked for linearizability: how they are
-//! drawn, encoded and judged. The checker itself is [`history::linearizability::kv`].
+//! A key-value workload whose history is checked by [`history::linearizability::kv`].
+//!
+//! It uses two kinds of keys: *counters*, which are incremented, and *registers*, which are
+//! overwritten.
 
 mod draw;
 mod judge;
@@ -9,4 +11,4 @@ mod wire;
 pub use draw::Shares;
 pub use judge::{Finding, Findings, KvHistory, judge};
 pub use load::{Load, Mix, decode, keys, reads_of};
-pub use wire::{operation, reply};
+pub use wire::{ReplyError, operation, reply};

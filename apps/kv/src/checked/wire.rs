@@ -1,4 +1,4 @@
-//! Conversion between the operations of the checker and the requests of the service.
+//! Converts between the checker's operations and the store's wire format.
 
 use bytes::Bytes;
 use history::linearizability::kv::{KeyOp, Op, Ret};
@@ -6,7 +6,6 @@ use hovercraft_runtime::client::Class;
 
 use crate::{CodecError, Request, Response};
 
-/// Whether the operation reads or writes.
 pub(super) fn class(op: &Op) -> Class {
     match op {
         Op::Key {
@@ -18,39 +17,25 @@ pub(super) fn class(op: &Op) -> Class {
     }
 }
 
-/// Encodes the request for an operation.
 pub(super) fn encode(op: &Op) -> Bytes {
-    let request = match op {
-        Op::Key { key, op } => {
-            let key = key.clone();
-            match op {
-                KeyOp::Get | KeyOp::Exists => Request::Get { key },
-                KeyOp::Set(value) => Request::Set {
-                    key,
-                    value: value.clone(),
-                },
-                KeyOp::Del => Request::Del { key },
-                KeyOp::Cas { expect, new } => Request::Cas {
-                    key,
-                    expect: expect.clone(),
-                    new: new.clone(),
-                },
-                KeyOp::Incr(delta) => Request::Incr { key, delta: *delta },
-            }
-        }
-        Op::Scan { start, end, limit } => Request::Scan {
-            start: start.clone(),
-            end: end.clone(),
-            limit: *limit,
+    let request = match op.clone() {
+        Op::Key { key, op } => match op {
+            KeyOp::Get | KeyOp::Exists => Request::Get { key },
+            KeyOp::Set(value) => Request::Set { key, value },
+            KeyOp::Del => Request::Del { key },
+            KeyOp::Cas { expect, new } => Request::Cas { key, expect, new },
+            KeyOp::Incr(delta) => Request::Incr { key, delta },
         },
+        Op::Scan { start, end, limit } => Request::Scan { start, end, limit },
     };
     request.encode()
 }
 
-/// Decodes a request as an operation of the checker.
+/// Decodes a request into a checker operation.
 ///
 /// # Errors
-/// The request is malformed, or the checker has no model for it.
+///
+/// Fails if the request is malformed or the checker can't model it.
 pub fn operation(request: &Bytes) -> Result<Op, CodecError> {
     Ok(match Request::decode(request)? {
         Request::Get { key } => Op::get(key),
@@ -59,43 +44,52 @@ pub fn operation(request: &Bytes) -> Result<Op, CodecError> {
         Request::Cas { key, expect, new } => Op::cas(key, expect, new),
         Request::Incr { key, delta } => Op::incr(key, delta),
         Request::Scan { start, end, limit } => Op::Scan { start, end, limit },
-        // The checker has no model for time.
+        // The model has no clock, sessions or quota.
         Request::SetFor { .. } | Request::Watch { .. } | Request::Quota { .. } => {
             return Err(CodecError::BadValue("checked operation"));
         }
     })
 }
 
-/// Decodes the reply to an operation.
+/// Like [`reply`], but also handles `Exists`, which is sent as a `Get`.
+pub(super) fn decode(op: &Op, body: &Bytes) -> Result<Ret, ReplyError> {
+    let is_exists = matches!(
+        op,
+        Op::Key {
+            op: KeyOp::Exists,
+            ..
+        }
+    );
+    match reply(body)? {
+        Ret::Value(value) if is_exists => Ok(Ret::Exists(value.is_some())),
+        ret => Ok(ret),
+    }
+}
+
+/// Decodes a response into a checker result.
 ///
 /// # Errors
-/// The reply is malformed, or is an `Error`, `Page`, `Watching` or `Usage`.
-pub(super) fn decode(op: &Op, body: &Bytes) -> Result<Ret, String> {
-    Ok(match (op, reply(body)?) {
-        (
-            Op::Key {
-                op: KeyOp::Exists, ..
-            },
-            Ret::Value(value),
-        ) => Ret::Exists(value.is_some()),
-        (_, ret) => ret,
+///
+/// Fails if the response is malformed, or is an `Error`, `Page`, `Watching` or `Usage`.
+pub fn reply(body: &Bytes) -> Result<Ret, ReplyError> {
+    Ok(match Response::decode(body)? {
+        Response::Value(value) => Ret::Value(value),
+        Response::Stored => Ret::Stored,
+        Response::Deleted(existed) => Ret::Deleted(existed),
+        Response::Swapped => Ret::Swapped,
+        Response::Mismatch(found) => Ret::Mismatch(found),
+        Response::Number(sum) => Ret::Number(sum),
+        other => return Err(ReplyError::Unexpected(other)),
     })
 }
 
-/// Decodes a response as a reply of the checker.
-///
-/// # Errors
-/// The response is malformed, or is an `Error`, `Page`, `Watching` or `Usage`.
-pub fn reply(body: &Bytes) -> Result<Ret, String> {
-    Ok(
-        match Response::decode(body).map_err(|error| error.to_string())? {
-            Response::Value(value) => Ret::Value(value),
-            Response::Stored => Ret::Stored,
-            Response::Deleted(existed) => Ret::Deleted(existed),
-            Response::Swapped => Ret::Swapped,
-            Response::Mismatch(found) => Ret::Mismatch(found),
-            Response::Number(sum) => Ret::Number(sum),
-            other => return Err(format!("{other:?}")),
-        },
-    )
+/// An error from [`reply`].
+#[derive(Debug, thiserror::Error)]
+pub enum ReplyError {
+    /// The response couldn't be decoded.
+    #[error(transparent)]
+    Malformed(#[from] CodecError),
+    /// The checker has no equivalent for this response.
+    #[error("{0:?}")]
+    Unexpected(Response),
 }

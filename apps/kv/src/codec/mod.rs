@@ -1,5 +1,6 @@
-//! Encoding of requests and responses: one byte for the kind, then length-prefixed fields in
-//! network byte order. Decoding never panics, and never allocates more than the input justifies.
+//! The wire format: a tag byte, then big-endian integers and length-prefixed fields.
+//!
+//! Decoding never panics, and its allocations are bounded by the size of the input.
 
 use std::ops::Deref;
 use std::time::Duration;
@@ -7,95 +8,93 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, TryGetError};
 use serde::{Deserialize, Serialize};
 
-/// Maximum length of a key in bytes.
+/// Maximum key length in bytes.
 pub const KEY_MAX: usize = 1024;
-/// Maximum length of a value in bytes. With its key it must fit into a request, which has at most
-/// 64 KiB by default.
+/// Maximum value length in bytes, which leaves space for the key in a default 64 KiB request.
 pub const VALUE_MAX: usize = 60 << 10;
-/// Maximum number of pairs in one page of a scan.
+/// Maximum number of rows in one page of a scan.
 pub const PAGE_MAX: u64 = 10_000;
 
-/// A request of a client. Keys and values are arbitrary bytes.
+/// A request to the store. Keys and values are arbitrary bytes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Request<B = Bytes> {
-    /// Returns the value of a key.
+    /// Reads a value.
     Get {
         /// The key.
         key: B,
     },
-    /// Sets the value of a key.
+    /// Stores a value.
     Set {
         /// The key.
         key: B,
         /// The new value.
         value: B,
     },
-    /// Sets the value of a key, and deletes it after some time.
+    /// Stores a value that expires.
     SetFor {
         /// The key.
         key: B,
         /// The new value.
         value: B,
-        /// Time until the store deletes the value, in whole milliseconds.
+        /// Time to live, truncated to milliseconds.
         ttl: Duration,
     },
-    /// Deletes the value of a key.
+    /// Deletes a key.
     Del {
-        /// The key to delete.
+        /// The key.
         key: B,
     },
-    /// Sets the value of a key if it has the expected one (compare and swap).
+    /// Compare-and-swap: stores `new` only if the current value is `expect`.
     Cas {
         /// The key.
         key: B,
-        /// The expected value; `None` if the key must have no value.
+        /// The expected value, or `None` if the key must not exist.
         expect: Option<B>,
         /// The new value.
         new: B,
     },
-    /// Adds to the value of a key, which must be a decimal number in the form that this request
-    /// writes ("+7" and "007" are rejected). A key without a value counts as 0.
+    /// Adds to a number, treating a missing key as 0. The value must be in canonical decimal form,
+    /// so "+7" and "007" are rejected.
     Incr {
         /// The key.
         key: B,
         /// The number to add.
         delta: i64,
     },
-    /// Returns the pairs in `start..end`, in key order.
+    /// Reads the rows in `start..end`, in key order.
     Scan {
-        /// First key of the range.
+        /// Inclusive lower bound.
         start: B,
-        /// First key after the range; `None` for an open end.
+        /// Exclusive upper bound, if any.
         end: Option<B>,
-        /// Maximum number of key-value pairs that the scan returns; at least 1.
+        /// Maximum number of rows to return. Must be at least 1.
         limit: u64,
     },
-    /// Makes the client receive every later [`Change`] of the keys with this prefix, until its
-    /// session ends. Each client watches one prefix: another request replaces it.
+    /// Subscribes to every [`Change`] under a prefix until the session ends, replacing the client's
+    /// previous watch.
     Watch {
-        /// The prefix; all keys if it is empty.
+        /// The key prefix. An empty one matches all keys.
         prefix: B,
     },
-    /// Asks for the store's [usage](Response::Usage) and the cluster's quota. Keys, values and
-    /// expiry times count towards it.
+    /// Reads the store's [usage](Response::Usage), which includes keys, values and expiry times.
     Quota {
-        /// A new quota. The store answers that with an error, because it takes an admin command.
+        /// Must be `None`, because changing the quota requires an admin command.
         bytes: Option<u64>,
     },
 }
 
-/// A response of the store.
+/// A response from the store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Response {
     /// Reply to `Get`.
     Value(Option<Bytes>),
     /// Reply to `Set` and `SetFor`.
     Stored,
-    /// Reply to `Del`: whether the key had a value.
+    /// Reply to `Del`: whether the key existed.
     Deleted(bool),
-    /// Reply to `Cas`: the value was replaced.
+    /// Reply to a successful `Cas`.
     Swapped,
-    /// Reply to `Cas`: the key did not have the expected value. Contains the actual value, if any.
+    /// Reply to a failed `Cas`, with the actual value.
     Mismatch(Option<Bytes>),
     /// Reply to `Incr`: the sum.
     Number(i64),
@@ -103,55 +102,55 @@ pub enum Response {
     Page(Page),
     /// Reply to `Watch`.
     Watching,
-    /// Reply to `Quota`: the store's size limit, and how much of it is used.
+    /// Reply to `Quota`.
     Usage {
-        /// Number of bytes that count against the quota.
+        /// Bytes counted against the quota.
         used: u64,
         /// The quota in bytes.
         quota: u64,
     },
-    /// Reply to a rejected request, with the reason. The store is unchanged.
+    /// The request failed for this reason, and changed nothing.
     Error(String),
 }
 
-/// A change of the store, as reported to the clients that watch the key.
+/// An event sent to the clients that watch a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// A key was set. The new value may equal the old value.
+    /// The key was set, possibly to the value it already had.
     Set {
         /// The key.
         key: Bytes,
         /// Its new value.
         value: Bytes,
     },
-    /// A client has deleted the value of this key.
+    /// The key was deleted.
     Deleted(Bytes),
-    /// The value of this key has expired.
+    /// The key expired.
     Expired(Bytes),
 }
 
-/// Part of the result of a scan.
+/// One page of a scan.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Page {
-    /// Keys with their values, in key order.
+    /// Keys and their values, in key order.
     pub pairs: Vec<(Bytes, Bytes)>,
-    /// Key at which the next page starts, if the range has more pairs.
+    /// Where the next page starts, if there is one.
     pub next: Option<Bytes>,
 }
 
-/// Reason why bytes are not a valid request or response.
+/// An error decoding a request, response or change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CodecError {
-    /// The bytes end inside a field.
+    /// The input ends in the middle of a field.
     #[error("the message ends inside a field")]
     Truncated,
-    /// More bytes follow after the last field.
+    /// There are extra bytes after the last field.
     #[error("{0} bytes follow the end of the message")]
     TrailingBytes(usize),
-    /// The first byte is not a known kind.
+    /// The tag byte isn't recognized.
     #[error("unknown kind of message: {0}")]
     UnknownKind(u8),
-    /// A flag or a text has an invalid value.
+    /// A flag or string is invalid.
     #[error("invalid value of the {0}")]
     BadValue(&'static str),
     /// The key is longer than [`KEY_MAX`].
@@ -189,7 +188,7 @@ const CHANGE_DELETED: u8 = 2;
 const CHANGE_EXPIRED: u8 = 3;
 
 impl Request {
-    /// Whether the request changes nothing.
+    /// Returns whether the request is read-only.
     pub fn is_read(&self) -> bool {
         matches!(
             self,
@@ -197,7 +196,7 @@ impl Request {
         )
     }
 
-    /// Whether `bytes` is a valid encoding of a read request. Only a scan needs full decoding.
+    /// Checks for a well-formed read, fully decoding only scans.
     pub(super) fn is_valid_read(bytes: &[u8]) -> bool {
         match *bytes {
             [GET, a, b, c, d, ref key @ ..] => {
@@ -209,126 +208,126 @@ impl Request {
         }
     }
 
-    /// The key of an encoded request; `None` if it concerns many keys. For a malformed request the
-    /// result is arbitrary.
+    /// Peeks at a request's key, or returns `None` if it spans many keys. The result is arbitrary
+    /// for a malformed request.
     #[inline]
     pub(super) fn key_in(bytes: &[u8]) -> Option<&[u8]> {
         match *bytes {
             [SCAN | WATCH | GET_QUOTA | SET_QUOTA, ..] => None,
-            [_, a, b, c, d, ref rest @ ..] => Some(
-                rest.get(..u32::from_be_bytes([a, b, c, d]) as usize)
-                    .unwrap_or(rest),
-            ),
+            [_, a, b, c, d, ref rest @ ..] => {
+                let len = u32::from_be_bytes([a, b, c, d]) as usize;
+                Some(rest.get(..len).unwrap_or(rest))
+            }
             _ => Some(bytes),
         }
     }
 
-    /// The maximum number of pairs in the reply to an encoded scan; 0 for other requests.
+    /// Peeks at a scan's row limit. Returns 0 for other requests.
     #[inline]
     pub(super) fn limit_in(bytes: &[u8]) -> u64 {
-        bytes
-            .last_chunk()
-            .filter(|_| bytes[0] == SCAN)
-            .map_or(0, |limit| u64::from_be_bytes(*limit).min(PAGE_MAX))
+        match bytes.last_chunk() {
+            Some(limit) if bytes[0] == SCAN => u64::from_be_bytes(*limit).min(PAGE_MAX),
+            _ => 0,
+        }
     }
 
     /// Encodes the request.
     pub fn encode(&self) -> Bytes {
-        collect(|to| self.write(to))
+        collect(|out| self.write(out))
     }
 
-    /// Decodes a request. Its fields share the memory of `bytes`.
+    /// Decodes a request without copying its keys or values.
     ///
     /// # Errors
-    /// The first invalid field, or a key or value that exceeds its limit.
+    ///
+    /// Fails if a field is invalid, or a key or value exceeds its limit.
     pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
         Self::read(bytes.clone())
     }
 }
 
 impl<B> Request<B> {
-    /// Passes the encoded request to `to`, in pieces.
-    pub(super) fn write(&self, to: impl FnMut(&[u8]))
+    pub(super) fn write(&self, out: impl FnMut(&[u8]))
     where
         B: Deref<Target = [u8]>,
     {
-        let to = Encoder(to);
+        let out = Encoder(out);
         match self {
-            Self::Get { key } => to.u8(GET).part(key),
-            Self::Set { key, value } => to.u8(SET).part(key).part(value),
-            Self::SetFor { key, value, ttl } => to
+            Self::Get { key } => out.u8(GET).bytes(key),
+            Self::Set { key, value } => out.u8(SET).bytes(key).bytes(value),
+            Self::SetFor { key, value, ttl } => out
                 .u8(SET_FOR)
-                .part(key)
-                .part(value)
+                .bytes(key)
+                .bytes(value)
                 .u64(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
-            Self::Del { key } => to.u8(DEL).part(key),
+            Self::Del { key } => out.u8(DEL).bytes(key),
             Self::Cas { key, expect, new } => {
-                to.u8(CAS).part(key).option(expect.as_deref()).part(new)
+                out.u8(CAS).bytes(key).option(expect.as_deref()).bytes(new)
             }
-            Self::Incr { key, delta } => to.u8(INCR).part(key).u64(*delta as u64),
+            Self::Incr { key, delta } => out.u8(INCR).bytes(key).u64(*delta as u64),
             Self::Scan { start, end, limit } => {
-                to.u8(SCAN).part(start).option(end.as_deref()).u64(*limit)
+                out.u8(SCAN).bytes(start).option(end.as_deref()).u64(*limit)
             }
-            Self::Watch { prefix } => to.u8(WATCH).part(prefix),
-            Self::Quota { bytes: None } => to.u8(GET_QUOTA),
-            Self::Quota { bytes: Some(bytes) } => to.u8(SET_QUOTA).u64(*bytes),
+            Self::Watch { prefix } => out.u8(WATCH).bytes(prefix),
+            Self::Quota { bytes: None } => out.u8(GET_QUOTA),
+            Self::Quota { bytes: Some(bytes) } => out.u8(SET_QUOTA).u64(*bytes),
         };
     }
 
-    /// Decodes a request from `from`. Its keys and values are slices of `from`, not copies.
+    /// Decodes a request whose keys and values are slices of `buf`.
     #[inline(always)]
-    pub(super) fn read(mut from: B) -> Result<Self, CodecError>
+    pub(super) fn read(mut buf: B) -> Result<Self, CodecError>
     where
         B: Field,
     {
-        let request = match from.try_get_u8()? {
+        let request = match buf.try_get_u8()? {
             GET => Self::Get {
-                key: take_key(&mut from)?,
+                key: read_key(&mut buf)?,
             },
             SET => Self::Set {
-                key: take_key(&mut from)?,
-                value: take_value(&mut from)?,
+                key: read_key(&mut buf)?,
+                value: read_value(&mut buf)?,
             },
             SET_FOR => {
-                let key = take_key(&mut from)?;
-                let value = take_value(&mut from)?;
+                let key = read_key(&mut buf)?;
+                let value = read_value(&mut buf)?;
                 Self::SetFor {
                     key,
                     value,
-                    ttl: Duration::from_millis(from.try_get_u64()?),
+                    ttl: Duration::from_millis(buf.try_get_u64()?),
                 }
             }
             DEL => Self::Del {
-                key: take_key(&mut from)?,
+                key: read_key(&mut buf)?,
             },
             CAS => Self::Cas {
-                key: take_key(&mut from)?,
-                expect: take_option(&mut from)?,
-                new: take_value(&mut from)?,
+                key: read_key(&mut buf)?,
+                expect: read_option(&mut buf)?,
+                new: read_value(&mut buf)?,
             },
             INCR => Self::Incr {
-                key: take_key(&mut from)?,
-                delta: from.try_get_i64()?,
+                key: read_key(&mut buf)?,
+                delta: buf.try_get_i64()?,
             },
             SCAN => {
-                let start = take_key(&mut from)?;
-                let end = take_option(&mut from)?;
+                let start = read_key(&mut buf)?;
+                let end = read_option(&mut buf)?;
                 Self::Scan {
                     start,
                     end,
-                    limit: from.try_get_u64()?,
+                    limit: buf.try_get_u64()?,
                 }
             }
             WATCH => Self::Watch {
-                prefix: take_key(&mut from)?,
+                prefix: read_key(&mut buf)?,
             },
             GET_QUOTA => Self::Quota { bytes: None },
             SET_QUOTA => Self::Quota {
-                bytes: Some(from.try_get_u64()?),
+                bytes: Some(buf.try_get_u64()?),
             },
             other => return Err(CodecError::UnknownKind(other)),
         };
-        end(&from)?;
+        expect_end(&buf)?;
         Ok(request)
     }
 }
@@ -336,78 +335,65 @@ impl<B> Request<B> {
 impl Response {
     /// Encodes the response.
     pub fn encode(&self) -> Bytes {
-        collect(|to| self.write(to))
+        collect(|out| self.write(out))
     }
 
-    /// Encodes a [`Value`](Self::Value) response as [`write`](Self::write) does, but from a
-    /// borrowed value.
-    pub(super) fn write_value(value: Option<&[u8]>, to: impl FnMut(&[u8])) {
-        Encoder(to).u8(VALUE).option(value);
+    /// Writes a [`Value`](Self::Value) response from a borrowed value.
+    pub(super) fn write_value(value: Option<&[u8]>, out: impl FnMut(&[u8])) {
+        Encoder(out).u8(VALUE).option(value);
     }
 
-    /// Passes the encoded response to `to`, in pieces.
-    pub(super) fn write(&self, to: impl FnMut(&[u8])) {
-        let to = Encoder(to);
+    pub(super) fn write(&self, out: impl FnMut(&[u8])) {
+        let out = Encoder(out);
         match self {
-            Self::Value(value) => to.u8(VALUE).option(value.as_deref()),
-            Self::Stored => to.u8(STORED),
-            Self::Deleted(existed) => to.u8(DELETED).u8(u8::from(*existed)),
-            Self::Swapped => to.u8(SWAPPED),
-            Self::Mismatch(found) => to.u8(MISMATCH).option(found.as_deref()),
-            Self::Number(sum) => to.u8(NUMBER).u64(*sum as u64),
+            Self::Value(value) => out.u8(VALUE).option(value.as_deref()),
+            Self::Stored => out.u8(STORED),
+            Self::Deleted(existed) => out.u8(DELETED).u8(u8::from(*existed)),
+            Self::Swapped => out.u8(SWAPPED),
+            Self::Mismatch(found) => out.u8(MISMATCH).option(found.as_deref()),
+            Self::Number(sum) => out.u8(NUMBER).u64(*sum as u64),
             Self::Page(Page { pairs, next }) => {
-                let head = to.u8(PAGE).option(next.as_deref()).u32(pairs.len() as u32);
-                pairs
-                    .iter()
-                    .fold(head, |encoder, (key, value)| encoder.part(key).part(value))
+                let mut out = out.u8(PAGE).option(next.as_deref()).u32(pairs.len() as u32);
+                for (key, value) in pairs {
+                    out = out.bytes(key).bytes(value);
+                }
+                out
             }
-            Self::Watching => to.u8(WATCHING),
-            Self::Usage { used, quota } => to.u8(USAGE).u64(*used).u64(*quota),
-            Self::Error(why) => to.u8(ERROR).part(why.as_bytes()),
+            Self::Watching => out.u8(WATCHING),
+            Self::Usage { used, quota } => out.u8(USAGE).u64(*used).u64(*quota),
+            Self::Error(reason) => out.u8(ERROR).bytes(reason.as_bytes()),
         };
     }
 
-    /// Decodes a response. Its fields share the memory of `bytes`.
+    /// Decodes a response without copying its keys or values.
     ///
     /// # Errors
-    /// The first invalid field.
+    ///
+    /// Fails if a field is invalid.
     pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
-        let mut from = bytes.clone();
-        let response = match from.try_get_u8()? {
-            VALUE => Self::Value(take_option(&mut from)?),
+        let mut buf = bytes.clone();
+        let response = match buf.try_get_u8()? {
+            VALUE => Self::Value(read_option(&mut buf)?),
             STORED => Self::Stored,
-            DELETED => Self::Deleted(take_flag(&mut from)?),
+            DELETED => Self::Deleted(read_flag(&mut buf)?),
             SWAPPED => Self::Swapped,
-            MISMATCH => Self::Mismatch(take_option(&mut from)?),
-            NUMBER => Self::Number(from.try_get_i64()?),
-            PAGE => {
-                let next = take_option(&mut from)?;
-                let count = from.try_get_u32()? as usize;
-                if count > from.remaining() / 8 {
-                    return Err(CodecError::Truncated);
-                }
-                let mut pairs = Vec::with_capacity(count);
-                for _ in 0..count {
-                    pairs.push((take(&mut from)?, take(&mut from)?));
-                }
-                Self::Page(Page { pairs, next })
-            }
+            MISMATCH => Self::Mismatch(read_option(&mut buf)?),
+            NUMBER => Self::Number(buf.try_get_i64()?),
+            PAGE => Self::Page(Page::read(&mut buf)?),
             WATCHING => Self::Watching,
             USAGE => Self::Usage {
-                used: from.try_get_u64()?,
-                quota: from.try_get_u64()?,
+                used: buf.try_get_u64()?,
+                quota: buf.try_get_u64()?,
             },
             ERROR => {
-                let why = take(&mut from)?;
-                Self::Error(
-                    std::str::from_utf8(&why)
-                        .map_err(|_| CodecError::BadValue("text"))?
-                        .to_owned(),
-                )
+                let text = read_bytes(&mut buf)?;
+                let text = str::from_utf8(&text).map_err(|_| CodecError::BadValue("text"))?;
+                Self::Error(text.to_owned())
             }
             other => return Err(CodecError::UnknownKind(other)),
         };
-        end(&from)?;
+
+        expect_end(&buf)?;
         Ok(response)
     }
 }
@@ -415,66 +401,79 @@ impl Response {
 impl Change {
     /// Encodes the change.
     pub fn encode(&self) -> Bytes {
-        let (kind, key, value) = match self {
-            Self::Set { key, value } => (CHANGE_SET, key, Some(value)),
-            Self::Deleted(key) => (CHANGE_DELETED, key, None),
-            Self::Expired(key) => (CHANGE_EXPIRED, key, None),
-        };
-        collect(|to| {
-            _ = value
-                .into_iter()
-                .fold(Encoder(to).u8(kind).part(key), |to, value| to.part(value))
+        collect(|out| {
+            let out = Encoder(out);
+            match self {
+                Self::Set { key, value } => out.u8(CHANGE_SET).bytes(key).bytes(value),
+                Self::Deleted(key) => out.u8(CHANGE_DELETED).bytes(key),
+                Self::Expired(key) => out.u8(CHANGE_EXPIRED).bytes(key),
+            };
         })
     }
 
-    /// Decodes a change. Its fields share the memory of `bytes`.
+    /// Decodes a change without copying its key or value.
     ///
     /// # Errors
-    /// The first invalid field.
+    ///
+    /// Fails if a field is invalid.
     pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
-        let mut from = bytes.clone();
-        let change = match from.try_get_u8()? {
+        let mut buf = bytes.clone();
+        let change = match buf.try_get_u8()? {
             CHANGE_SET => Self::Set {
-                key: take(&mut from)?,
-                value: take(&mut from)?,
+                key: read_bytes(&mut buf)?,
+                value: read_bytes(&mut buf)?,
             },
-            CHANGE_DELETED => Self::Deleted(take(&mut from)?),
-            CHANGE_EXPIRED => Self::Expired(take(&mut from)?),
+            CHANGE_DELETED => Self::Deleted(read_bytes(&mut buf)?),
+            CHANGE_EXPIRED => Self::Expired(read_bytes(&mut buf)?),
             other => return Err(CodecError::UnknownKind(other)),
         };
-        end(&from)?;
+
+        expect_end(&buf)?;
         Ok(change)
     }
 }
 
 impl Page {
-    /// Encoded length in bytes of a page of scan results that has no pairs and no key for a next
-    /// page.
+    /// Encoded size of a page with no rows and no `next` key.
     pub(super) const EMPTY_LEN: usize = 1 + 1 + 4;
 
-    /// Bytes that a key-value pair adds to an encoded page of scan results.
+    /// Encoded size of one row.
     pub(super) fn pair_len(key: &[u8], value: &[u8]) -> usize {
         8 + key.len() + value.len()
     }
 
-    /// Returns the encoded length in bytes of `key` as the field `next` of a scan's reply, which
-    /// tells where the next page starts.
+    /// Encoded size of `key` as the `next` field.
     pub(super) fn next_len(key: &[u8]) -> usize {
         4 + key.len()
     }
+
+    fn read(buf: &mut Bytes) -> Result<Self, CodecError> {
+        let next = read_option(buf)?;
+        let count = buf.try_get_u32()? as usize;
+        // A row takes at least 8 bytes, so a bogus count can't force a large allocation.
+        if count > buf.remaining() / 8 {
+            return Err(CodecError::Truncated);
+        }
+
+        let mut pairs = Vec::with_capacity(count);
+        for _ in 0..count {
+            pairs.push((read_bytes(buf)?, read_bytes(buf)?));
+        }
+        Ok(Self { pairs, next })
+    }
 }
 
-/// Concatenates the pieces that `write` produces. Calls `write` twice, so that one allocation of
-/// the exact length suffices.
+/// Collects the output of `write`, calling it twice in order to allocate exactly once.
 pub(super) fn collect(write: impl Fn(&mut dyn FnMut(&[u8]))) -> Bytes {
     let mut len = 0;
     write(&mut |piece| len += piece.len());
+
     let mut bytes = Vec::with_capacity(len);
     write(&mut |piece| bytes.extend_from_slice(piece));
     bytes.into()
 }
 
-/// A message that is being encoded. Each method passes one field to the wrapped function `F`.
+/// Passes each encoded field to a callback.
 struct Encoder<F>(F);
 
 impl<F: FnMut(&[u8])> Encoder<F> {
@@ -493,16 +492,15 @@ impl<F: FnMut(&[u8])> Encoder<F> {
         self
     }
 
-    /// Appends `part`, prefixed with its length as a `u32`.
-    fn part(mut self, part: &[u8]) -> Self {
-        self.0(&(part.len() as u32).to_be_bytes());
-        self.0(part);
+    fn bytes(mut self, bytes: &[u8]) -> Self {
+        self.0(&(bytes.len() as u32).to_be_bytes());
+        self.0(bytes);
         self
     }
 
-    fn option(self, part: Option<&[u8]>) -> Self {
-        match part {
-            Some(part) => self.u8(1).part(part),
+    fn option(self, bytes: Option<&[u8]>) -> Self {
+        match bytes {
+            Some(bytes) => self.u8(1).bytes(bytes),
             None => self.u8(0),
         }
     }
@@ -514,7 +512,7 @@ impl From<TryGetError> for CodecError {
     }
 }
 
-/// Bytes from which a field can be split off without a copy.
+/// A buffer that can be split without copying.
 pub(super) trait Field: Buf + Sized {
     fn split_front(&mut self, len: usize) -> Self;
 }
@@ -527,14 +525,14 @@ impl Field for Bytes {
 
 impl Field for &[u8] {
     fn split_front(&mut self, len: usize) -> Self {
-        let front;
-        (front, *self) = self.split_at(len);
+        let (front, rest) = self.split_at(len);
+        *self = rest;
         front
     }
 }
 
-fn take_flag(from: &mut impl Buf) -> Result<bool, CodecError> {
-    match from.try_get_u8()? {
+fn read_flag(buf: &mut impl Buf) -> Result<bool, CodecError> {
+    match buf.try_get_u8()? {
         0 => Ok(false),
         1 => Ok(true),
         _ => Err(CodecError::BadValue("flag")),
@@ -542,48 +540,45 @@ fn take_flag(from: &mut impl Buf) -> Result<bool, CodecError> {
 }
 
 #[inline]
-fn take<B: Field>(from: &mut B) -> Result<B, CodecError> {
-    let len = from.try_get_u32()? as usize;
-    if len > from.remaining() {
+fn read_bytes<B: Field>(buf: &mut B) -> Result<B, CodecError> {
+    let len = buf.try_get_u32()? as usize;
+    if len > buf.remaining() {
         return Err(CodecError::Truncated);
     }
-    Ok(from.split_front(len))
+    Ok(buf.split_front(len))
 }
 
-fn take_option<B: Field>(from: &mut B) -> Result<Option<B>, CodecError> {
-    if take_flag(from)? {
-        take(from).map(Some)
+fn read_option<B: Field>(buf: &mut B) -> Result<Option<B>, CodecError> {
+    if read_flag(buf)? {
+        read_bytes(buf).map(Some)
     } else {
         Ok(None)
     }
 }
 
 #[inline]
-fn take_key<B: Field>(from: &mut B) -> Result<B, CodecError> {
-    let key = take(from)?;
+fn read_key<B: Field>(buf: &mut B) -> Result<B, CodecError> {
+    let key = read_bytes(buf)?;
     if key.remaining() > KEY_MAX {
-        Err(CodecError::KeyTooLong(key.remaining()))
-    } else {
-        Ok(key)
+        return Err(CodecError::KeyTooLong(key.remaining()));
     }
+    Ok(key)
 }
 
 #[inline]
-fn take_value<B: Field>(from: &mut B) -> Result<B, CodecError> {
-    let value = take(from)?;
+fn read_value<B: Field>(buf: &mut B) -> Result<B, CodecError> {
+    let value = read_bytes(buf)?;
     if value.remaining() > VALUE_MAX {
-        Err(CodecError::ValueTooLong(value.remaining()))
-    } else {
-        Ok(value)
+        return Err(CodecError::ValueTooLong(value.remaining()));
     }
+    Ok(value)
 }
 
-fn end(from: &impl Buf) -> Result<(), CodecError> {
-    if from.has_remaining() {
-        Err(CodecError::TrailingBytes(from.remaining()))
-    } else {
-        Ok(())
+fn expect_end(buf: &impl Buf) -> Result<(), CodecError> {
+    if buf.has_remaining() {
+        return Err(CodecError::TrailingBytes(buf.remaining()));
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -24,6 +24,7 @@ fn keys_and_values_are_accepted_up_to_the_limit() {
         .encode();
         Request::decode(&bytes).map(|_| ())
     };
+
     assert_eq!(set(KEY_MAX, VALUE_MAX), Ok(()));
     assert_eq!(
         set(KEY_MAX + 1, 0),
@@ -58,7 +59,10 @@ proptest! {
     }
 
     #[test]
-    fn truncated_requests_are_rejected(request in any_request(), at in any::<prop::sample::Index>()) {
+    fn truncated_requests_are_rejected(
+        request in any_request(),
+        at in any::<prop::sample::Index>(),
+    ) {
         let bytes = request.encode();
         prop_assert!(Request::decode(&bytes.slice(..at.index(bytes.len()))).is_err());
     }

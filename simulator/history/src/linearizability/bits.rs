@@ -1,6 +1,6 @@
-//! A set of small numbers that needs no allocation for numbers below 64.
+//! A bit set that doesn't allocate for values below 64.
 
-/// A set of small numbers. Equal sets compare equal, because `high` has no trailing zeros.
+/// `high` never has trailing zero words, so the derived `Eq` and `Hash` are correct.
 #[derive(Clone, PartialEq, Eq, Hash, Default, Debug)]
 pub(super) struct Bits {
     low: u64,
@@ -9,7 +9,7 @@ pub(super) struct Bits {
 
 impl Bits {
     pub(super) fn contains(&self, bit: u32) -> bool {
-        let (word, mask) = place(bit);
+        let (word, mask) = locate(bit);
         match word.checked_sub(1) {
             None => self.low & mask != 0,
             Some(word) => self.high.get(word).is_some_and(|bits| bits & mask != 0),
@@ -17,7 +17,7 @@ impl Bits {
     }
 
     pub(super) fn insert(&mut self, bit: u32) {
-        let (word, mask) = place(bit);
+        let (word, mask) = locate(bit);
         match word.checked_sub(1) {
             None => self.low |= mask,
             Some(word) => {
@@ -29,13 +29,13 @@ impl Bits {
         }
     }
 
-    /// Removes a number. Returns whether it was in the set.
+    /// Returns whether `bit` was set.
     pub(super) fn remove(&mut self, bit: u32) -> bool {
-        let was_in = self.contains(bit);
-        let (word, mask) = place(bit);
+        let was_set = self.contains(bit);
+        let (word, mask) = locate(bit);
         match word.checked_sub(1) {
             None => self.low &= !mask,
-            Some(word) if was_in => {
+            Some(word) if was_set => {
                 self.high[word] &= !mask;
                 while self.high.last() == Some(&0) {
                     self.high.pop();
@@ -43,7 +43,7 @@ impl Bits {
             }
             Some(_) => {}
         }
-        was_in
+        was_set
     }
 
     pub(super) fn is_subset_of(&self, other: &Self) -> bool {
@@ -57,7 +57,7 @@ impl Bits {
     }
 }
 
-fn place(bit: u32) -> (usize, u64) {
+fn locate(bit: u32) -> (usize, u64) {
     (bit as usize / 64, 1 << (bit % 64))
 }
 
@@ -71,7 +71,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn behaves_like_a_set(steps in proptest::collection::vec((any::<bool>(), 0_u32..300), 0..60)) {
+        fn behaves_like_a_set(
+            steps in proptest::collection::vec((any::<bool>(), 0_u32..300), 0..60),
+        ) {
             let mut bits = Bits::default();
             let mut set = BTreeSet::new();
             for (insert, bit) in steps {
@@ -87,7 +89,9 @@ mod tests {
                 }
                 prop_assert!((0..300).all(|bit| bits.contains(bit) == set.contains(&bit)));
                 let mut again = Bits::default();
-                set.iter().for_each(|&bit| again.insert(bit));
+                for &bit in &set {
+                    again.insert(bit);
+                }
                 prop_assert_eq!(&again, &bits);
             }
         }

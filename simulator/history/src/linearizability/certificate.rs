@@ -1,52 +1,63 @@
-//! Replays an order that is claimed to prove a history linearizable. This code is independent of
-//! the search that finds the order.
+//! Verifies a linearization, independently of the search that found it.
 
 use r2p2::Instant;
 
 use super::Model;
 use crate::Operation;
 
-/// Checks an order. It must contain every executed operation once and every operation with an
-/// unknown outcome at most once, respect the recorded times, and give every recorded reply.
+/// Why an order isn't a valid linearization.
+#[derive(PartialEq, Eq, Debug, thiserror::Error)]
+pub(super) enum InvalidOrder {
+    #[error("the order executes {op} twice")]
+    Repeated { op: String },
+    #[error("the order executes {op} after it returned")]
+    TooLate { op: String },
+    #[error("at its position in the order, {op} cannot reply {ret}")]
+    WrongReply { op: String, ret: String },
+    #[error("the order omits {op}")]
+    Missing { op: String },
+}
+
+/// Checks that `order` includes every executed operation exactly once and every unknown one at most
+/// once, respects the recorded times, and produces the recorded replies.
 pub(super) fn replay<M: Model>(
     operations: &[&Operation<M::Op, M::Ret>],
     order: &[usize],
-) -> Result<(), String> {
+) -> Result<(), InvalidOrder> {
+    let describe = |index: usize| format!("{:?}", operations[index].input);
     let mut placed = vec![false; operations.len()];
     let mut state = M::init();
     let mut latest_call = Instant::ZERO;
+
     for &index in order {
         let operation = operations[index];
-        if std::mem::replace(&mut placed[index], true) {
-            return Err(format!(
-                "the order executes {operation:?} twice",
-                operation = operation.input
-            ));
+        if placed[index] {
+            let op = describe(index);
+            return Err(InvalidOrder::Repeated { op });
         }
-        // All operations before this one in the order must have been invoked by the time this one
-        // returned.
+        placed[index] = true;
+
+        // Everything ordered before this operation must have been invoked before it returned.
         latest_call = latest_call.max(operation.call);
         if operation.ret.is_some_and(|ret| ret < latest_call) {
-            return Err(format!(
-                "the order executes {:?} after it returned",
-                operation.input
-            ));
+            let op = describe(index);
+            return Err(InvalidOrder::TooLate { op });
         }
+
         if !M::step_in_place(&mut state, &operation.input, operation.output.as_ref()) {
-            return Err(format!(
-                "at its place in the order, {:?} cannot answer {:?}",
-                operation.input, operation.output
-            ));
+            let op = describe(index);
+            let ret = format!("{:?}", operation.output);
+            return Err(InvalidOrder::WrongReply { op, ret });
         }
     }
-    match operations
-        .iter()
-        .zip(placed)
-        .find(|(operation, placed)| operation.ret.is_some() && !placed)
-    {
-        Some((operation, _)) => Err(format!("the order leaves out {:?}", operation.input)),
-        None => Ok(()),
+
+    for (index, operation) in operations.iter().enumerate() {
+        if operation.ret.is_some() && !placed[index] {
+            let op = describe(index);
+            return Err(InvalidOrder::Missing { op });
+        }
     }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -57,7 +68,7 @@ mod tests {
     fn replay_all(
         operations: &[Operation<Option<u32>, u32>],
         order: &[usize],
-    ) -> Result<(), String> {
+    ) -> Result<(), InvalidOrder> {
         replay::<Register>(&operations.iter().collect::<Vec<_>>(), order)
     }
 
@@ -76,15 +87,13 @@ mod tests {
     #[test]
     fn the_error_says_why_an_order_is_not_a_proof() {
         let operations = [write(1, 0, 10), read(1, 11, 20)];
-        let wrong = |order: &[usize]| replay_all(&operations, order).unwrap_err();
-        assert!(wrong(&[0]).contains("leaves out"));
-        assert!(wrong(&[0, 1, 1]).contains("twice"));
-        assert!(wrong(&[1, 0]).contains("cannot answer"));
+        let error = |order: &[usize]| replay_all(&operations, order).unwrap_err().to_string();
+        assert!(error(&[0]).contains("omits"));
+        assert!(error(&[0, 1, 1]).contains("twice"));
+        assert!(error(&[1, 0]).contains("cannot reply"));
+
         let operations = [write(1, 0, 10), write(2, 11, 20)];
-        assert!(
-            replay_all(&operations, &[1, 0])
-                .unwrap_err()
-                .contains("after it returned")
-        );
+        let error = replay_all(&operations, &[1, 0]).unwrap_err();
+        assert!(error.to_string().contains("after it returned"));
     }
 }

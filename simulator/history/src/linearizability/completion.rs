@@ -1,4 +1,4 @@
-//! Completes an order of the writes with the reads whose position is not known.
+//! Fills in the reads missing from an order of writes.
 
 use std::collections::BTreeSet;
 
@@ -7,11 +7,11 @@ use r2p2::Instant;
 use super::Model;
 use crate::Operation;
 
-/// Inserts each executed operation that `order` omits at the first point where the recorded times
-/// allow it, its reply is correct, and it changes nothing.
+/// Inserts each omitted operation at the first point where its timing fits, its reply is correct
+/// and it changes nothing.
 ///
-/// The first such point is never a worse choice than a later one, so this needs no backtracking.
-/// The result is only a claim, which the caller must replay.
+/// The earliest such point is never worse than a later one, so no backtracking is needed. The
+/// caller must still verify the result.
 pub(super) fn complete<M: Model>(
     operations: &[&Operation<M::Op, M::Ret>],
     order: &[usize],
@@ -20,12 +20,10 @@ pub(super) fn complete<M: Model>(
     let mut omitted: Vec<usize> = (0..operations.len())
         .filter(|index| operations[*index].ret.is_some() && !listed.contains(index))
         .collect();
-    // An operation can only have to wait for one that was invoked earlier, so one pass suffices at
-    // each point.
+    // An operation only ever waits for one invoked earlier, so one pass at each point is enough.
     omitted.sort_by_key(|&index| operations[index].call);
 
-    // The returns of the operations that are not placed yet. No later invocation may come before
-    // them.
+    // Return times of the unplaced operations. Nothing invoked after the earliest may go next.
     let return_of = |index: usize| (operations[index].ret.unwrap_or(Instant::FAR_FUTURE), index);
     let mut deadlines: BTreeSet<_> = (0..operations.len()).map(return_of).collect();
 
@@ -57,14 +55,13 @@ pub(super) fn complete<M: Model>(
         };
         completed.push(index);
         deadlines.remove(&return_of(index));
-        if !M::step_in_place(
-            &mut state,
-            &operations[index].input,
-            operations[index].output.as_ref(),
-        ) {
+
+        let Operation { input, output, .. } = operations[index];
+        if !M::step_in_place(&mut state, input, output.as_ref()) {
             break;
         }
     }
+
     completed.extend(remaining);
     completed
 }

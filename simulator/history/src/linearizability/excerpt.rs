@@ -1,4 +1,4 @@
-//! Describes a failure as text: the operation that no order explains, and the operations around it.
+//! Formats a failure: the operation that no order explains, and its neighbours.
 
 use std::fmt::Write;
 
@@ -8,31 +8,26 @@ use crate::Operation;
 
 /// Maximum number of earlier operations shown.
 const BEFORE_MAX: usize = 6;
-/// Maximum number of concurrent operations shown, separately for answered and unanswered ones.
+/// Maximum number of concurrent operations shown, applied separately to answered and unanswered
+/// ones.
 const CONCURRENT_MAX: usize = 16;
-/// Maximum number of bytes shown of an input, an output or a state.
+/// Maximum bytes shown per input, output or state.
 const TEXT_MAX: usize = 160;
 
-/// Describes the point at which no order can continue.
 pub(super) fn around<M: Model>(
     operations: &[&Operation<M::Op, M::Ret>],
     stuck: &Stuck<M::State>,
 ) -> String {
-    let &Stuck {
-        at,
-        ref because,
-        ref states,
-    } = stuck;
-    let culprit = operations[at];
+    let culprit = operations[stuck.at];
     let end = culprit.ret.unwrap_or(culprit.call);
+
     let mut before = Vec::new();
     let mut concurrent = Vec::new();
     let mut unknown = Vec::new();
-    for (index, operation) in operations
-        .iter()
-        .enumerate()
-        .filter(|(index, _)| *index != at && !because.contains(index))
-    {
+    for (index, operation) in operations.iter().enumerate() {
+        if index == stuck.at || stuck.because.contains(&index) {
+            continue;
+        }
         match operation.ret {
             Some(ret) if ret < culprit.call => before.push(index),
             Some(_) if operation.call <= end => concurrent.push(index),
@@ -40,42 +35,44 @@ pub(super) fn around<M: Model>(
             Some(_) | None => {}
         }
     }
+
+    // Lists are truncated from the front, since the latest operations are the most likely to
+    // matter.
     before.sort_by_key(|&index| (operations[index].ret, index));
-    // The operations nearest in time are the most likely to matter.
     concurrent.sort_by_key(|&index| (operations[index].call, index));
     unknown.sort_by_key(|&index| (operations[index].call, index));
 
     let mut text = String::new();
     let mut list = |title: &str, indices: &[usize], shown_max: usize| {
-        let left_out = indices.len().saturating_sub(shown_max);
         if indices.is_empty() {
             return;
         }
-        _ = write!(text, "{title}");
-        _ = if left_out > 0 {
-            writeln!(text, " (the last {shown_max} of {})", indices.len())
-        } else {
-            writeln!(text)
-        };
-        for &index in &indices[left_out..] {
+
+        let skipped = indices.len().saturating_sub(shown_max);
+        text.push_str(title);
+        if skipped > 0 {
+            _ = write!(text, " (the last {shown_max} of {})", indices.len());
+        }
+        text.push('\n');
+        for &index in &indices[skipped..] {
             _ = writeln!(text, "  {}", line::<M>(operations[index]));
         }
     };
     list("before:", &before, BEFORE_MAX);
     list("concurrent:", &concurrent, CONCURRENT_MAX);
     list("never answered:", &unknown, CONCURRENT_MAX);
-    list("no order explains:", &[at], 1);
-    list("together with:", because, CONCURRENT_MAX);
-    if let Some(state) = states.first() {
-        _ = write!(text, "reachable state just before: {}", shortened(state));
-        for state in &states[1..] {
+    list("no order explains:", &[stuck.at], 1);
+    list("together with:", &stuck.because, CONCURRENT_MAX);
+
+    if let Some((first, rest)) = stuck.states.split_first() {
+        _ = write!(text, "reachable state just before: {}", shortened(first));
+        for state in rest {
             _ = write!(text, " or {}", shortened(state));
         }
-        _ = if states.len() == STATES_MAX {
-            writeln!(text, " or ...")
-        } else {
-            writeln!(text)
-        };
+        if stuck.states.len() == STATES_MAX {
+            text.push_str(" or ...");
+        }
+        text.push('\n');
     }
     text
 }
@@ -95,7 +92,7 @@ fn line<M: Model>(operation: &Operation<M::Op, M::Ret>) -> String {
             shortened(output)
         ),
         (Some(ret), None) => {
-            format!("{call:?} .. {ret:?} client {client}: {input} -> executed, answer lost")
+            format!("{call:?} .. {ret:?} client {client}: {input} -> executed, reply lost")
         }
         (None, _) => format!("{call:?} .. unknown client {client}: {input}"),
     }
@@ -131,10 +128,15 @@ mod tests {
         let text = text(&operations, 3, &[], &[1, 2]);
         assert_eq!(
             text,
-            "before:\n\x20 0.000000000s .. 0.000000010s client 1: Some(1) -> 0\nconcurrent:\n\x20 \
-             0.000000012s .. 0.000000030s client 3: Some(3) -> 0\nnever answered:\n\x20 \
-             0.000000005s .. unknown client 2: Some(2)\nno order explains:\n\x20 0.000000015s .. \
-             0.000000020s client 0: None -> 9\nreachable state just before: 1 or 2\n"
+            "before:\n  \
+             0.000000000s .. 0.000000010s client 1: Some(1) -> 0\n\
+             concurrent:\n  \
+             0.000000012s .. 0.000000030s client 3: Some(3) -> 0\n\
+             never answered:\n  \
+             0.000000005s .. unknown client 2: Some(2)\n\
+             no order explains:\n  \
+             0.000000015s .. 0.000000020s client 0: None -> 9\n\
+             reachable state just before: 1 or 2\n"
         );
     }
 
@@ -144,9 +146,11 @@ mod tests {
         let text = text(&operations, 2, &[0, 1], &[]);
         assert_eq!(
             text,
-            "no order explains:\n\x20 0.000000013s .. 0.000000020s client 0: None -> 1\ntogether \
-             with:\n\x20 0.000000000s .. 0.000000010s client 1: Some(1) -> 0\n\x20 0.000000011s \
-             .. 0.000000012s client 2: Some(2) -> 0\n"
+            "no order explains:\n  \
+             0.000000013s .. 0.000000020s client 0: None -> 1\n\
+             together with:\n  \
+             0.000000000s .. 0.000000010s client 1: Some(1) -> 0\n  \
+             0.000000011s .. 0.000000012s client 2: Some(2) -> 0\n"
         );
     }
 

@@ -1,47 +1,45 @@
-//! Checks exactly-once execution by counting increments: no acknowledged increment is lost, and
-//! none takes effect twice.
+//! Checks exactly-once execution by counting increments.
 //!
-//! This is weaker than linearizability. But the verdict is a number, it needs no search, and it
-//! works for any number of operations with an unknown outcome.
+//! This is weaker than linearizability, but it needs no search, quantifies the damage, and copes
+//! with any number of unknown outcomes.
 
 use std::fmt;
 
-/// One increment and its outcome.
+/// An increment and its outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Increment {
-    /// The increment was acknowledged, and its reply has the new value of the counter.
+    /// Acknowledged with the counter's new value.
     Answered {
         /// Amount added.
         delta: u64,
-        /// Value directly after the increment.
+        /// The value right after the increment.
         value: i128,
     },
-    /// Certainly executed, but the value after it is not known.
+    /// Executed, but the resulting value is unknown.
     Executed {
         /// Amount added.
         delta: u64,
     },
-    /// Outcome unknown: it may have been executed, may still be executed, or may never be.
+    /// May have executed, may yet execute, or may never.
     Unknown {
         /// Amount to add.
         delta: u64,
     },
 }
 
-/// Sums over all increments of one counter.
+/// Totals for one counter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Totals {
-    /// Sum of all increments that were acknowledged or are otherwise known to have been executed.
+    /// Sum of the increments known to have executed.
     pub acknowledged: i128,
-    /// Sum of all increments with an unknown outcome.
+    /// Sum of the increments with an unknown outcome.
     pub unknown: i128,
-    /// Difference between the last and the initial value of the counter.
+    /// How far the counter actually moved.
     pub counted: i128,
-    /// Part of the acknowledged sum that is missing from the counter. Either two replies cover the
-    /// same range of counter values, or the counter ended too low. The counter must grow by the
-    /// acknowledged sum, and reach every value that a reply reported.
+    /// How much of the acknowledged sum is missing. Either two replies cover the same values, or
+    /// the counter ended below that sum or below a value in a reply.
     pub lost_acknowledged: i128,
-    /// Amount by which the counter moved beyond all requested increments.
+    /// How far the counter moved beyond all requested increments.
     pub duplicated: i128,
 }
 
@@ -73,11 +71,11 @@ impl fmt::Display for Totals {
 }
 
 impl Totals {
-    /// Adds up all increments of one counter whose value was `initial` before them and `last` after
-    /// them. Nothing else may have changed the counter.
+    /// Totals the increments that took a counter from `initial` to `last`. Nothing else may have
+    /// changed it.
     ///
-    /// Every reply claims the steps from `value - delta` to `value`. So a lost increment is found
-    /// even if a duplicated one makes up for it in the sum.
+    /// Each reply accounts for the range from `value - delta` to `value`, so a lost increment is
+    /// detected even if a duplicate makes up for it in the sum.
     pub fn new(initial: i128, last: i128, increments: impl IntoIterator<Item = Increment>) -> Self {
         let mut acknowledged = 0;
         let mut unknown = 0;
@@ -94,6 +92,8 @@ impl Totals {
                 Increment::Unknown { delta } => unknown += i128::from(delta),
             }
         }
+
+        // Measure the union of the ranges.
         claims.sort_unstable();
         let mut claimed = 0;
         let mut end = i128::MIN;
@@ -104,12 +104,12 @@ impl Totals {
 
         let counted = last - initial;
         let claimed_twice = answered - claimed;
-        // A lost increment does not move the counter, so it cannot hide a duplicated one.
+        // A lost increment doesn't move the counter, so it can't hide a duplicate.
         let duplicated = (counted - (acknowledged - claimed_twice) - unknown).max(0);
-        // The counter must not end below a value that a reply reported, even if little of that
-        // value was acknowledged.
+        // The counter must reach every reported value, even if little of it was acknowledged.
         let behind = if end == i128::MIN { 0 } else { end - last };
         let lost_acknowledged = claimed_twice.max(acknowledged - counted).max(behind);
+
         Self {
             acknowledged,
             unknown,
@@ -119,11 +119,11 @@ impl Totals {
         }
     }
 
-    /// Checks that acknowledged <= counted <= acknowledged + unknown, and that no two replies cover
-    /// the same range of counter values. No reply may report more than the counter's last value.
+    /// Checks that nothing was lost or duplicated.
     ///
     /// # Errors
-    /// The violation found. A loss is reported before a duplicate.
+    ///
+    /// Returns the violation, reporting a loss in preference to a duplicate.
     pub fn check(self) -> Result<Self, Violation> {
         if self.lost_acknowledged > 0 {
             Err(Violation::LostAcknowledged(self))

@@ -1,17 +1,15 @@
-//! The key-value store: its model, and a check that splits its histories by key.
+//! A model of the key-value store, and a check that splits its history by key.
 //!
-//! Linearizability is local (Herlihy & Wing 1990): a history is linearizable if and only if the
-//! part of it for each object is. So operations on one key are checked key by key, which makes long
-//! histories feasible. A scan touches many keys. A history that contains scans is checked in three
-//! steps:
+//! Linearizability is local (Herlihy & Wing, 1990): a history is linearizable if and only if each
+//! object's subhistory is. Checking key by key makes long histories feasible. Scans span keys, so a
+//! history with scans is checked in three steps:
 //!
-//! 1. For each key alone, a scan is a read of that key (or of its absence). This step finds nearly
-//!    all violations, and names the key.
-//! 2. If every key passes, the orders found for the keys are merged into one order for the whole
-//!    map, in which each scan has one place. If replaying the merged order succeeds, the history is
-//!    linearizable.
-//! 3. Otherwise scans may contradict each other across keys, or other orders of the keys may be
-//!    needed. A search over whole maps decides. On large histories it may run out of budget.
+//! 1. Each key is checked on its own, treating a scan as a read of every key in its range. This
+//!    finds nearly all violations, and identifies the key.
+//! 2. The per-key orders are merged so that each scan has a single position. If the merged order
+//!    replays correctly, the history is linearizable.
+//! 3. Otherwise, either the scans contradict each other or different per-key orders are needed. A
+//!    search over whole maps decides, but may run out of budget on a large history.
 
 mod merging;
 
@@ -21,7 +19,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use self::merging::merge;
+use self::merging::{Access, merge};
 use super::increments::Increment;
 use super::search::Stuck;
 use super::{
@@ -29,28 +27,27 @@ use super::{
 };
 use crate::{History, Operation};
 
-/// Maximum number of single-key reads that the scans of one history are split into: keys in range,
-/// summed over all scans. Beyond that the verdict is [`Verdict::Undecided`], to bound memory use.
+/// Limits the total number of keys covered by a history's scans, to bound memory use. Beyond it,
+/// the verdict is [`Verdict::Undecided`].
 pub const SCANNED_KEYS_MAX: usize = 4_000_000;
 
 /// A request to the store.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Op {
-    /// A request for one key.
+    /// A single-key request.
     Key {
         /// The key.
         key: Bytes,
-        /// The operation on the key.
+        /// The operation.
         op: KeyOp,
     },
-    /// Returns the pairs with keys in `start..end`, in order of their keys, at most `limit` of
-    /// them.
+    /// Reads up to `limit` rows in `start..end`, in key order.
     Scan {
-        /// First key in range.
+        /// Inclusive lower bound.
         start: Bytes,
-        /// First key after the range. `None`: up to the end of the map.
+        /// Exclusive upper bound, if any.
         end: Option<Bytes>,
-        /// Maximum number of pairs.
+        /// Maximum number of rows.
         limit: u64,
     },
 }
@@ -58,59 +55,58 @@ pub enum Op {
 /// An operation on one key.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum KeyOp {
-    /// Returns the value.
+    /// Reads the value.
     Get,
-    /// Returns whether the key has a value.
+    /// Tests whether the key exists.
     Exists,
     /// Sets the value.
     Set(Bytes),
     /// Deletes the value.
     Del,
-    /// Sets the value to `new` if it is `expect`, or if there is no value and `expect` is `None`.
+    /// Sets the value to `new` if it's currently `expect`.
     Cas {
-        /// The expected value.
+        /// The expected value, or `None` if the key must not exist.
         expect: Option<Bytes>,
         /// The new value.
         new: Bytes,
     },
-    /// Adds this to the value, which must be a decimal number in the form that an increment writes.
-    /// A missing value counts as 0.
+    /// Adds to a value in canonical decimal form, treating a missing key as 0.
     Incr(i64),
 }
 
-/// A reply of the store.
+/// A reply from the store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Ret {
-    /// Reply to a get: the value, if there is one.
+    /// Reply to a get.
     Value(Option<Bytes>),
     /// Reply to [`KeyOp::Exists`].
     Exists(bool),
     /// Reply to a set.
     Stored,
-    /// Reply to a delete: whether there was a value.
+    /// Reply to a delete: whether the key existed.
     Deleted(bool),
-    /// Reply to a compare-and-set that replaced the value.
+    /// Reply to a successful compare-and-set.
     Swapped,
-    /// Reply to a compare-and-set that changed nothing, with the current value.
+    /// Reply to a failed compare-and-set, with the actual value.
     Mismatch(Option<Bytes>),
     /// Reply to an increment: the sum.
     Number(i64),
-    /// Reply to an increment that changed nothing because the value is not a number.
+    /// An increment failed because the value isn't a number.
     NotANumber,
-    /// Reply to an increment that changed nothing because the sum does not fit into an `i64`.
+    /// An increment failed because the sum overflows an `i64`.
     Overflow,
     /// Reply to a scan.
     Page(Page),
-    /// Reply to any request that was not executed for a reason outside the model, such as a limit.
+    /// The request was rejected for a reason outside the model, such as a size limit.
     Refused,
 }
 
-/// A part of the map as a scan returned it.
+/// One page of a scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Page {
-    /// Keys with their values, in order.
+    /// Keys and their values, in order.
     pub pairs: Vec<(Bytes, Bytes)>,
-    /// The next key in range, if the scan stopped before the end of the range.
+    /// The next key in range, if the scan stopped early.
     pub next: Option<Bytes>,
 }
 
@@ -168,9 +164,10 @@ impl Op {
     }
 }
 
-/// Checks the history of a key-value store that was empty at first. `budget` is the number of
-/// states that the search may explore for each key. A search over the whole map gets `budget`
-/// divided by the number of keys.
+/// Checks the history of an initially empty key-value store.
+///
+/// The search may explore `budget` states per key. A search over the whole map gets `budget`
+/// divided by the number of keys, because its states are larger.
 pub fn check(history: &History<Op, Ret>, budget: u64) -> Report {
     let operations: Vec<_> = history.operations().collect();
     let scans = operations
@@ -181,96 +178,89 @@ pub fn check(history: &History<Op, Ret>, budget: u64) -> Report {
         scans,
         ..Report::unchecked(history)
     };
-    if let Some(at) = operations
-        .iter()
-        .position(|operation| !has_possible_page(operation))
-    {
-        let excerpt = excerpt::around::<MapModel>(
-            &operations,
-            &Stuck {
-                at,
-                because: Vec::new(),
-                states: Vec::new(),
-            },
-        );
-        report.verdict = Verdict::NotLinearizable(Violation {
-            key: None,
-            operations: operations.len(),
-            excerpt,
-        });
+
+    if let Some(violation) = find_impossible_page(&operations) {
+        report.verdict = Verdict::NotLinearizable(violation);
         return report;
     }
-    let Some(partitions) = Partition::all(&operations) else {
+    let Some(partitions) = Partition::split(&operations) else {
         let excerpt =
             format!("not checked: the scans cover more than {SCANNED_KEYS_MAX} keys in total\n");
-        let undecided = Undecided {
+        report.verdict = Verdict::Undecided(Undecided {
             key: None,
             operations: operations.len(),
             explored: 0,
             excerpt,
-        };
-        report.verdict = Verdict::Undecided(undecided);
+        });
         return report;
     };
 
     let mut orders = Vec::new();
     for (key, partition) in partitions {
-        let part = check_part::<KeyModel>(
-            Some(&key),
-            &partition.operations.iter().collect::<Vec<_>>(),
-            budget,
-        );
+        let key_operations: Vec<_> = partition.operations.iter().collect();
+        let part = check_part::<KeyModel>(Some(&key), &key_operations, budget);
         report.partitions += 1;
         report.explored += part.explored;
         if is_worse(&part.verdict, &report.verdict) {
             report.verdict = part.verdict;
         }
         if scans > 0 {
-            let is_read = |operation: &Operation<KeyOp, Ret>| {
-                KeyModel::observes_only(&operation.input, operation.output.as_ref())
-            };
-            let step = |at: usize| (partition.sources[at], is_read(&partition.operations[at]));
-            orders.push(part.order.into_iter().map(step).collect::<Vec<_>>());
+            orders.push(partition.accesses(&part.order));
         }
     }
-    if scans > 0 && report.verdict.is_linearizable() {
-        report.partitions += 1;
-        let merged = merge(&operations, &orders);
-        let is_proven = merged
-            .is_some_and(|order| certificate::replay::<MapModel>(&operations, &order).is_ok());
-        if !is_proven {
-            // Here each state is a whole map, so memory holds fewer of them.
-            let part =
-                check_part::<MapModel>(None, &operations, budget / (orders.len() as u64).max(1));
-            report.explored += part.explored;
-            report.verdict = part.verdict;
-        }
+    if scans == 0 || !report.verdict.is_linearizable() {
+        return report;
     }
+
+    report.partitions += 1;
+    if let Some(order) = merge(&operations, &orders)
+        && certificate::replay::<MapModel>(&operations, &order).is_ok()
+    {
+        return report;
+    }
+
+    let budget = budget / (orders.len() as u64).max(1);
+    let part = check_part::<MapModel>(None, &operations, budget);
+    report.explored += part.explored;
+    report.verdict = part.verdict;
     report
 }
 
-/// Collects the increments of one key with their outcomes, for
-/// [`Totals::new`](super::increments::Totals::new).
+fn find_impossible_page(operations: &[&Operation<Op, Ret>]) -> Option<Violation> {
+    let at = operations
+        .iter()
+        .position(|operation| !has_possible_page(operation))?;
+    let stuck = Stuck {
+        at,
+        because: Vec::new(),
+        states: Vec::new(),
+    };
+    Some(Violation {
+        key: None,
+        operations: operations.len(),
+        excerpt: excerpt::around::<MapModel>(operations, &stuck),
+    })
+}
+
+/// Collects the increments of `key` for [`Totals::new`](super::increments::Totals::new).
 ///
 /// # Errors
-/// If another operation may have changed the key, or if an increment is negative. Then the sum
-/// proves nothing.
+///
+/// Fails if anything but a non-negative increment may have changed the key, since the sum would
+/// then prove nothing.
 pub fn increments(history: &History<Op, Ret>, key: &[u8]) -> Result<Vec<Increment>, NotACounter> {
     let mut increments = Vec::new();
     for operation in history.operations() {
-        let Op::Key { key: its_key, op } = &operation.input else {
+        let Op::Key { key: op_key, op } = &operation.input else {
             continue;
         };
-        if its_key != key || KeyModel::observes_only(op, operation.output.as_ref()) {
+        if op_key != key || KeyModel::observes_only(op, operation.output.as_ref()) {
             continue;
         }
-        let delta = if let KeyOp::Incr(delta) = op {
-            u64::try_from(*delta).ok()
-        } else {
-            None
-        };
-        let Some(delta) = delta else {
-            return Err(NotACounter(op.clone()));
+
+        let delta = match *op {
+            KeyOp::Incr(delta @ 0..) => delta.unsigned_abs(),
+            _ => return Err(NotACounter(op.clone())),
         };
         increments.push(match (&operation.output, operation.ret) {
             (Some(Ret::Number(value)), _) => Increment::Answered {
@@ -286,10 +276,10 @@ pub fn increments(history: &History<Op, Ret>, key: &[u8]) -> Result<Vec<Incremen
 
 /// An operation other than a non-negative increment may have changed the key.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the key is not only incremented: {0:?} may have changed it")]
+#[error("the key is not a counter: {0:?} may have changed it")]
 pub struct NotACounter(pub KeyOp);
 
-/// Model of one key of the store.
+/// Models a single key.
 pub enum KeyModel {}
 
 impl Model for KeyModel {
@@ -305,8 +295,12 @@ impl Model for KeyModel {
         if ret == Some(&Ret::Refused) {
             return Some(state.clone());
         }
+
         let (after, reply) = execute(state, op);
-        ret.is_none_or(|ret| *ret == reply).then_some(after)
+        match ret {
+            Some(ret) if *ret != reply => None,
+            _ => Some(after),
+        }
     }
 
     fn observes_only(op: &KeyOp, ret: Option<&Ret>) -> bool {
@@ -337,7 +331,7 @@ impl Model for KeyModel {
             (KeyOp::Exists, Ret::Exists(false)) | (KeyOp::Del, Ret::Deleted(false)) => Some(None),
             (KeyOp::Cas { expect, .. }, Ret::Swapped) => Some(expect.clone()),
             (KeyOp::Incr(delta), Ret::Number(sum)) => {
-                // If the number before was 0, the key may also have had no value.
+                // A previous value of 0 is ambiguous, because the key may have been missing.
                 let before = sum.checked_sub(*delta).filter(|&before| before != 0)?;
                 Some(Some(before.to_string().into()))
             }
@@ -360,7 +354,7 @@ impl Model for KeyModel {
     }
 }
 
-/// Model of the whole store.
+/// Models the whole store.
 pub enum MapModel {}
 
 impl Model for MapModel {
@@ -374,7 +368,10 @@ impl Model for MapModel {
 
     fn step(state: &Self::State, op: &Op, ret: Option<&Ret>) -> Option<Self::State> {
         let mut after = Arc::clone(state);
-        Self::step_in_place(&mut after, op, ret).then_some(after)
+        if !Self::step_in_place(&mut after, op, ret) {
+            return None;
+        }
+        Some(after)
     }
 
     fn step_in_place(state: &mut Self::State, op: &Op, ret: Option<&Ret>) -> bool {
@@ -395,8 +392,7 @@ impl Model for MapModel {
                 true
             }
             (Op::Scan { start, end, .. }, Some(Ret::Page(page))) => {
-                // The store decides how many pairs it returns, but they must be the first ones in
-                // range.
+                // The store may return fewer rows than asked, but they must be the first in range.
                 let mut expected = range(state, start, end.as_ref());
                 has_possible_shape(op, page)
                     && page
@@ -433,12 +429,14 @@ fn execute(state: &Option<Bytes>, op: &KeyOp) -> (Option<Bytes>, Ret) {
     }
 }
 
-/// Returns the number that an increment adds to. A value is a number only in the form that an
-/// increment writes: no plus sign, no leading zeros.
+/// Parses a counter in canonical decimal form: no plus sign or leading zeros.
 fn number(state: &Option<Bytes>) -> Option<i64> {
     let Some(value) = state else { return Some(0) };
-    let number: i64 = std::str::from_utf8(value).ok()?.parse().ok()?;
-    (number.to_string().as_bytes() == value).then_some(number)
+    let number: i64 = str::from_utf8(value).ok()?.parse().ok()?;
+    if number.to_string().as_bytes() != value {
+        return None;
+    }
+    Some(number)
 }
 
 fn range<'a, V>(
@@ -446,12 +444,12 @@ fn range<'a, V>(
     start: &Bytes,
     end: Option<&Bytes>,
 ) -> impl Iterator<Item = (&'a Bytes, &'a V)> + use<'a, V> {
-    // `BTreeMap::range` panics if a range ends before it starts. Here such a range is empty.
+    // Treat an inverted range as empty, because `BTreeMap::range` would panic.
     let end = end.map_or(Bound::Unbounded, |end| Bound::Excluded(end.max(start)));
     map.range::<Bytes, _>((Bound::Included(start), end))
 }
 
-/// Returns false if `operation` is a scan whose reply is impossible for any contents of the store.
+/// Returns `false` for a scan whose reply is impossible whatever the store contains.
 fn has_possible_page(operation: &Operation<Op, Ret>) -> bool {
     match (&operation.input, &operation.output) {
         (Op::Scan { .. }, Some(Ret::Page(page))) => has_possible_shape(&operation.input, page),
@@ -460,8 +458,8 @@ fn has_possible_page(operation: &Operation<Op, Ret>) -> bool {
     }
 }
 
-/// Whether a page is sorted, within the scan's range and limit, and makes progress: a page without
-/// pairs must be the last one.
+/// Checks that a page is sorted, within the scan's range and limit, and only empty if it's the
+/// last.
 fn has_possible_shape(scan: &Op, page: &Page) -> bool {
     let Op::Scan { start, end, limit } = scan else {
         return false;
@@ -478,46 +476,44 @@ fn has_possible_shape(scan: &Op, page: &Page) -> bool {
 #[derive(Default)]
 struct Partition {
     operations: Vec<Operation<KeyOp, Ret>>,
-    /// For each of `operations`: the index of its source in the whole history. The source is the
-    /// same operation, or the scan from which this read was split off.
+    /// The index in the whole history of each operation, or of the scan it was derived from.
     sources: Vec<usize>,
 }
 
 impl Partition {
-    /// Splits a history by key, scans included. Returns `None` if the scans are split into more
-    /// than [`SCANNED_KEYS_MAX`] reads.
-    fn all(operations: &[&Operation<Op, Ret>]) -> Option<BTreeMap<Bytes, Self>> {
+    /// Splits a history by key, or returns `None` if its scans exceed [`SCANNED_KEYS_MAX`].
+    fn split(operations: &[&Operation<Op, Ret>]) -> Option<BTreeMap<Bytes, Self>> {
         let mut all = BTreeMap::<Bytes, Self>::new();
         for (source, operation) in operations.iter().enumerate() {
             match (&operation.input, &operation.output) {
                 (Op::Key { key, op }, output) => {
-                    all.entry(key.clone()).or_default().push(
-                        source,
-                        operation,
-                        op.clone(),
-                        output.clone(),
-                    );
+                    let partition = all.entry(key.clone()).or_default();
+                    partition.push(source, operation, op.clone(), output.clone());
                 }
                 (Op::Scan { .. }, Some(Ret::Page(page))) => {
-                    // A key that only a scan returned needs a partition too, or an invented key
-                    // would go unnoticed.
-                    let keys = page.pairs.iter().map(|(key, _)| key).chain(&page.next);
-                    keys.for_each(|key| _ = all.entry(key.clone()).or_default());
+                    // Keys seen only by a scan need a partition too, or a phantom key would go
+                    // unnoticed.
+                    for key in page.pairs.iter().map(|(key, _)| key).chain(&page.next) {
+                        all.entry(key.clone()).or_default();
+                    }
                 }
                 (Op::Scan { .. }, _) => {}
             }
         }
+
+        // Turn each scan into a read of every known key that it covered.
         let mut scanned = 0;
         for (source, operation) in operations.iter().enumerate() {
-            let (Op::Scan { start, end, .. }, Some(Ret::Page(page))) =
-                (&operation.input, &operation.output)
-            else {
+            let Op::Scan { start, end, .. } = &operation.input else {
                 continue;
             };
+            let Some(Ret::Page(page)) = &operation.output else {
+                continue;
+            };
+
             let mut pairs = page.pairs.iter().peekable();
-            for (key, partition) in
-                all.range_mut::<Bytes, _>((Bound::Included(start), Bound::Unbounded))
-            {
+            let from_start = (Bound::Included(start), Bound::Unbounded);
+            for (key, partition) in all.range_mut::<Bytes, _>(from_start) {
                 if end.as_ref().is_some_and(|end| key >= end) {
                     break;
                 }
@@ -525,6 +521,7 @@ impl Partition {
                 if scanned > SCANNED_KEYS_MAX {
                     return None;
                 }
+
                 if Some(key) == page.next.as_ref() {
                     partition.push(source, operation, KeyOp::Exists, Some(Ret::Exists(true)));
                     break;
@@ -538,6 +535,18 @@ impl Partition {
         Some(all)
     }
 
+    /// Translates an order of this key's operations for [`merge`].
+    fn accesses(&self, order: &[usize]) -> Vec<Access> {
+        let access = |&at: &usize| {
+            let Operation { input, output, .. } = &self.operations[at];
+            Access {
+                index: self.sources[at],
+                is_read: KeyModel::observes_only(input, output.as_ref()),
+            }
+        };
+        order.iter().map(access).collect()
+    }
+
     fn push(
         &mut self,
         source: usize,
@@ -545,13 +554,10 @@ impl Partition {
         input: KeyOp,
         output: Option<Ret>,
     ) {
-        let &Operation {
-            client, call, ret, ..
-        } = operation;
         self.operations.push(Operation {
-            client,
-            call,
-            ret,
+            client: operation.client,
+            call: operation.call,
+            ret: operation.ret,
             input,
             output,
         });
@@ -559,8 +565,8 @@ impl Partition {
     }
 }
 
-/// Whether verdict `a` should be reported instead of `b`. A violation beats an undecided verdict,
-/// which beats a pass. Between two of the same kind, the one with fewer operations wins.
+/// Ranks verdicts for reporting: violations, then undecided ones, then passes. Ties go to the
+/// smaller partition.
 fn is_worse(a: &Verdict, b: &Verdict) -> bool {
     match (a, b) {
         (Verdict::Linearizable, _) => false,

@@ -1,22 +1,19 @@
-//! Decides whether a [`History`] is linearizable.
+//! Checks whether a [`History`] is linearizable.
 //!
-//! A history is linearizable if every operation can be given one point in time between its
-//! invocation and its reply. Executing the operations one by one in that order must give exactly
-//! the recorded replies (docs/internals/protocol/invariants.md#at-most-once,
-//! docs/internals/protocol/invariants.md#consistent-replies).
+//! A history is linearizable if each operation can be assigned an instant between its invocation
+//! and its reply, such that executing them in that order produces the recorded replies. See
+//! docs/internals/protocol/invariants.md#consistent-replies.
 //!
-//! A [`Model`] defines what executing an operation means. It is written independently of the system
-//! under test. [`check`] decides the history of any model as a whole. [`kv::check`] first splits
-//! the history of a key-value store by key.
+//! A [`Model`], written independently of the system under test, defines what each operation does.
+//! [`check`] works with any model, while [`kv::check`] first splits a key-value history by key.
 //!
-//! Why the verdicts can be trusted:
-//! - A pass does not depend on the search. The search returns an order, and separate short code
-//!   (`certificate.rs`) replays that order against the model and the recorded times before the
-//!   verdict is given. For the same reason an order from another source ([`check_in_order`]) need
-//!   not be trusted either.
-//! - A failure means that the search tried everything, or that a few operations contradict each
-//!   other. Property tests compare the search with one that really tries every permutation.
-//! - Running out of budget is a verdict of its own ([`Verdict::Undecided`]), never a pass.
+//! The verdicts can be trusted because:
+//!
+//! - A pass is verified independently, by replaying the order against the model and the recorded
+//!   times (`certificate.rs`). This covers both the search and orders passed to [`check_in_order`].
+//! - A failure means that the search was exhaustive, or found a direct contradiction. Property
+//!   tests compare it with brute force.
+//! - Running out of budget is [`Verdict::Undecided`], never a pass.
 
 mod bits;
 mod certificate;
@@ -35,11 +32,11 @@ use bytes::Bytes;
 
 use crate::{History, Operation, Ticket};
 
-/// Default search budget. It suffices for histories of a few thousand operations per partition, and
-/// bounds memory to a few hundred megabytes if states are small.
+/// The default search budget. It's enough for a few thousand operations per partition, and limits
+/// memory to a few hundred megabytes if states are small.
 pub const BUDGET_DEFAULT: u64 = 2_000_000;
 
-/// The sequential specification: how a correct system without replication behaves.
+/// A sequential specification: how a correct, unreplicated system behaves.
 pub trait Model {
     /// A request.
     type Op: Eq + Hash + fmt::Debug;
@@ -48,16 +45,17 @@ pub trait Model {
     /// The state of the system.
     type State: Clone + Eq + Hash + fmt::Debug;
 
-    /// The state before the first operation.
+    /// Returns the initial state.
     fn init() -> Self::State;
 
-    /// Executes `op` and returns the state afterwards, or `None` if a correct system in this state
-    /// cannot answer `ret`. Without `ret` any reply is accepted, and the result is always a state.
+    /// Returns the state after `op`, or `None` if a correct system couldn't reply with `ret`.
+    ///
+    /// If `ret` is `None`, any reply is acceptable and this must return a state.
     fn step(state: &Self::State, op: &Self::Op, ret: Option<&Self::Ret>) -> Option<Self::State>;
 
-    /// Same as [`Model::step`], but changes the state in place. Returns false, and leaves an
-    /// arbitrary state behind, where [`Model::step`] returns `None`. Override it where cloning a
-    /// state is expensive.
+    /// Like [`Model::step`], but in place. Override this if cloning the state is expensive.
+    ///
+    /// Returns `false` if the reply is impossible, which leaves `state` unspecified.
     fn step_in_place(state: &mut Self::State, op: &Self::Op, ret: Option<&Self::Ret>) -> bool {
         let next = Self::step(state, op, ret);
         let is_legal = next.is_some();
@@ -65,35 +63,37 @@ pub trait Model {
         is_legal
     }
 
-    /// Whether an operation with this reply changes nothing in *any* state in which that reply is
-    /// possible: a read, or a failed comparison.
+    /// Returns whether `op` changes nothing in *every* state where it can reply with `ret`, like a
+    /// read or a failed comparison.
     ///
-    /// False is always correct. True makes the search much shorter.
+    /// Returning `false` is always safe, but `true` speeds up the search considerably.
     fn observes_only(op: &Self::Op, ret: Option<&Self::Ret>) -> bool {
         let _ = (op, ret);
         false
     }
 
-    /// Whether an operation with this reply is possible in *every* state, and leaves a state that
-    /// does not depend on the one before: a blind write of the whole state.
+    /// Returns whether `op` is a blind write: it can reply with `ret` in *every* state, and
+    /// replaces that state entirely.
     ///
-    /// False is always correct. True makes the search much shorter.
+    /// Returning `false` is always safe, but `true` speeds up the search considerably.
     fn overwrites(op: &Self::Op, ret: Option<&Self::Ret>) -> bool {
         let _ = (op, ret);
         false
     }
 
-    /// Returns the only state in which `op` can be answered with `ret`, if there is exactly one.
-    /// `None` is always correct. With a state the search sees early that it must not leave that
-    /// state yet, because a later operation needs it.
+    /// Returns the state in which `op` can reply with `ret`, if there is exactly one.
+    ///
+    /// `None` is always safe. A state lets the search avoid leaving it while a later operation
+    /// still needs it.
     fn needs(op: &Self::Op, ret: &Self::Ret) -> Option<Self::State> {
         let _ = (op, ret);
         None
     }
 
-    /// Returns the states to which `op` with the reply `ret` can change the model. The default is
-    /// always correct. A more precise result, together with [`Model::needs`], lets the search
-    /// backtrack earlier.
+    /// Describes the states that `op` can produce when it replies with `ret`.
+    ///
+    /// The default is always safe. Together with [`Model::needs`], a more precise answer lets the
+    /// search backtrack earlier.
     fn leaves(op: &Self::Op, ret: Option<&Self::Ret>) -> Leaves<Self::State> {
         if Self::observes_only(op, ret) {
             Leaves::Unchanged
@@ -103,14 +103,14 @@ pub trait Model {
     }
 }
 
-/// The states to which an operation can lead from other states.
+/// The states that an operation can produce.
 #[derive(Clone, Copy, Debug)]
 pub enum Leaves<S> {
     /// The operation never changes the state.
     Unchanged,
-    /// If the operation changes the state, then always to this one.
+    /// If the operation changes the state, it's always to this one.
     Only(S),
-    /// The operation can only lead to states for which the function returns true.
+    /// The operation only produces states that satisfy this predicate.
     Among(fn(&S) -> bool),
 }
 
@@ -119,23 +119,22 @@ pub enum Leaves<S> {
 pub struct Report {
     /// The verdict.
     pub verdict: Verdict,
-    /// Number of operations that may have been executed, including those with an unknown outcome.
+    /// Operations that may have executed, including those with an unknown outcome.
     pub operations: usize,
-    /// Number of operations with an unknown outcome.
+    /// Operations with an unknown outcome.
     pub unknown: usize,
-    /// Number of operations left out because they were certainly not executed.
+    /// Operations skipped because they're known not to have executed.
     pub not_executed: usize,
-    /// Number of operations that touch several keys and are checked against the whole map
-    /// ([`kv::check`] only).
+    /// Multi-key operations. Only set by [`kv::check`].
     pub scans: usize,
-    /// Number of parts of the history, such as single keys, that were checked separately.
+    /// Parts of the history, such as single keys, that were checked separately.
     pub partitions: usize,
-    /// Number of states that the search explored, over all partitions.
+    /// States explored across all partitions.
     pub explored: u64,
 }
 
 impl Report {
-    /// Returns the report on a history in which no part has been checked, and so none has failed.
+    /// Returns an initial report, which passes until some partition fails.
     fn unchecked<I, O>(history: &History<I, O>) -> Self {
         Self {
             verdict: Verdict::Linearizable,
@@ -152,44 +151,42 @@ impl Report {
 /// Whether a history is linearizable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// The history is linearizable, and an order that proves it has been replayed.
+    /// A valid order was found and verified.
     Linearizable,
-    /// The history is not linearizable: no order explains the replies.
+    /// No order explains the replies.
     NotLinearizable(Violation),
-    /// The search ran out of budget, or the scans cover too many keys. This says nothing about the
-    /// history, and is not a pass.
+    /// The search ran out of budget, or the scans cover too many keys. This is not a pass.
     Undecided(Undecided),
 }
 
 impl Verdict {
-    /// Whether the history is proven linearizable.
+    /// Returns whether the history was proven linearizable.
     pub fn is_linearizable(&self) -> bool {
         matches!(self, Self::Linearizable)
     }
 }
 
-/// The part of a history that is not linearizable.
+/// The part of a history that isn't linearizable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
-    /// Key of the smallest partition that fails. `None` if only the history as a whole fails.
+    /// The key of the smallest failing partition, or `None` if only the whole history fails.
     pub key: Option<Bytes>,
-    /// Number of operations in the failing partition of the history.
+    /// Operations in that partition.
     pub operations: usize,
-    /// The operations around the one that no order explains, as text.
+    /// A listing of the unexplained operation and its neighbours.
     pub excerpt: String,
 }
 
-/// The part of a history at which the search gave up.
+/// The part of a history on which the search gave up.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Undecided {
-    /// Key of the partition, or `None` for the whole history.
+    /// The partition's key, or `None` for the whole history.
     pub key: Option<Bytes>,
-    /// Number of operations in the undecided partition of the history.
+    /// Operations in that partition.
     pub operations: usize,
-    /// Number of states that the search explored in the undecided partition.
+    /// States explored in that partition.
     pub explored: u64,
-    /// The operations around the point where the search was stuck, as text. They are a hint, not a
-    /// proof.
+    /// A listing of the operations where the search got stuck. It's a hint, not a proof.
     pub excerpt: String,
 }
 
@@ -202,10 +199,10 @@ impl fmt::Display for Verdict {
                 operations,
                 excerpt,
             }) => {
+                let part = part_name(key.as_ref());
                 write!(
                     f,
-                    "not linearizable ({}, {operations} operations)\n{excerpt}",
-                    part_name(key.as_ref())
+                    "not linearizable ({part}, {operations} operations)\n{excerpt}"
                 )
             }
             Self::Undecided(Undecided {
@@ -215,26 +212,25 @@ impl fmt::Display for Verdict {
                 excerpt,
             }) => {
                 let part = part_name(key.as_ref());
-                write!(
+                writeln!(
                     f,
-                    "undecided after {explored} states ({part}, {operations} \
-                     operations)\n{excerpt}"
-                )
+                    "undecided after {explored} states ({part}, {operations} operations)"
+                )?;
+                f.write_str(excerpt)
             }
         }
     }
 }
 
-/// Names a partition in a message.
 fn part_name(key: Option<&Bytes>) -> String {
-    key.map_or_else(
-        || "the whole history".to_owned(),
-        |key| format!("key {key:?}"),
-    )
+    match key {
+        Some(key) => format!("key {key:?}"),
+        None => "the whole history".to_owned(),
+    }
 }
 
-/// Checks a whole history without splitting it. `budget` is the number of states that the search
-/// may explore; memory use grows with it.
+/// Checks a history as a whole, exploring at most `budget` states. Memory use grows with the
+/// budget.
 pub fn check<M: Model>(history: &History<M::Op, M::Ret>, budget: u64) -> Report {
     let operations: Vec<_> = history.operations().collect();
     let part = check_part::<M>(None, &operations, budget);
@@ -246,35 +242,36 @@ pub fn check<M: Model>(history: &History<M::Op, M::Ret>, budget: u64) -> Report 
     }
 }
 
-/// Checks a history for which the caller knows the order in which the operations took effect. If
-/// that order proves the history linearizable, no search is needed, however many outcomes are
-/// unknown. Otherwise the order is ignored, and the search decides alone.
+/// Checks a history using the order in which the operations are believed to have taken effect.
 ///
-/// `order` may omit operations that change nothing, such as reads. Omit them rather than guess
-/// their position: one wrong position spoils the proof, and no search can order dozens of
-/// concurrent writes whose replies are lost. For a counter, that is the subset sum problem.
+/// If that order is a valid proof, no search is needed, however many outcomes are unknown.
+/// Otherwise this falls back to [`check`].
+///
+/// `order` may omit operations that change nothing, such as reads. Omit them rather than guess,
+/// because one wrong position spoils the proof, and no search can order dozens of concurrent writes
+/// with lost replies. For a counter, that's the subset sum problem.
 pub fn check_in_order<M: Model>(
     history: &History<M::Op, M::Ret>,
     order: &[Ticket],
     budget: u64,
 ) -> Report {
     let operations: Vec<_> = history.operations().collect();
-    let order = completion::complete::<M>(&operations, &history.places(order));
+    let order = completion::complete::<M>(&operations, &history.indices(order));
     if certificate::replay::<M>(&operations, &order).is_err() {
         return check::<M>(history, budget);
     }
+
     Report {
         partitions: 1,
         ..Report::unchecked(history)
     }
 }
 
-/// The result for one partition.
 struct PartReport {
     verdict: Verdict,
     explored: u64,
-    /// The proof, if the partition is linearizable: indices of its operations in order. Operations
-    /// without effect may be missing.
+    /// Operation indices in a valid order, if there is one. Operations without effect may be
+    /// omitted.
     order: Vec<usize>,
 }
 
@@ -287,8 +284,8 @@ fn check_part<M: Model>(
     let mut order = Vec::new();
     let verdict = match outcome {
         search::Outcome::Order(found) => {
-            if let Err(why) = certificate::replay::<M>(operations, &found) {
-                panic!("the search or the model has a bug: the order found is not a proof: {why}");
+            if let Err(error) = certificate::replay::<M>(operations, &found) {
+                panic!("bug in the search or the model: the order found is invalid: {error}");
             }
             order = found;
             Verdict::Linearizable
@@ -305,6 +302,7 @@ fn check_part<M: Model>(
             excerpt: excerpt::around::<M>(operations, &stuck),
         }),
     };
+
     PartReport {
         verdict,
         explored,

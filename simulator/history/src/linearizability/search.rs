@@ -1,31 +1,25 @@
-//! Searches for an order of the operations that explains a history.
+//! Searches for an order of operations that explains a history.
 //!
-//! The algorithm is that of Wing & Gong ("Testing and verifying concurrent objects", 1993), with
-//! the memory of configurations and the just-in-time placement of Lowe ("Testing for
-//! linearizability", 2017). The search walks through time. An operation gets its place in the order
-//! only when it returns, possibly after other operations that it needs. Where that fails, the
-//! search backtracks. It is a loop with its own stack, so the length of a history is not limited by
-//! the thread's stack.
+//! This is the algorithm of Wing & Gong ("Testing and verifying concurrent objects", 1993), with
+//! Lowe's memoization and just-in-time placement ("Testing for linearizability", 2017). It walks
+//! through time and places each operation only when it returns, preceded by any others it needs,
+//! backtracking on failure. An explicit stack keeps long histories from overflowing the thread's.
 //!
-//! A *configuration* is the state of the model, and the set of operations in flight that already
-//! have a place. Earlier operations are settled and need not be remembered. Equal configurations at
-//! the same event have equal futures, so each is tried once. Five exact observations keep their
-//! number small:
+//! A *configuration* is the model's state plus the in-flight operations already placed. Equal
+//! configurations at the same event have the same future, so each is tried only once. Five
+//! optimizations keep their number small without losing solutions:
 //!
-//! 1. *Reads first.* An operation that only observes gets its place at the first moment at which it
-//!    is in flight and its reply is correct. That never excludes a solution.
-//!    [`Model::observes_only`]
-//! 2. *Unknown outcomes last.* Operations with an unknown outcome get a place only where another
-//!    operation needs them, and may stay without one. A configuration that used fewer of them is at
-//!    least as good. Of several equal ones the first invoked is used first.
-//! 3. *Unseen writes cost nothing.* A blind write that no operation observed can go directly before
-//!    another blind write that got its place while the first was in flight. So that is always an
-//!    option when it returns without a place. For the same reason a blind write never gets a place
-//!    directly before another one. [`Model::overwrites`]
-//! 4. *Keep needed states.* The search must not leave a state that a later operation needs and that
-//!    no operation can restore. [`Model::needs`], [`Model::leaves`]
-//! 5. *Fewest steps first.* Among the ways to let an operation return, those that place fewer other
-//!    operations before it are tried first.
+//! 1. *Reads first.* A [read](Model::observes_only) is placed as soon as it's in flight and its
+//!    reply is correct.
+//! 2. *Unknown outcomes last.* These are placed only when another operation needs them. Using fewer
+//!    is never worse, and identical ones are used in invocation order.
+//! 3. *Unobserved writes are free.* A [blind write](Model::overwrites) can be *hidden* just before
+//!    another that was placed while it was in flight. Since that option remains until it returns,
+//!    one blind write is never placed directly before another.
+//! 4. *Keep needed states.* The search never leaves a state that a later operation
+//!    [needs](Model::needs) and none can [restore](Model::leaves).
+//! 5. *Fewest steps first.* Orders that place fewer operations before the returning one are tried
+//!    first.
 
 mod configuration;
 
@@ -39,33 +33,29 @@ use super::sequence::{Event, Item, NONE, Sequence};
 use super::zones;
 use crate::Operation;
 
-/// Maximum number of possible states that [`Stuck`] lists.
+/// Maximum number of states listed in [`Stuck`].
 pub(super) const STATES_MAX: usize = 4;
 
 pub(super) struct Found<S> {
     pub(super) outcome: Outcome<S>,
-    /// Number of configurations (states of the search) that were explored.
     pub(super) explored: u64,
 }
 
 pub(super) enum Outcome<S> {
-    /// Indices of operations, in an order that explains the history. Operations with an unknown
-    /// outcome are missing if they are not needed.
+    /// A valid order of operation indices, omitting unknown outcomes that aren't needed.
     Order(Vec<usize>),
-    /// No order explains the history.
     Stuck(Stuck<S>),
-    /// The budget is spent. Only the point that the search reached is known.
+    /// The budget ran out, and this is as far as the search got.
     OutOfBudget(Stuck<S>),
 }
 
 /// The point at which no order can continue.
 pub(super) struct Stuck<S> {
-    /// Index of the operation that no valid order can include.
+    /// The operation that no valid order can include.
     pub(super) at: usize,
-    /// Indices of the operations that conflict with operation `at`, if they are known.
+    /// The operations that conflict with it, if known.
     pub(super) because: Vec<usize>,
-    /// Some of the model states that are reachable before operation `at`, if the state is the cause
-    /// of the failure.
+    /// A sample of the states reachable before it, if the state caused the failure.
     pub(super) states: Vec<S>,
 }
 
@@ -86,6 +76,7 @@ pub(super) fn search<M: Model>(
             explored: 0,
         };
     }
+
     let mut search = Search::new(&sequence);
     let outcome = search.run(budget);
     Found {
@@ -94,60 +85,89 @@ pub(super) fn search<M: Model>(
     }
 }
 
-/// A backtracking point of the search: the `event` at which the operation `awaited` returns,
-/// although it is not yet in the order.
+/// A backtracking point, where `awaited` returns without having been placed.
 struct Frame<S> {
     event: u32,
     awaited: u32,
-    /// Configurations to try, those with the fewest steps first.
+    /// Configurations to try, fewest steps first.
     nodes: VecDeque<Node<S>>,
-    /// The next attempt to make with the first configuration in `nodes`.
+    /// What to try next with the first of `nodes`.
     next: Attempt,
 }
 
 #[derive(Clone, Copy)]
 enum Attempt {
-    /// Append the awaited operation, which is returning now, to the order.
+    /// Append the awaited operation to the order.
     Place,
-    /// Insert the awaited operation, a blind write, directly before the last blind write in the
-    /// order. There no operation can observe it.
+    /// Insert it just before the last blind write, where nothing can observe it.
     Hide,
-    /// Append another operation to the order before the awaited one.
+    /// Append some other operation first.
     Expand,
 }
 
-/// One operation in a candidate order, with a link to the previous step of that order.
+/// The result of [`Search::advance`].
+enum Progress<S> {
+    /// An unplaced operation returns, so there's a choice to make.
+    Blocked(Frame<S>),
+    /// An equal or better configuration has already been tried there.
+    Dominated,
+    /// The end of the history was reached, by the order ending at this step.
+    Finished { trace: u32 },
+}
+
+/// One operation in a candidate order, linked to the step before it.
 #[derive(Clone, Copy)]
 struct Step {
     previous: u32,
     index: u32,
-    /// Whether the operation goes directly before the last blind write so far, instead of to the
-    /// end.
-    hidden: bool,
+    position: Position,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Position {
+    End,
+    /// Just before the last blind write so far.
+    Hidden,
 }
 
 struct Search<'t, 'a, M: Model> {
     sequence: &'t Sequence<'a, M>,
     cursor: Cursor,
-    /// Configurations already found, by event, state and `placed`. They need not be tried again.
+    /// Visited configurations, by event, `placed` and state.
     found: HashMap<(u32, Bits, M::State), Merits>,
-    /// Steps of all candidate orders. Each step has the index of its predecessor.
+    /// The steps of all candidate orders, which share their prefixes.
     steps: Vec<Step>,
     explored: u64,
-    /// The furthest event that the search has reached but not passed. `deepest_states` has some
-    /// states that are reachable before it.
+    /// The furthest event reached but not passed.
     deepest: u32,
+    /// A sample of the states reachable before `deepest`.
     deepest_states: Vec<M::State>,
-    /// An operation that needs a state which the operation returning at the event `deepest` would
-    /// have to destroy.
+    /// An operation that needs a state which the return at `deepest` would destroy.
     deepest_starved: Option<u32>,
 }
 
-/// The merits (options left for later operations) with which the search has reached one
-/// configuration. None of them dominates another. Usually there is only one.
+/// The merits with which a configuration has been reached, none dominating another. There's usually
+/// just one.
 struct Merits {
     first: Merit,
     more: Vec<Merit>,
+}
+
+impl Merits {
+    /// Records `merit`, or returns `false` if a known one dominates it.
+    fn insert(&mut self, merit: &Merit) -> bool {
+        if self.first.dominates(merit) || self.more.iter().any(|known| known.dominates(merit)) {
+            return false;
+        }
+
+        self.more.retain(|known| !merit.dominates(known));
+        if merit.dominates(&self.first) {
+            self.first = merit.clone();
+        } else {
+            self.more.push(merit.clone());
+        }
+        true
+    }
 }
 
 impl<'t, 'a, M: Model> Search<'t, 'a, M> {
@@ -155,7 +175,7 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         let cursor = Cursor {
             event: 0,
             in_flight: vec![NONE; sequence.slots],
-            offered: 0,
+            unknown_calls: 0,
         };
         Self {
             sequence,
@@ -176,34 +196,37 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
             hidden_before: 0,
             freedom: Freedom::All,
         };
-        let mut arrived = Some((
-            0,
-            Node {
-                state: M::init(),
-                placed: Bits::default(),
-                merit,
-                trace: NONE,
-            },
-        ));
-        let mut frames: Vec<Frame<M::State>> = Vec::new();
+        let root = Node {
+            state: M::init(),
+            placed: Bits::default(),
+            merit,
+            trace: NONE,
+        };
+
+        let mut arrived = Some((0, root));
+        let mut frames = Vec::new();
         loop {
             if let Some((event, node)) = arrived.take() {
                 match self.advance(event, node) {
-                    Ok(frame) => frames.extend(frame),
-                    Err(end) => return Outcome::Order(self.order(end.trace)),
+                    Progress::Blocked(frame) => frames.push(frame),
+                    Progress::Dominated => {}
+                    Progress::Finished { trace } => return Outcome::Order(self.order(trace)),
                 }
             }
+
             let Some(frame) = frames.last_mut() else {
                 return Outcome::Stuck(self.stuck());
             };
             if self.explored > budget {
                 return Outcome::OutOfBudget(self.stuck());
             }
+
             self.cursor.move_to(frame.event, self.sequence);
             let Some(node) = frame.nodes.front() else {
                 frames.pop();
                 continue;
             };
+
             let event = frame.event;
             let awaited = frame.awaited;
             let item = self.sequence.item(awaited);
@@ -211,6 +234,7 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
                 arrived = frame.nodes.pop_front().map(|node| (event, node));
                 continue;
             }
+
             match frame.next {
                 Attempt::Place => {
                     frame.next = Attempt::Hide;
@@ -230,52 +254,44 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         }
     }
 
-    /// Moves a configuration through time, from directly before `event` to the next return that it
-    /// cannot pass unchanged. Returns `None` if an equal or better configuration is already known
-    /// there. Returns the configuration as an error if there is no such return, which means that
-    /// the search has succeeded.
-    fn advance(
-        &mut self,
-        event: u32,
-        mut node: Node<M::State>,
-    ) -> Result<Option<Frame<M::State>>, Node<M::State>> {
+    /// Moves a configuration forward from `event` to the next return of an unplaced operation.
+    fn advance(&mut self, event: u32, mut node: Node<M::State>) -> Progress<M::State> {
         node.merit.freedom = Freedom::All;
         for event in event.. {
             match self.sequence.events.get(event as usize) {
                 None => break,
-                Some(Event::Offer) => {}
+                Some(Event::UnknownCall) => {}
                 Some(&Event::Call(index)) => {
                     let item = self.sequence.item(index);
                     if item.observes && self.is_legal(item, &node.state) {
                         node.merit.seen.insert(item.bit);
-                        self.step(&mut node, index, false);
+                        self.push_step(&mut node, index, Position::End);
                     }
                 }
                 Some(&Event::Return(index)) => {
                     let bit = self.sequence.item(index).bit;
-                    if !node.placed.remove(bit) && !node.merit.seen.remove(bit) {
-                        self.cursor.move_to(event, self.sequence);
-                        if !self.is_new(&mut node) {
-                            return Ok(None);
-                        }
-                        self.remember_deepest(event, &node.state);
-                        let nodes = VecDeque::from([node]);
-                        let next = Attempt::Place;
-                        return Ok(Some(Frame {
-                            event,
-                            awaited: index,
-                            nodes,
-                            next,
-                        }));
+                    if node.placed.remove(bit) || node.merit.seen.remove(bit) {
+                        continue;
                     }
+
+                    self.cursor.move_to(event, self.sequence);
+                    if !self.visit(&mut node) {
+                        return Progress::Dominated;
+                    }
+                    self.record_deepest(event, &node.state);
+                    return Progress::Blocked(Frame {
+                        event,
+                        awaited: index,
+                        nodes: VecDeque::from([node]),
+                        next: Attempt::Place,
+                    });
                 }
             }
         }
-        Err(node)
+        Progress::Finished { trace: node.trace }
     }
 
-    /// Adds to `nodes` every new configuration that results from placing one more operation in the
-    /// order of `node`, before the operation `awaited`.
+    /// Queues every new configuration reachable by placing one more operation before `awaited`.
     fn expand(
         &mut self,
         awaited: u32,
@@ -285,32 +301,31 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         let sequence = self.sequence;
         let may_follow =
             |item: &Item<'_, M>| !item.overwrites || node.merit.freedom != Freedom::Unseen;
-        let candidates = self
+
+        let mut candidates: Vec<u32> = self
             .cursor
-            .in_flight
-            .iter()
-            .filter(|&&index| index != NONE && index != awaited);
-        let mut candidates: Vec<u32> = candidates.copied().collect();
-        // An operation that returns earlier was more likely executed earlier.
+            .operations()
+            .filter(|&index| index != awaited)
+            .collect();
+        // An operation that returned earlier probably executed earlier.
         candidates.sort_unstable_by_key(|&index| sequence.item(index).end);
         for index in candidates {
             let item = sequence.item(index);
-            // An operation that only observes gets its place as soon as it is legal. If it has
-            // none, it is not legal here.
+            // Reads are placed as soon as they're legal, so an unplaced one isn't legal here.
             if item.observes || node.placed.contains(item.bit) || !may_follow(item) {
                 continue;
             }
             if let Some(mut child) = self.place(index, node)
-                && self.is_new(&mut child)
+                && self.visit(&mut child)
             {
                 nodes.push_back(child);
             }
         }
-        for number in 0..self.cursor.offered {
-            let equal = sequence.equal_before[number as usize];
-            if node.merit.used.contains(number)
-                || (equal != NONE && !node.merit.used.contains(equal))
-            {
+
+        for number in 0..self.cursor.unknown_calls {
+            let twin = sequence.equal_before[number as usize];
+            let has_unused_twin = twin != NONE && !node.merit.used.contains(twin);
+            if node.merit.used.contains(number) || has_unused_twin {
                 continue;
             }
             let index = sequence.unknown[number as usize];
@@ -318,24 +333,24 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
             if !may_follow(item) {
                 continue;
             }
-            // Placing an operation without effect is useless, except that a blind write can hide
-            // others.
+
+            // A no-op is useless, unless it's a blind write that others can hide behind.
             if let Some(mut child) = self.place(index, node)
                 && (item.overwrites || child.state != node.state)
-                && self.is_new(&mut child)
+                && self.visit(&mut child)
             {
                 nodes.push_back(child);
             }
         }
     }
 
-    /// Returns the configuration after placing an operation at the end of the order, followed by
-    /// all operations that only observe and are legal there.
+    /// Appends an operation to the order, followed by any reads that it makes legal.
     fn place(&mut self, index: u32, node: &Node<M::State>) -> Option<Node<M::State>> {
         let item = self.sequence.item(index);
         if item.observes || (item.overwrites && node.merit.freedom == Freedom::Unseen) {
             return None;
         }
+
         let state = M::step(&node.state, item.op, item.ret)?;
         let mut child = Node {
             state,
@@ -348,37 +363,42 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         } else {
             child.placed.insert(item.bit);
         }
-        self.step(&mut child, index, false);
+        self.push_step(&mut child, index, Position::End);
+
         child.merit.freedom = Freedom::Started;
         if item.overwrites {
             child.merit.hidden_before = self.cursor.event;
             child.merit.freedom = Freedom::Unseen;
         }
-        for bit in 0..self.cursor.in_flight.len() {
-            let index = self.cursor.in_flight[bit];
-            if index == NONE || child.merit.seen.contains(bit as u32) {
-                continue;
-            }
-            let item = self.sequence.item(index);
-            if item.observes && self.is_legal(item, &child.state) {
-                child.merit.seen.insert(bit as u32);
-                child.merit.freedom = Freedom::Started;
-                self.step(&mut child, index, false);
-            }
-        }
-        let left = self
-            .sequence
-            .needed
-            .get(&node.state)
-            .filter(|_| child.state != node.state);
-        if left.is_some_and(|&left| self.is_starved(left, &node.state, &child)) {
+        self.place_reads(&mut child);
+
+        if let Some(&need) = self.sequence.needed.get(&node.state)
+            && child.state != node.state
+            && self.starves(need, &node.state, &child)
+        {
             return None;
         }
         Some(child)
     }
 
-    /// Returns the configuration after inserting the blind write `index` directly before the last
-    /// blind write in the order, where no operation observes it. `None` if that is impossible.
+    /// Appends every unplaced in-flight read that is legal in the state of `node`.
+    fn place_reads(&mut self, node: &mut Node<M::State>) {
+        for bit in 0..self.cursor.in_flight.len() {
+            let index = self.cursor.in_flight[bit];
+            if index == NONE || node.merit.seen.contains(bit as u32) {
+                continue;
+            }
+
+            let item = self.sequence.item(index);
+            if item.observes && self.is_legal(item, &node.state) {
+                node.merit.seen.insert(bit as u32);
+                node.merit.freedom = Freedom::Started;
+                self.push_step(node, index, Position::End);
+            }
+        }
+    }
+
+    /// Inserts a blind write just before the last one in the order, if possible.
     fn hide(&mut self, index: u32, node: &Node<M::State>) -> Option<Node<M::State>> {
         let item = self.sequence.item(index);
         let is_possible = node.merit.freedom == Freedom::All
@@ -387,79 +407,67 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         if !is_possible {
             return None;
         }
+
         let mut child = node.clone();
         child.placed.insert(item.bit);
-        self.step(&mut child, index, true);
+        self.push_step(&mut child, index, Position::Hidden);
         if item.leaves != NONE && self.sequence.needed.get(&child.state) != Some(&item.leaves) {
             let state = M::step(&node.state, item.op, item.ret)?;
-            if self.is_starved(item.leaves, &state, &child) {
+            if self.starves(item.leaves, &state, &child) {
                 return None;
             }
         }
         Some(child)
     }
 
-    /// Whether an operation still needs `state`, which `node` has left and no remaining operation
-    /// can restore. `number` is the index of that state in `Sequence::needs`.
-    fn is_starved(&mut self, number: u32, state: &M::State, node: &Node<M::State>) -> bool {
-        let starved = self.starved(number, state, node);
+    /// Like [`Self::find_starved`], but also remembers the operation for the failure report.
+    fn starves(&mut self, number: u32, state: &M::State, node: &Node<M::State>) -> bool {
+        let starved = self.find_starved(number, state, node);
         if self.cursor.event == self.deepest && self.deepest_starved.is_none() {
             self.deepest_starved = starved;
         }
         starved.is_some()
     }
 
-    fn starved(&self, number: u32, state: &M::State, node: &Node<M::State>) -> Option<u32> {
+    /// Finds an operation that still needs `state`, if nothing can restore it now that `node` has
+    /// left it. `number` is the state's index in `Sequence::needs`.
+    fn find_starved(&self, number: u32, state: &M::State, node: &Node<M::State>) -> Option<u32> {
         let sequence = self.sequence;
         let event = self.cursor.event;
         let need = &sequence.needs[number as usize];
-        if need.last_left >= event {
+        if need.last_produced >= event {
             return None;
         }
-        let is_open = |item: &Item<'_, M>| {
-            if item.unknown {
-                item.call >= event || !node.merit.used.contains(item.bit)
-            } else if item.call >= event {
-                true
-            } else {
-                let is_in_flight = self.cursor.in_flight[item.bit as usize];
-                let is_in_flight =
-                    is_in_flight != NONE && std::ptr::eq(sequence.item(is_in_flight), item);
-                is_in_flight
-                    && !node.placed.contains(item.bit)
-                    && !node.merit.seen.contains(item.bit)
-            }
+
+        let is_unplaced = |index: u32| self.is_unplaced(index, node);
+        let in_flight = || self.cursor.operations().filter(|&index| is_unplaced(index));
+
+        let starved = match sequence.events[need.last_needed as usize] {
+            Event::Call(index) if need.last_needed >= event => index,
+            _ => in_flight().find(|&index| sequence.item(index).needs == number)?,
         };
-        let in_flight = || {
-            let in_flight = self
-                .cursor
-                .in_flight
-                .iter()
-                .copied()
-                .filter(|&index| index != NONE);
-            in_flight
-                .map(|index| (index, sequence.item(index)))
-                .filter(|(_, item)| is_open(item))
-        };
-        let later = match sequence.events[need.last_needed as usize] {
-            Event::Call(index) if need.last_needed >= event => Some(index),
-            _ => None,
-        };
-        let needed = later.or_else(|| {
-            in_flight()
-                .find(|(_, item)| item.needs == number)
-                .map(|(index, _)| index)
-        })?;
-        let can_come = in_flight().any(|(_, item)| item.leaves == number)
-            || need
-                .unknown
-                .iter()
-                .any(|&index| is_open(sequence.item(index)))
+
+        let can_restore = in_flight().any(|index| sequence.item(index).leaves == number)
+            || need.unknown.iter().any(|&index| is_unplaced(index))
             || sequence
-                .wild
+                .wildcards
                 .iter()
-                .any(|&(index, is_possible)| is_possible(state) && is_open(sequence.item(index)));
-        (!can_come).then_some(needed)
+                .any(|wildcard| (wildcard.can_produce)(state) && is_unplaced(wildcard.index));
+        if can_restore { None } else { Some(starved) }
+    }
+
+    fn is_unplaced(&self, index: u32, node: &Node<M::State>) -> bool {
+        let item = self.sequence.item(index);
+        if item.call >= self.cursor.event {
+            return true;
+        }
+        if item.unknown {
+            return !node.merit.used.contains(item.bit);
+        }
+
+        self.cursor.in_flight[item.bit as usize] == index
+            && !node.placed.contains(item.bit)
+            && !node.merit.seen.contains(item.bit)
     }
 
     fn is_legal(&self, item: &Item<'_, M>, state: &M::State) -> bool {
@@ -472,65 +480,60 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         after.is_some()
     }
 
-    fn step(&mut self, node: &mut Node<M::State>, index: u32, hidden: bool) {
+    fn push_step(&mut self, node: &mut Node<M::State>, index: u32, position: Position) {
         let number = self.steps.len() as u32;
         assert!(number < NONE, "steps are numbered with 32 bits");
         self.steps.push(Step {
             previous: node.trace,
             index,
-            hidden,
+            position,
         });
         node.trace = number;
     }
 
-    /// Whether no configuration found earlier at the cursor's event equals or dominates `node`. If
-    /// so, records `node` as found.
-    fn is_new(&mut self, node: &mut Node<M::State>) -> bool {
-        // Only blind writes in flight matter here. Reducing the merit to them makes more
-        // configurations equal.
-        let in_flight = self.cursor.in_flight.iter().filter(|&&index| index != NONE);
-        let hideable = in_flight
-            .map(|&index| self.sequence.item(index))
+    /// Records `node` as visited at the cursor, or returns `false` if an equal or better
+    /// configuration already was.
+    fn visit(&mut self, node: &mut Node<M::State>) -> bool {
+        // Only in-flight blind writes can be hidden. Normalizing `hidden_before` to them makes more
+        // configurations compare equal.
+        node.merit.hidden_before = self
+            .cursor
+            .operations()
+            .map(|index| self.sequence.item(index))
             .filter(|item| {
                 item.overwrites
                     && item.call < node.merit.hidden_before
                     && !node.placed.contains(item.bit)
-            });
-        node.merit.hidden_before = hideable.map(|item| item.call + 1).max().unwrap_or(0);
+            })
+            .map(|item| item.call + 1)
+            .max()
+            .unwrap_or(0);
 
         self.explored += 1;
         let key = (self.cursor.event, node.placed.clone(), node.state.clone());
-        let merit = &node.merit;
-        let Some(known) = self.found.get_mut(&key) else {
-            self.found.insert(
-                key,
-                Merits {
-                    first: merit.clone(),
-                    more: Vec::new(),
-                },
-            );
-            return true;
+        if let Some(known) = self.found.get_mut(&key) {
+            return known.insert(&node.merit);
+        }
+
+        let merits = Merits {
+            first: node.merit.clone(),
+            more: Vec::new(),
         };
-        if known.first.covers(merit) || known.more.iter().any(|known| known.covers(merit)) {
-            return false;
-        }
-        known.more.retain(|known| !merit.covers(known));
-        if merit.covers(&known.first) {
-            known.first = merit.clone();
-        } else {
-            known.more.push(merit.clone());
-        }
+        self.found.insert(key, merits);
         true
     }
 
-    fn remember_deepest(&mut self, event: u32, state: &M::State) {
+    fn record_deepest(&mut self, event: u32, state: &M::State) {
         if event > self.deepest {
             self.deepest = event;
             self.deepest_states.clear();
             self.deepest_starved = None;
         }
-        let room = event == self.deepest && self.deepest_states.len() < STATES_MAX;
-        if room && !self.deepest_states.contains(state) {
+
+        if event == self.deepest
+            && self.deepest_states.len() < STATES_MAX
+            && !self.deepest_states.contains(state)
+        {
             self.deepest_states.push(state.clone());
         }
     }
@@ -538,8 +541,9 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
     fn stuck(&mut self) -> Stuck<M::State> {
         let awaited = match self.sequence.events.get(self.deepest as usize) {
             Some(&(Event::Call(index) | Event::Return(index))) => index as usize,
-            Some(Event::Offer) | None => 0,
+            Some(Event::UnknownCall) | None => 0,
         };
+
         let states = mem::take(&mut self.deepest_states);
         match self.deepest_starved {
             Some(starved) => Stuck {
@@ -555,7 +559,7 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         }
     }
 
-    /// Returns the order whose last step is `trace`.
+    /// Reconstructs the order that ends at step `trace`.
     fn order(&self, mut trace: u32) -> Vec<usize> {
         let mut steps = Vec::new();
         while trace != NONE {
@@ -563,23 +567,26 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
             steps.push(step);
             trace = step.previous;
         }
-        // Each step, with the operations hidden directly before it.
+
+        // Group each step with the writes hidden just before it.
         let mut groups: Vec<(usize, Vec<usize>)> = Vec::new();
-        let mut last_overwrite = None;
+        let mut last_overwrite: Option<usize> = None;
         for step in steps.into_iter().rev() {
-            match last_overwrite.filter(|_| step.hidden) {
-                Some(group) => {
-                    let (_, hidden): &mut (usize, Vec<usize>) = &mut groups[group];
-                    hidden.push(step.index as usize);
-                }
-                None => {
-                    if self.sequence.item(step.index).overwrites {
-                        last_overwrite = Some(groups.len());
-                    }
-                    groups.push((step.index as usize, Vec::new()));
-                }
+            let index = step.index as usize;
+            if step.position == Position::Hidden
+                && let Some(group) = last_overwrite
+            {
+                let (_, hidden) = &mut groups[group];
+                hidden.push(index);
+                continue;
             }
+
+            if self.sequence.item(step.index).overwrites {
+                last_overwrite = Some(groups.len());
+            }
+            groups.push((index, Vec::new()));
         }
+
         groups
             .into_iter()
             .flat_map(|(index, hidden)| hidden.into_iter().chain([index]))

@@ -1,84 +1,106 @@
-//! Prepares a history for the search: a sequence of invocations and returns, and what each
-//! operation needs and causes.
+//! Preprocesses a history into a sequence of events, noting which states each operation needs and
+//! produces.
 
 use std::collections::HashMap;
+
+use r2p2::Instant;
 
 use super::{Leaves, Model};
 use crate::Operation;
 
-/// Stands for no operation, no event or no state.
+/// Sentinel for a missing operation, event or state index.
 pub(super) const NONE: u32 = u32::MAX;
 
-/// A history as a sequence of events.
 pub(super) struct Sequence<'a, M: Model> {
     pub(super) items: Vec<Item<'a, M>>,
     pub(super) events: Vec<Event>,
-    /// Operations with an unknown outcome, in the order of invocation.
+    /// Operations with an unknown outcome, in invocation order.
     pub(super) unknown: Vec<u32>,
-    /// For each operation in `unknown`: the position in `unknown` of the latest earlier one with
-    /// the same input, or `NONE`.
+    /// For each of `unknown`, the position of the previous one with the same input, or `NONE`.
     pub(super) equal_before: Vec<u32>,
-    /// Maximum number of operations in flight at the same time, not counting those with an unknown
-    /// outcome.
+    /// Peak number of operations in flight, excluding unknown outcomes.
     pub(super) slots: usize,
-    /// Maps each state that some operation needs for its reply to that state's index in `needs`.
+    /// The index in `needs` of each state that some operation needs.
     pub(super) needed: HashMap<M::State, u32>,
-    /// For each state in `needed`, by its number: when operations need it, and when they can lead
-    /// to it.
     pub(super) needs: Vec<Need>,
-    /// Operations that can lead to more than one state, in the order of invocation. Each pair is
-    /// the operation's index and a test for the states that it can lead to.
-    pub(super) wild: Vec<(u32, IsPossible<M>)>,
+    /// In invocation order.
+    pub(super) wildcards: Vec<Wildcard<M::State>>,
 }
 
-/// Returns whether an operation can lead to a state.
-type IsPossible<M> = fn(&<M as Model>::State) -> bool;
+/// An operation that can produce more than one state.
+pub(super) struct Wildcard<S> {
+    pub(super) index: u32,
+    pub(super) can_produce: fn(&S) -> bool,
+}
 
-/// When a state is needed, and when operations can lead to it.
+/// When a state is needed and produced. A *producer* is an operation that can produce only this
+/// state.
 pub(super) struct Need {
-    /// Event of the last invocation of an operation that needs the state.
+    /// The last invocation of an operation that needs it.
     pub(super) last_needed: u32,
-    /// Number of operations that lead to this state and to no other.
-    pub(super) left_count: usize,
-    /// Event of the first invocation of an operation that leads only to this state. `last_left` is
-    /// the event of the last such invocation.
-    pub(super) first_left: u32,
-    pub(super) last_left: u32,
-    /// Operations with an unknown outcome that lead to the state.
+    pub(super) producers: usize,
+    /// The first invocation of a producer.
+    pub(super) first_produced: u32,
+    /// The last invocation of a producer.
+    pub(super) last_produced: u32,
+    /// Producers with an unknown outcome.
     pub(super) unknown: Vec<u32>,
 }
 
-/// An operation with the properties that the search uses.
 pub(super) struct Item<'a, M: Model> {
     pub(super) op: &'a M::Op,
     pub(super) ret: Option<&'a M::Ret>,
-    /// Event of the invocation.
+    /// The invocation event.
     pub(super) call: u32,
-    /// Event of the return, or `NONE` if the outcome is unknown.
+    /// The return event, or `NONE` if the outcome is unknown.
     pub(super) end: u32,
-    /// Position of the operation in the bit sets of the search. It is a slot among the operations
-    /// in flight, or for an unknown outcome the position in [`Sequence::unknown`].
+    /// Its position in the search's bit sets: an in-flight slot, or an index into
+    /// [`Sequence::unknown`].
     pub(super) bit: u32,
     pub(super) unknown: bool,
     pub(super) observes: bool,
     pub(super) overwrites: bool,
-    /// Index in `Sequence::needs` of the only state in which the operation's reply is possible, or
-    /// `NONE`.
+    /// Index in `Sequence::needs` of the one state that allows its reply, or `NONE`.
     pub(super) needs: u32,
-    /// Index in `Sequence::needs` of the only state to which the operation can lead. `NONE` if
-    /// there is no single such state, or if no operation needs it.
+    /// Index in `Sequence::needs` of the one state it produces, or `NONE` if it isn't unique or
+    /// isn't needed.
     pub(super) leaves: u32,
+}
+
+impl<'a, M: Model> Item<'a, M> {
+    fn new(operation: &'a Operation<M::Op, M::Ret>) -> Self {
+        let op = &operation.input;
+        let ret = operation.output.as_ref();
+        let observes = M::observes_only(op, ret);
+        Self {
+            op,
+            ret,
+            call: 0,
+            end: NONE,
+            bit: 0,
+            unknown: operation.ret.is_none(),
+            observes,
+            overwrites: !observes && M::overwrites(op, ret),
+            needs: NONE,
+            leaves: NONE,
+        }
+    }
+}
+
+/// Calls sort first, so operations that touch at one instant count as concurrent.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Edge {
+    Call,
+    Return,
 }
 
 #[derive(Clone, Copy)]
 pub(super) enum Event {
-    /// Invocation of an operation that returns later.
     Call(u32),
-    /// Return of an operation. The operation must have its place in the order by now.
+    /// The operation must have been placed by now.
     Return(u32),
-    /// Invocation of an operation with an unknown outcome. It may stay without a place in the
-    /// order.
-    Offer,
+    /// Invocation of an operation with an unknown outcome, which need never be placed.
+    UnknownCall,
 }
 
 impl<'a, M: Model> Sequence<'a, M> {
@@ -87,37 +109,19 @@ impl<'a, M: Model> Sequence<'a, M> {
             operations.len() < NONE as usize / 2,
             "the search numbers operations with 31 bits"
         );
+
         let mut items = Vec::with_capacity(operations.len());
-        // Invocations sort before returns at the same instant, because operations that touch in
-        // time count as concurrent.
-        let mut points = Vec::with_capacity(2 * operations.len());
+        let mut points: Vec<(Instant, Edge, u32)> = Vec::with_capacity(2 * operations.len());
         for (index, operation) in (0_u32..).zip(operations) {
-            let op = &operation.input;
-            let ret = operation.output.as_ref();
-            let observes = M::observes_only(op, ret);
-            let overwrites = !observes && M::overwrites(op, ret);
-            let unknown = operation.ret.is_none();
-            let needs = NONE;
-            let leaves = NONE;
-            items.push(Item {
-                op,
-                ret,
-                call: 0,
-                end: NONE,
-                bit: 0,
-                unknown,
-                observes,
-                overwrites,
-                needs,
-                leaves,
-            });
+            let item = Item::<M>::new(operation);
+            let call = (operation.call, Edge::Call, index);
             match operation.ret {
-                Some(end) => points.extend([(operation.call, false, index), (end, true, index)]),
-                // A read without a reply changes nothing, and its result is not known. It can be
-                // ignored.
-                None if observes => {}
-                None => points.push((operation.call, false, index)),
+                Some(end) => points.extend([call, (end, Edge::Return, index)]),
+                // A read without a reply constrains nothing.
+                None if item.observes => {}
+                None => points.push(call),
             }
+            items.push(item);
         }
         points.sort_unstable();
 
@@ -126,83 +130,96 @@ impl<'a, M: Model> Sequence<'a, M> {
         let mut equal_before = Vec::new();
         let mut latest_equal = HashMap::new();
         let mut slots = 0;
-        let mut free = Vec::new();
-        for (event, (_, returns, index)) in (0_u32..).zip(points) {
-            let item: &mut Item<'_, M> = &mut items[index as usize];
-            if returns {
-                item.end = event;
-                free.push(item.bit);
-                events.push(Event::Return(index));
-                continue;
-            }
-            item.call = event;
-            if !item.unknown {
-                item.bit = free.pop().unwrap_or(slots);
-                slots = slots.max(item.bit + 1);
-                events.push(Event::Call(index));
-            } else {
-                item.bit = unknown.len() as u32;
-                unknown.push(index);
-                equal_before.push(latest_equal.insert(item.op, item.bit).unwrap_or(NONE));
-                events.push(Event::Offer);
+        let mut free_slots = Vec::new();
+        for (event, (_, edge, index)) in (0_u32..).zip(points) {
+            let item = &mut items[index as usize];
+            match edge {
+                Edge::Call if item.unknown => {
+                    item.call = event;
+                    item.bit = unknown.len() as u32;
+                    unknown.push(index);
+                    equal_before.push(latest_equal.insert(item.op, item.bit).unwrap_or(NONE));
+                    events.push(Event::UnknownCall);
+                }
+                Edge::Call => {
+                    item.call = event;
+                    item.bit = free_slots.pop().unwrap_or(slots);
+                    slots = slots.max(item.bit + 1);
+                    events.push(Event::Call(index));
+                }
+                Edge::Return => {
+                    item.end = event;
+                    free_slots.push(item.bit);
+                    events.push(Event::Return(index));
+                }
             }
         }
-        let needed = HashMap::new();
-        let needs = Vec::new();
-        let wild = Vec::new();
+
         let mut sequence = Self {
             items,
             events,
             unknown,
             equal_before,
             slots: slots as usize,
-            needed,
-            needs,
-            wild,
+            needed: HashMap::new(),
+            needs: Vec::new(),
+            wildcards: Vec::new(),
         };
         sequence.find_needs();
+        sequence.find_producers();
         sequence
     }
 
     fn find_needs(&mut self) {
         for item in &mut self.items {
-            if let Some(state) = item.ret.and_then(|ret| M::needs(item.op, ret)) {
-                let number = self.needs.len() as u32;
-                item.needs = *self.needed.entry(state).or_insert(number);
-                if item.needs == number {
-                    self.needs.push(Need {
-                        last_needed: 0,
-                        left_count: 0,
-                        first_left: NONE,
-                        last_left: 0,
-                        unknown: Vec::new(),
-                    });
-                }
-                let need = &mut self.needs[item.needs as usize];
-                need.last_needed = need.last_needed.max(item.call);
+            let Some(state) = item.ret.and_then(|ret| M::needs(item.op, ret)) else {
+                continue;
+            };
+
+            let next = self.needs.len() as u32;
+            item.needs = *self.needed.entry(state).or_insert(next);
+            if item.needs == next {
+                self.needs.push(Need {
+                    last_needed: 0,
+                    producers: 0,
+                    first_produced: NONE,
+                    last_produced: 0,
+                    unknown: Vec::new(),
+                });
             }
+
+            let need = &mut self.needs[item.needs as usize];
+            need.last_needed = need.last_needed.max(item.call);
         }
+    }
+
+    fn find_producers(&mut self) {
         for (index, item) in (0_u32..).zip(&mut self.items) {
             match M::leaves(item.op, item.ret) {
                 Leaves::Unchanged => {}
                 Leaves::Only(state) => {
-                    if let Some(&number) = self.needed.get(&state) {
-                        item.leaves = number;
-                        let need = &mut self.needs[number as usize];
-                        need.left_count += 1;
-                        need.first_left = need.first_left.min(item.call);
-                        need.last_left = need.last_left.max(item.call);
-                        need.unknown.extend(item.unknown.then_some(index));
+                    let Some(&number) = self.needed.get(&state) else {
+                        continue;
+                    };
+                    item.leaves = number;
+
+                    let need = &mut self.needs[number as usize];
+                    need.producers += 1;
+                    need.first_produced = need.first_produced.min(item.call);
+                    need.last_produced = need.last_produced.max(item.call);
+                    if item.unknown {
+                        need.unknown.push(index);
                     }
                 }
-                Leaves::Among(is_possible) => self.wild.push((index, is_possible)),
+                Leaves::Among(can_produce) => self.wildcards.push(Wildcard { index, can_produce }),
             }
         }
-        self.wild
-            .sort_unstable_by_key(|&(index, _)| self.items[index as usize].call);
+
+        self.wildcards
+            .sort_unstable_by_key(|wildcard| self.items[wildcard.index as usize].call);
     }
 
-    /// The states that some operation needs, with their numbers, in no particular order.
+    /// Iterates over `needed` in arbitrary order.
     #[expect(
         clippy::disallowed_methods,
         reason = "callers treat each state independently of the others"

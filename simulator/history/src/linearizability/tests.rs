@@ -1,12 +1,12 @@
-//! Tests of the search with a register: histories written by hand, and random histories that are
-//! small enough to try every order.
+//! Tests the search on a register, with handwritten histories and with random ones small enough to
+//! brute-force.
 
 use proptest::prelude::*;
 use r2p2::Instant;
 
 use super::*;
 
-/// A register that holds a number, at first 0. `Some` writes, `None` reads.
+/// A register that starts at 0. `Some` is a write and `None` a read.
 pub(super) struct Register;
 
 impl Model for Register {
@@ -215,8 +215,10 @@ fn running_out_of_budget_is_undecided() {
     };
     let enough = check::<Register>(&operations(), BUDGET_DEFAULT);
     assert_eq!(enough.verdict, Verdict::Linearizable);
+
     let exact = check::<Register>(&operations(), enough.explored);
     assert_eq!(exact.verdict, Verdict::Linearizable);
+
     let short = check::<Register>(&operations(), enough.explored - 1);
     let Verdict::Undecided(undecided) = &short.verdict else {
         panic!("{}", short.verdict)
@@ -232,20 +234,15 @@ fn a_report_counts_operations() {
     let refused = history.call(9, at(3), Some(9));
     history.not_executed(refused);
     let report = check::<Register>(&history, BUDGET_DEFAULT);
-    assert_eq!(
-        (
-            report.operations,
-            report.unknown,
-            report.not_executed,
-            report.partitions
-        ),
-        (2, 1, 1, 1)
-    );
+    assert_eq!(report.operations, 2);
+    assert_eq!(report.unknown, 1);
+    assert_eq!(report.not_executed, 1);
+    assert_eq!(report.partitions, 1);
 }
 
 #[test]
 fn a_failure_names_the_operation() {
-    // Two writes of 7 prevent the shortcut without a search (see `zones.rs`).
+    // Writing 7 twice defeats the shortcut in `zones.rs`, which forces a search.
     let operations = [
         write(7, 0, 1),
         write(7, 0, 1),
@@ -257,12 +254,17 @@ fn a_failure_names_the_operation() {
     };
     assert_eq!(
         violation.excerpt,
-        "before:\n\x20 0.000000000s .. 0.000000001s client 7: Some(7) -> 0\n\x20 0.000000000s .. \
-         0.000000001s client 7: Some(7) -> 0\nno order explains:\n\x20 0.000000004s .. \
-         0.000000005s client 0: None -> 7\ntogether with:\n\x20 0.000000002s .. 0.000000003s \
-         client 1: Some(1) -> 0\nreachable state just before: 7\n"
+        "before:\n  \
+         0.000000000s .. 0.000000001s client 7: Some(7) -> 0\n  \
+         0.000000000s .. 0.000000001s client 7: Some(7) -> 0\n\
+         no order explains:\n  \
+         0.000000004s .. 0.000000005s client 0: None -> 7\n\
+         together with:\n  \
+         0.000000002s .. 0.000000003s client 1: Some(1) -> 0\n\
+         reachable state just before: 7\n"
     );
-    // Both swaps need the value 0, but only one of them can find it.
+
+    // Both swaps expect 0, but only one can see it.
     let swap = |client, new| Operation {
         client,
         call: at(0),
@@ -280,13 +282,15 @@ fn a_failure_names_the_operation() {
     };
     assert_eq!(
         violation.excerpt,
-        "no order explains:\n\x20 0.000000000s .. 0.000000009s client 2: Swap(0, 2) -> \
-         1\ntogether with:\n\x20 0.000000000s .. 0.000000009s client 1: Swap(0, 1) -> \
-         1\nreachable state just before: 0\n"
+        "no order explains:\n  \
+         0.000000000s .. 0.000000009s client 2: Swap(0, 2) -> 1\n\
+         together with:\n  \
+         0.000000000s .. 0.000000009s client 1: Swap(0, 1) -> 1\n\
+         reachable state just before: 0\n"
     );
 }
 
-/// Checks `operations` with a budget of 0, given the positions of some of them in their order.
+/// Whether `order` is a proof on its own, without any search budget.
 fn is_proven_by<M: Model>(
     operations: impl IntoIterator<Item = Operation<M::Op, M::Ret>>,
     order: &[usize],
@@ -318,8 +322,7 @@ fn an_order_of_the_writes_needs_no_search_for_the_reads() {
     ));
 }
 
-/// A register with every kind of operation that a model can have: blind writes, reads, failed and
-/// successful comparisons, sums.
+/// A register with every kind of operation: reads, blind writes, swaps and additions.
 struct Busy;
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -384,7 +387,7 @@ impl Model for Busy {
     }
 }
 
-/// Tries every order, with every subset of the operations with an unknown outcome.
+/// Brute force: tries every order, with every subset of the unknown outcomes.
 fn some_order_explains(operations: &[Operation<BusyOp, i8>], placed: u32, state: i8) -> bool {
     let is_open = |index: &usize| placed & (1 << index) == 0;
     if (0..operations.len())
@@ -393,6 +396,7 @@ fn some_order_explains(operations: &[Operation<BusyOp, i8>], placed: u32, state:
     {
         return true;
     }
+
     (0..operations.len()).filter(is_open).any(|index| {
         let operation = &operations[index];
         let is_first = (0..operations.len()).filter(is_open).all(|other| {
@@ -402,9 +406,9 @@ fn some_order_explains(operations: &[Operation<BusyOp, i8>], placed: u32, state:
                 .ret
                 .is_none_or(|ret| ret >= operation.call)
         });
-        let after =
-            Busy::step(&state, &operation.input, operation.output.as_ref()).filter(|_| is_first);
-        after.is_some_and(|after| some_order_explains(operations, placed | 1 << index, after))
+        is_first
+            && Busy::step(&state, &operation.input, operation.output.as_ref())
+                .is_some_and(|after| some_order_explains(operations, placed | 1 << index, after))
     })
 }
 
@@ -417,11 +421,9 @@ fn busy_op() -> impl Strategy<Value = BusyOp> {
     ]
 }
 
-/// Generates operations that are executed one by one at times between their invocations and
-/// returns, so they are linearizable. Then it changes some replies, so they may not be.
+/// Generates a linearizable history, then corrupts some of its replies.
 fn busy_operations() -> impl Strategy<Value = Vec<Operation<BusyOp, i8>>> {
-    // Time of execution, time from invocation to execution, time from execution to return,
-    // operation, choice of the outcome, change of the reply.
+    // (execution time, time since invocation, time until return, operation, outcome, reply error)
     let operation = (
         0..12_u64,
         0..8_u64,
@@ -443,13 +445,17 @@ fn busy_operations() -> impl Strategy<Value = Vec<Operation<BusyOp, i8>>> {
                     input: op,
                     output: None,
                 };
+
                 if fate != 0 {
                     let output;
                     (state, output) = operation.input.execute(state);
                     operation.output = Some(output + change);
                 }
                 match fate {
-                    0 | 1 => (operation.ret, operation.output) = (None, None),
+                    0 | 1 => {
+                        operation.ret = None;
+                        operation.output = None;
+                    }
                     2 => operation.output = None,
                     _ => {}
                 }
@@ -468,8 +474,12 @@ proptest! {
         let report = check::<Busy>(&operations.iter().cloned().collect(), BUDGET_DEFAULT);
         match report.verdict {
             Verdict::Linearizable => prop_assert!(expected),
-            Verdict::NotLinearizable(violation) => prop_assert!(!expected, "{}", violation.excerpt),
-            Verdict::Undecided(_) => prop_assert!(false, "undecided after {} states", report.explored),
+            Verdict::NotLinearizable(violation) => {
+                prop_assert!(!expected, "{}", violation.excerpt);
+            }
+            Verdict::Undecided(_) => {
+                prop_assert!(false, "undecided after {} states", report.explored);
+            }
         }
     }
 
@@ -478,7 +488,10 @@ proptest! {
         let expected = some_order_explains(&operations, 0, Busy::init());
         let operations: Vec<_> = operations.iter().collect();
         let mut order = check_part::<Busy>(None, &operations, BUDGET_DEFAULT).order;
-        order.retain(|&index| !Busy::observes_only(&operations[index].input, operations[index].output.as_ref()));
+        order.retain(|&index| {
+            let Operation { input, output, .. } = operations[index];
+            !Busy::observes_only(input, output.as_ref())
+        });
 
         let completed = completion::complete::<Busy>(&operations, &order);
         prop_assert_eq!(certificate::replay::<Busy>(&operations, &completed).is_ok(), expected);

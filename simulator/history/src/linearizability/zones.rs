@@ -1,17 +1,15 @@
-//! Finds contradictions that need no search: a reply from a state that no operation can have caused
-//! yet, or from a state that was already gone.
+//! Finds contradictions without searching: replies from a state that couldn't exist yet, or was
+//! already gone.
 //!
-//! After Gibbons & Korach ("Testing shared memories", 1997): if only one operation leads to a
-//! state, the system is in that state during one uninterrupted interval. The operation that led to
-//! the state, and all operations that needed it, took effect in that interval. So the system was in
-//! that state, and in no other, from the first return of one of them to the last invocation of one
-//! of them. That interval is the state's zone.
+//! Following Gibbons & Korach ("Testing shared memories", 1997), a state with only one producer
+//! lasts for one unbroken interval, in which the producer and everything that needs the state take
+//! effect. The system must therefore be in that state from the first return of those operations to
+//! their last invocation. This interval is the state's *zone*.
 
 use super::Model;
 use super::sequence::{NONE, Sequence};
 
-/// An interval in which the system must have been in one state: from the event `from` to the event
-/// `to`.
+/// The events `from..to`, during which the system must have been in `state`.
 struct Zone {
     from: u32,
     to: u32,
@@ -25,15 +23,14 @@ struct Zone {
 /// Operations that no order can contain together.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Contradiction {
-    /// Index of the operation to report as unexplained.
+    /// The operation to report as unexplained.
     pub(super) at: u32,
-    /// Indices of the operations that contradict operation `at`.
+    /// The operations that contradict it.
     pub(super) because: Vec<u32>,
 }
 
 impl Zone {
-    /// Builds the report that the operations `others` contradict the first and last operation of
-    /// this zone.
+    /// Reports that `others` conflict with this zone's first and last operations.
     fn contradicts(&self, others: impl IntoIterator<Item = u32>) -> Contradiction {
         let mut because: Vec<_> = others.into_iter().chain([self.first]).collect();
         because.retain(|&index| index != NONE && index != self.last);
@@ -46,78 +43,50 @@ impl Zone {
     }
 }
 
-/// Finds operations that contradict each other. `None` does not prove that there are none.
+/// Returning `None` doesn't prove that the history is linearizable.
 pub(super) fn contradiction<M: Model>(sequence: &Sequence<'_, M>) -> Option<Contradiction> {
     let initial = sequence.needed.get(&M::init()).copied();
+
+    // A state that a wildcard might produce can appear at any time, so it proves nothing.
     let mut is_predictable = vec![true; sequence.needs.len()];
     for (state, &number) in sequence.needed_states() {
         is_predictable[number as usize] = !sequence
-            .wild
+            .wildcards
             .iter()
-            .any(|&(_, is_possible)| is_possible(state));
+            .any(|wildcard| (wildcard.can_produce)(state));
     }
-    let mut zones = Vec::new();
-    for (number, need) in (0_u32..).zip(&sequence.needs) {
-        let is_once = need.left_count + usize::from(initial == Some(number)) <= 1;
-        if is_predictable[number as usize] && is_once {
-            // An empty zone, which ends before it begins, until an operation extends it.
-            let from = if initial == Some(number) { 0 } else { NONE };
-            zones.push(Zone {
-                from,
-                to: 0,
-                state: number,
-                first: NONE,
-                last: NONE,
-            });
-        } else {
-            zones.push(Zone {
-                from: NONE,
-                to: 0,
-                state: NONE,
-                first: NONE,
-                last: NONE,
-            });
-        }
-    }
-    for (index, item) in (0_u32..).zip(&sequence.items) {
-        if item.needs != NONE && is_predictable[item.needs as usize] {
-            let is_possible = initial == Some(item.needs)
-                || sequence.needs[item.needs as usize].first_left < item.end;
-            if !is_possible {
-                return Some(Contradiction {
-                    at: index,
-                    because: Vec::new(),
-                });
-            }
-        }
-        for number in [item.needs, item.leaves] {
-            if number != NONE {
-                let zone = &mut zones[number as usize];
-                if item.end < zone.from {
-                    (zone.from, zone.first) = (item.end, index);
-                }
-                if item.call >= zone.to {
-                    (zone.to, zone.last) = (item.call, index);
-                }
-            }
-        }
-    }
-    zones.retain(|zone| zone.state != NONE && zone.from < zone.to);
-    zones.sort_unstable_by_key(|zone| zone.from);
 
-    // Two zones overlap: the system would have been in two states at once.
-    if let Some(both) = zones.windows(2).find(|both| both[1].from < both[0].to) {
-        return Some(both[0].contradicts([both[1].first, both[1].last]));
+    // An operation needs a state before anything could have produced it.
+    for (index, item) in (0_u32..).zip(&sequence.items) {
+        if item.needs == NONE || !is_predictable[item.needs as usize] {
+            continue;
+        }
+        let is_possible = initial == Some(item.needs)
+            || sequence.needs[item.needs as usize].first_produced < item.end;
+        if !is_possible {
+            return Some(Contradiction {
+                at: index,
+                because: Vec::new(),
+            });
+        }
     }
-    // An operation lies within a zone but is impossible in the zone's state.
-    for (index, item) in (0_u32..)
-        .zip(&sequence.items)
-        .filter(|(_, item)| item.end != NONE)
-    {
+
+    // Two zones overlap, so the system would have been in two states at once.
+    let zones = find_zones(sequence, initial, &is_predictable);
+    if let Some([earlier, later]) = zones.windows(2).find(|pair| pair[1].from < pair[0].to) {
+        return Some(earlier.contradicts([later.first, later.last]));
+    }
+
+    // An operation lies within a zone but is impossible in its state.
+    for (index, item) in (0_u32..).zip(&sequence.items) {
+        if item.end == NONE {
+            continue;
+        }
         let after = zones.partition_point(|zone| zone.from <= item.call);
         let Some(zone) = after.checked_sub(1).map(|at| &zones[at]) else {
             continue;
         };
+
         let needs_other = item.needs != NONE && item.needs != zone.state;
         let leaves_other = item.overwrites && item.leaves != zone.state;
         if item.end < zone.to && (needs_other || leaves_other) {
@@ -125,6 +94,55 @@ pub(super) fn contradiction<M: Model>(sequence: &Sequence<'_, M>) -> Option<Cont
         }
     }
     None
+}
+
+/// Returns the non-empty zones, sorted by their start.
+fn find_zones<M: Model>(
+    sequence: &Sequence<'_, M>,
+    initial: Option<u32>,
+    is_predictable: &[bool],
+) -> Vec<Zone> {
+    // Zones start out empty, with `from` not before `to`, until operations extend them.
+    let mut zones = Vec::new();
+    for (number, need) in (0_u32..).zip(&sequence.needs) {
+        let is_initial = initial == Some(number);
+        let occurs_once = need.producers <= if is_initial { 0 } else { 1 };
+        let mut zone = Zone {
+            from: NONE,
+            to: 0,
+            state: NONE,
+            first: NONE,
+            last: NONE,
+        };
+        if is_predictable[number as usize] && occurs_once {
+            zone.state = number;
+            if is_initial {
+                zone.from = 0;
+            }
+        }
+        zones.push(zone);
+    }
+
+    for (index, item) in (0_u32..).zip(&sequence.items) {
+        for number in [item.needs, item.leaves] {
+            if number == NONE {
+                continue;
+            }
+            let zone = &mut zones[number as usize];
+            if item.end < zone.from {
+                zone.from = item.end;
+                zone.first = index;
+            }
+            if item.call >= zone.to {
+                zone.to = item.call;
+                zone.last = index;
+            }
+        }
+    }
+
+    zones.retain(|zone| zone.state != NONE && zone.from < zone.to);
+    zones.sort_unstable_by_key(|zone| zone.from);
+    zones
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
-//! A service under test: random requests for it, and readable texts of its requests and replies.
+//! Generates requests for a service under test, and formats its messages.
 //!
-//! The simulator and the commands `demo` and `up` share [`Subject`]. It is not a part of the
-//! simulator, so that these commands build without it.
+//! This lives outside the simulator so that `demo` and `up` can be built without it.
 
 mod random;
 mod value;
@@ -16,67 +15,56 @@ use rand::rngs::SmallRng;
 
 pub use self::value::{Difference, Value, shorten};
 
-/// A [`Service`] or a [`StateMachine`] that the simulator and `demo` can test.
+/// A [`Service`] or [`StateMachine`] that the simulator and `demo` can test.
 ///
-/// Every implementor of either trait implements this one too. The parameter `Kind` only tells the
-/// two cases apart, and the compiler infers it.
+/// It's implemented for both automatically. `Kind` only disambiguates the two implementations, and
+/// is inferred.
 pub trait Subject<Kind>: IntoStateMachine<Kind> + Sized {
-    /// A request of a client.
+    /// The service's request type.
     type Request: 'static;
-    /// The reply to a request.
+    /// The service's reply type.
     type Reply: 'static;
 
-    /// Whether this is a [`Service`], whose types are known.
+    /// Whether this is a [`Service`] rather than a byte-level machine.
     #[doc(hidden)]
     const IS_TYPED: bool;
 
-    /// Returns the service inside its state machine. `None` before a migration, while the previous
-    /// service still holds the state.
+    /// Returns the service in `machine`, or `None` if a previous service holds the state until a
+    /// migration.
     #[doc(hidden)]
     fn of(machine: &Self::Machine) -> Option<&Self>;
 
-    /// Encodes a request.
     #[doc(hidden)]
     fn encode(request: Self::Request) -> Bytes;
 
-    /// Decodes a request.
     #[doc(hidden)]
     fn request(bytes: &Bytes) -> Option<Self::Request>;
 
-    /// Decodes a reply.
     #[doc(hidden)]
     fn reply(bytes: &Bytes) -> Option<Self::Reply>;
 
-    /// Generates a random request, for tests that have no request generator of their own.
-    ///
-    /// # Errors
-    /// A message that says why no random value of the request type can be generated.
+    /// Generates a random request, or explains why the type doesn't allow it.
     #[doc(hidden)]
     fn draw(rng: &mut SmallRng) -> Result<Self::Request, String>;
 
-    /// Describes a request in a few words.
+    /// Formats a message briefly, as do `reply_text` and `event_text`.
     #[doc(hidden)]
     fn request_text(bytes: &[u8]) -> String;
 
-    /// Describes a reply in a few words.
     #[doc(hidden)]
     fn reply_text(bytes: &[u8]) -> String;
 
-    /// Describes a message to a client in a few words.
     #[doc(hidden)]
     fn event_text(bytes: &[u8]) -> String;
 
-    /// Decodes a reply into a generic value tree. `None` if its type is unknown or decoding fails.
+    /// Decodes a reply into a tree, or returns `None` if it's untyped or malformed. Likewise for
+    /// events and snapshots below.
     #[doc(hidden)]
     fn reply_value(bytes: &[u8]) -> Option<Value>;
 
-    /// Decodes a message to a client into a generic value tree. `None` if its type is unknown or
-    /// decoding fails.
     #[doc(hidden)]
     fn event_value(bytes: &[u8]) -> Option<Value>;
 
-    /// Decodes the state in a snapshot into a generic value tree. `None` if its type is unknown or
-    /// decoding fails.
     #[doc(hidden)]
     fn state_value(bytes: &[u8]) -> Option<Value>;
 }
@@ -120,26 +108,23 @@ impl<S: Service> Subject<Valuewise> for S {
     }
 
     fn reply_value(bytes: &[u8]) -> Option<Value> {
-        decode::<<S as Service>::Reply>(bytes)
-            .ok()
-            .map(|value| Value::of(&value))
+        let reply = decode::<<S as Service>::Reply>(bytes).ok()?;
+        Some(Value::of(&reply))
     }
 
     fn event_value(bytes: &[u8]) -> Option<Value> {
-        decode::<S::Event>(bytes)
-            .ok()
-            .map(|value| Value::of(&value))
+        let event = decode::<S::Event>(bytes).ok()?;
+        Some(Value::of(&event))
     }
 
     fn state_value(bytes: &[u8]) -> Option<Value> {
-        Typed::<S>::from_snapshot(bytes)
-            .ok()
-            .map(|typed| Value::of(&typed.0))
+        let typed = Typed::<S>::from_snapshot(bytes).ok()?;
+        Some(Value::of(&typed.0))
     }
 }
 
-/// Maximum length of a random request for a [`StateMachine`], in bytes.
-const DRAWN_MAX: usize = 40;
+/// Maximum size of a random [`StateMachine`] request, in bytes.
+const RANDOM_REQUEST_MAX: usize = 40;
 
 impl<M: StateMachine> Subject<Bytewise> for M {
     type Request = Bytes;
@@ -164,7 +149,7 @@ impl<M: StateMachine> Subject<Bytewise> for M {
     }
 
     fn draw(rng: &mut SmallRng) -> Result<Bytes, String> {
-        let len = rng.random_range(0..=DRAWN_MAX);
+        let len = rng.random_range(0..=RANDOM_REQUEST_MAX);
         Ok((0..len).map(|_| rng.random::<u8>()).collect())
     }
 
@@ -193,20 +178,22 @@ impl<M: StateMachine> Subject<Bytewise> for M {
     }
 }
 
-/// Describes an encoded value.
 fn text<T: Message>(bytes: &[u8]) -> String {
-    decode::<T>(bytes).map_or_else(|_| hexadecimal(bytes), |value| Value::of(&value).short())
+    match decode::<T>(bytes) {
+        Ok(value) => Value::of(&value).short(),
+        Err(_) => hexadecimal(bytes),
+    }
 }
 
 fn hexadecimal(bytes: &[u8]) -> String {
+    if bytes.is_empty() {
+        return "nothing".to_owned();
+    }
+
     let text: String = bytes
         .iter()
         .take(200)
         .map(|byte| format!("{byte:02x}"))
         .collect();
-    if text.is_empty() {
-        "nothing".to_owned()
-    } else {
-        shorten(&text)
-    }
+    shorten(&text)
 }

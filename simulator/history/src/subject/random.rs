@@ -1,7 +1,7 @@
-//! Random values of any type that serde can deserialize. They are the requests in tests that have
-//! no request generator of their own.
+//! Generates random values of any deserializable type, for tests without their own request
+//! generator.
 //!
-//! Numbers and texts are small and repeat often, so that requests refer to the same things.
+//! Numbers and strings come from a small pool, so that requests often refer to the same things.
 
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -11,46 +11,42 @@ use serde::de::{
     VariantAccess, Visitor,
 };
 
-/// Maximum number of items of a list or map.
+/// Maximum length of a list or map.
 const ITEMS_MAX: usize = 3;
 
-/// Depth from which lists are empty and options are `None`, so that recursive types end.
+/// From this depth, lists are empty and options are `None`, so that recursive types terminate.
 const DEPTH_MAX: u32 = 6;
 
-/// Nesting depth at which an attempt to generate a value fails, because the type is endlessly
-/// recursive.
+/// At this depth, the type is assumed to be infinitely recursive and the attempt fails.
 const TOO_DEEP: u32 = 40;
 
-/// Maximum number of attempts to generate a value. A type may reject some values of its fields.
+/// Generation is retried because a type may reject some values of its fields.
 const ATTEMPTS: u32 = 100;
 
-/// Draws a value.
-///
-/// # Errors
-/// The type accepted none of [`ATTEMPTS`] values. Returns the last error.
+/// Generates a value, or returns the last error after [`ATTEMPTS`] failures.
 pub(super) fn value<T: DeserializeOwned>(rng: &mut SmallRng) -> Result<T, String> {
-    let mut error = String::new();
+    let mut last_error = String::new();
     for _ in 0..ATTEMPTS {
         match T::deserialize(Random { rng, depth: 0 }) {
             Ok(value) => return Ok(value),
-            Err(why) => error = why.to_string(),
+            Err(error) => last_error = error.to_string(),
         }
     }
-    Err(error)
+    Err(last_error)
 }
 
-/// A deserializer whose input is random.
+/// A deserializer that invents its input.
 struct Random<'a> {
     rng: &'a mut SmallRng,
     depth: u32,
 }
 
-type Drawn<T> = Result<T, Error>;
+type Generated<T> = Result<T, Error>;
 
 impl Random<'_> {
-    fn part(&mut self) -> Drawn<Random<'_>> {
+    fn nested(&mut self) -> Generated<Random<'_>> {
         if self.depth >= TOO_DEEP {
-            return Err(Error::custom("the type contains itself without an end"));
+            return Err(Error::custom("the type is infinitely recursive"));
         }
         Ok(Random {
             rng: self.rng,
@@ -58,7 +54,7 @@ impl Random<'_> {
         })
     }
 
-    /// Draws a number below 100, which fits into every integer type.
+    /// Stays below 100, so that it fits every integer type.
     fn number(&mut self) -> u8 {
         let below = if self.rng.random_bool(0.8) { 5 } else { 100 };
         self.rng.random_range(0..below)
@@ -68,7 +64,7 @@ impl Random<'_> {
         ["a", "b", "c", "d", ""][self.rng.random_range(0..5)]
     }
 
-    /// Draws a short text, or 16 bytes. A UUID accepts no other length.
+    /// Returns a short string or 16 bytes, the only length that a UUID accepts.
     fn bytes(&mut self) -> &'static [u8] {
         const IDS: [[u8; 16]; 4] = [[1; 16], [2; 16], [3; 16], [4; 16]];
         if self.rng.random() {
@@ -89,7 +85,7 @@ impl Random<'_> {
 
 macro_rules! draws {
     ($($method:ident $visit:ident $draw:expr),* $(,)?) => {
-        $(fn $method<V: Visitor<'de>>(mut self, visitor: V) -> Drawn<V::Value> {
+        $(fn $method<V: Visitor<'de>>(mut self, visitor: V) -> Generated<V::Value> {
             let draw: fn(&mut Self) -> _ = $draw;
             visitor.$visit(draw(&mut self))
         })*
@@ -99,8 +95,8 @@ macro_rules! draws {
 impl<'de> Deserializer<'de> for Random<'_> {
     type Error = Error;
 
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Drawn<V::Value> {
-        Err(Error::custom("its format decides what it contains"))
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Generated<V::Value> {
+        Err(Error::custom("the type needs a self-describing format"))
     }
 
     draws!(
@@ -124,15 +120,15 @@ impl<'de> Deserializer<'de> for Random<'_> {
         deserialize_byte_buf visit_bytes |random| random.bytes(),
     );
 
-    fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Drawn<V::Value> {
+    fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Generated<V::Value> {
         if self.depth < DEPTH_MAX && self.rng.random() {
-            visitor.visit_some(self.part()?)
+            visitor.visit_some(self.nested()?)
         } else {
             visitor.visit_none()
         }
     }
 
-    fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Drawn<V::Value> {
+    fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Generated<V::Value> {
         visitor.visit_unit()
     }
 
@@ -140,7 +136,7 @@ impl<'de> Deserializer<'de> for Random<'_> {
         self,
         _: &'static str,
         visitor: V,
-    ) -> Drawn<V::Value> {
+    ) -> Generated<V::Value> {
         visitor.visit_unit()
     }
 
@@ -148,22 +144,22 @@ impl<'de> Deserializer<'de> for Random<'_> {
         mut self,
         _: &'static str,
         visitor: V,
-    ) -> Drawn<V::Value> {
-        visitor.visit_newtype_struct(self.part()?)
+    ) -> Generated<V::Value> {
+        visitor.visit_newtype_struct(self.nested()?)
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Drawn<V::Value> {
-        let left = self.len();
+    fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Generated<V::Value> {
+        let remaining = self.len();
         visitor.visit_seq(Items {
-            random: self.part()?,
-            left,
+            random: self.nested()?,
+            remaining,
         })
     }
 
-    fn deserialize_tuple<V: Visitor<'de>>(mut self, len: usize, visitor: V) -> Drawn<V::Value> {
+    fn deserialize_tuple<V: Visitor<'de>>(mut self, len: usize, visitor: V) -> Generated<V::Value> {
         visitor.visit_seq(Items {
-            random: self.part()?,
-            left: len,
+            random: self.nested()?,
+            remaining: len,
         })
     }
 
@@ -172,15 +168,15 @@ impl<'de> Deserializer<'de> for Random<'_> {
         _: &'static str,
         len: usize,
         visitor: V,
-    ) -> Drawn<V::Value> {
+    ) -> Generated<V::Value> {
         self.deserialize_tuple(len, visitor)
     }
 
-    fn deserialize_map<V: Visitor<'de>>(mut self, visitor: V) -> Drawn<V::Value> {
-        let left = self.len();
+    fn deserialize_map<V: Visitor<'de>>(mut self, visitor: V) -> Generated<V::Value> {
+        let remaining = self.len();
         visitor.visit_map(Items {
-            random: self.part()?,
-            left,
+            random: self.nested()?,
+            remaining,
         })
     }
 
@@ -189,7 +185,7 @@ impl<'de> Deserializer<'de> for Random<'_> {
         _: &'static str,
         fields: &'static [&'static str],
         visitor: V,
-    ) -> Drawn<V::Value> {
+    ) -> Generated<V::Value> {
         self.deserialize_tuple(fields.len(), visitor)
     }
 
@@ -198,22 +194,22 @@ impl<'de> Deserializer<'de> for Random<'_> {
         _: &'static str,
         variants: &'static [&'static str],
         visitor: V,
-    ) -> Drawn<V::Value> {
+    ) -> Generated<V::Value> {
         if variants.is_empty() {
             return Err(Error::custom("the type has no values"));
         }
         let variant = self.rng.random_range(0..variants.len()) as u32;
         visitor.visit_enum(Variant {
-            random: self.part()?,
+            random: self.nested()?,
             variant,
         })
     }
 
-    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Drawn<V::Value> {
+    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Generated<V::Value> {
         self.deserialize_any(visitor)
     }
 
-    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Drawn<V::Value> {
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Generated<V::Value> {
         visitor.visit_unit()
     }
 
@@ -222,33 +218,36 @@ impl<'de> Deserializer<'de> for Random<'_> {
     }
 }
 
-/// The items of a list, a tuple or a map.
+/// The items of a list, tuple or map.
 struct Items<'a> {
     random: Random<'a>,
-    left: usize,
+    remaining: usize,
 }
 
 impl<'de> SeqAccess<'de> for Items<'_> {
     type Error = Error;
 
-    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Drawn<Option<T::Value>> {
-        let Some(left) = self.left.checked_sub(1) else {
+    fn next_element_seed<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+    ) -> Generated<Option<T::Value>> {
+        if self.remaining == 0 {
             return Ok(None);
-        };
-        self.left = left;
-        seed.deserialize(self.random.part()?).map(Some)
+        }
+        self.remaining -= 1;
+        seed.deserialize(self.random.nested()?).map(Some)
     }
 }
 
 impl<'de> MapAccess<'de> for Items<'_> {
     type Error = Error;
 
-    fn next_key_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Drawn<Option<T::Value>> {
+    fn next_key_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Generated<Option<T::Value>> {
         self.next_element_seed(seed)
     }
 
-    fn next_value_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Drawn<T::Value> {
-        seed.deserialize(self.random.part()?)
+    fn next_value_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Generated<T::Value> {
+        seed.deserialize(self.random.nested()?)
     }
 }
 
@@ -261,26 +260,24 @@ impl<'de> EnumAccess<'de> for Variant<'_> {
     type Error = Error;
     type Variant = Self;
 
-    fn variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Drawn<(T::Value, Self)> {
-        Ok((
-            seed.deserialize(U32Deserializer::<Error>::new(self.variant))?,
-            self,
-        ))
+    fn variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Generated<(T::Value, Self)> {
+        let variant = seed.deserialize(U32Deserializer::<Error>::new(self.variant))?;
+        Ok((variant, self))
     }
 }
 
 impl<'de> VariantAccess<'de> for Variant<'_> {
     type Error = Error;
 
-    fn unit_variant(self) -> Drawn<()> {
+    fn unit_variant(self) -> Generated<()> {
         Ok(())
     }
 
-    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Drawn<T::Value> {
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Generated<T::Value> {
         seed.deserialize(self.random)
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Drawn<V::Value> {
+    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Generated<V::Value> {
         self.random.deserialize_tuple(len, visitor)
     }
 
@@ -288,7 +285,7 @@ impl<'de> VariantAccess<'de> for Variant<'_> {
         self,
         fields: &'static [&'static str],
         visitor: V,
-    ) -> Drawn<V::Value> {
+    ) -> Generated<V::Value> {
         self.random.deserialize_tuple(fields.len(), visitor)
     }
 }
@@ -350,10 +347,8 @@ mod tests {
     fn a_type_without_values_is_an_error() {
         #[derive(Debug, Deserialize)]
         enum Never {}
-        assert!(
-            value::<Never>(&mut SmallRng::seed_from_u64(1))
-                .unwrap_err()
-                .contains("no values")
-        );
+
+        let error = value::<Never>(&mut SmallRng::seed_from_u64(1)).unwrap_err();
+        assert!(error.contains("no values"), "{error}");
     }
 }

@@ -1,133 +1,107 @@
-//! Values of any serde type as trees: text for people, and the first difference between two values.
+//! Converts any serializable value to a tree, for display and diffing.
 
 use std::fmt;
 
 use serde::de::value::Error;
 use serde::ser::{self, Serialize, Serializer};
 
-/// A value of any serde type, as a tree.
+/// A serializable value as a tree.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Value {
-    /// A number, a text, or anything else without parts.
+    /// A number, string or other scalar.
     Leaf(String),
-    /// A tuple, tuple struct or tuple variant: its name and its items. The name of a plain tuple is
-    /// empty.
+    /// A tuple, tuple struct or tuple variant. The name is empty for a plain tuple.
     Tuple(&'static str, Vec<Self>),
-    /// A list or a set.
+    /// A list or set.
     List(Vec<Self>),
-    /// The keys and values of a map, in its iteration order.
+    /// A map's entries, in iteration order.
     Map(Vec<(Self, Self)>),
-    /// A struct or struct variant: its name and its named fields.
+    /// A struct or struct variant.
     Struct(&'static str, Vec<(&'static str, Self)>),
 }
 
-/// The first place at which two values differ.
+/// The first point at which two values differ.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Difference {
-    /// Path from the root, such as `.orders[3].price`. Empty for the root itself.
+    /// The path from the root, such as `.orders[3].price`. Empty for the root itself.
     pub path: String,
-    /// What each of the two values contains at `path`, as text.
+    /// What each value contains at `path`.
     pub found: [String; 2],
-    /// Whether the two values have the same items at `path`, and only their order differs.
+    /// Whether only the order of the items differs.
     pub is_order: bool,
 }
 
-/// Maximum length of a text in a message, in characters.
+/// Maximum characters of a value to include in a message.
 const TEXT_MAX: usize = 300;
 
 impl Value {
-    /// Returns the tree of a value, or a leaf with the error of its `Serialize` implementation.
+    /// Converts a value. A serialization error becomes a leaf.
     pub fn of<T: Serialize + ?Sized>(value: &T) -> Self {
         value
             .serialize(Tree)
             .unwrap_or_else(|error| Self::Leaf(format!("<{error}>")))
     }
 
-    /// Returns the text of the value, cut to a length that fits a message.
+    /// Formats the value, truncated to fit in a message.
     pub fn short(&self) -> String {
         shorten(&self.to_string())
     }
 
     /// Returns the first difference between two values.
     pub fn difference(&self, other: &Self) -> Option<Difference> {
-        let mut path = String::new();
-        self.find(other, &mut path)
+        self.diff(other, "")
     }
 
-    fn find(&self, other: &Self, path: &mut String) -> Option<Difference> {
-        let len = path.len();
-        let mut part = |one: &Self, two: &Self, step: &str| {
-            path.push_str(step);
-            let found = one.find(two, path);
-            if found.is_none() {
-                path.truncate(len);
-            }
-            found
-        };
+    fn diff(&self, other: &Self, path: &str) -> Option<Difference> {
         match (self, other) {
             _ if self == other => None,
-            (Self::Struct(name, one), Self::Struct(same, two))
-                if name == same && one.len() == two.len() =>
+            (Self::Struct(name, left), Self::Struct(other_name, right))
+                if name == other_name && left.len() == right.len() =>
             {
-                let mut fields = one.iter().zip(two);
-                fields.find_map(|((name, one), (_, two))| part(one, two, &format!(".{name}")))
+                let mut fields = left.iter().zip(right);
+                fields.find_map(|((field, a), (_, b))| a.diff(b, &format!("{path}.{field}")))
             }
-            (Self::Tuple(name, one), Self::Tuple(same, two))
-                if name == same && one.len() == two.len() =>
+            (Self::Tuple(name, left), Self::Tuple(other_name, right))
+                if name == other_name && left.len() == right.len() =>
             {
-                let step = |at: usize| {
-                    if one.len() == 1 {
-                        String::new()
-                    } else {
-                        format!(".{at}")
-                    }
-                };
-                one.iter()
-                    .zip(two)
-                    .enumerate()
-                    .find_map(|(at, (one, two))| part(one, two, &step(at)))
-            }
-            (Self::List(one), Self::List(two)) => {
-                if sorted(one) == sorted(two) {
-                    return Some(self.order(other, path));
+                // Newtypes don't appear in the path.
+                if let ([a], [b]) = (&left[..], &right[..]) {
+                    return a.diff(b, path);
                 }
-                let mut items = one.iter().zip(two).enumerate();
-                let found = items.find_map(|(at, (one, two))| part(one, two, &format!("[{at}]")));
-                // One list begins like the other one, but is longer.
-                found.or_else(|| Some(self.here(other, path)))
+                let mut items = left.iter().zip(right).enumerate();
+                items.find_map(|(index, (a, b))| a.diff(b, &format!("{path}.{index}")))
             }
-            (Self::Map(one), Self::Map(two)) => {
-                let one = by_key(one);
-                let two = by_key(two);
-                let keys = |map: &[(String, &Self)]| {
-                    map.iter().map(|(key, _)| key.clone()).collect::<Vec<_>>()
-                };
-                if keys(&one) != keys(&two) {
-                    let only_one = missing(&one, &two);
-                    let only_two = missing(&two, &one);
-                    let (key, _) = only_one.clone().or(only_two.clone())?;
-                    let is_there = |only: &Option<(String, &Self)>| match only {
-                        Some((other, value)) if *other == key => value.short(),
-                        _ => "nothing".to_owned(),
-                    };
-                    let found = [is_there(&only_one), is_there(&only_two)];
-                    return Some(Difference {
-                        path: format!("{path}[{}]", shorten(&key)),
-                        found,
-                        is_order: false,
-                    });
+            (Self::List(left), Self::List(right)) => {
+                if sorted(left) == sorted(right) {
+                    return Some(self.reordered(other, path));
                 }
-                let mut entries = one.iter().zip(&two);
-                let found = entries.find_map(|((key, one), (_, two))| {
-                    part(one, two, &format!("[{}]", shorten(key)))
-                });
-                found.or_else(|| Some(self.order(other, path)))
+                let mut items = left.iter().zip(right).enumerate();
+                let found =
+                    items.find_map(|(index, (a, b))| a.diff(b, &format!("{path}[{index}]")));
+                // If no item differs, one list is a prefix of the other.
+                found.or_else(|| Some(self.mismatch(other, path)))
             }
-            _ => Some(self.here(other, path)),
+            (Self::Map(left), Self::Map(right)) => {
+                let left = by_key(left);
+                let right = by_key(right);
+                if !left
+                    .iter()
+                    .map(|(key, _)| key)
+                    .eq(right.iter().map(|(key, _)| key))
+                {
+                    return diff_keys(&left, &right, path);
+                }
+
+                let mut entries = left.iter().zip(&right);
+                let found = entries
+                    .find_map(|((key, a), (_, b))| a.diff(b, &format!("{path}[{}]", shorten(key))));
+                found.or_else(|| Some(self.reordered(other, path)))
+            }
+            _ => Some(self.mismatch(other, path)),
         }
     }
 
-    fn here(&self, other: &Self, path: &str) -> Difference {
+    fn mismatch(&self, other: &Self, path: &str) -> Difference {
         Difference {
             path: path.to_owned(),
             found: [self.short(), other.short()],
@@ -135,15 +109,15 @@ impl Value {
         }
     }
 
-    fn order(&self, other: &Self, path: &str) -> Difference {
+    fn reordered(&self, other: &Self, path: &str) -> Difference {
         Difference {
             is_order: true,
-            ..self.here(other, path)
+            ..self.mismatch(other, path)
         }
     }
 }
 
-/// Cuts a text to 300 characters.
+/// Truncates `text` to 300 characters.
 pub fn shorten(text: &str) -> String {
     match text.char_indices().nth(TEXT_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]),
@@ -151,14 +125,30 @@ pub fn shorten(text: &str) -> String {
     }
 }
 
-/// Returns the first entry of `of` whose key is not in `from`.
-fn missing<'a>(
-    of: &[(String, &'a Value)],
-    from: &[(String, &'a Value)],
-) -> Option<(String, &'a Value)> {
-    of.iter()
+/// Reports the first key that only one of two maps contains.
+fn diff_keys(left: &[Entry<'_>], right: &[Entry<'_>], path: &str) -> Option<Difference> {
+    let nothing = "nothing".to_owned();
+    let (key, found) = if let Some((key, value)) = first_missing(left, right) {
+        (key, [value.short(), nothing])
+    } else {
+        let (key, value) = first_missing(right, left)?;
+        (key, [nothing, value.short()])
+    };
+
+    Some(Difference {
+        path: format!("{path}[{}]", shorten(key)),
+        found,
+        is_order: false,
+    })
+}
+
+/// A map entry with its key formatted.
+type Entry<'a> = (String, &'a Value);
+
+fn first_missing<'a>(entries: &'a [Entry<'a>], from: &[Entry<'_>]) -> Option<&'a Entry<'a>> {
+    entries
+        .iter()
         .find(|(key, _)| from.iter().all(|(other, _)| other != key))
-        .cloned()
 }
 
 fn sorted(items: &[Value]) -> Vec<String> {
@@ -167,17 +157,17 @@ fn sorted(items: &[Value]) -> Vec<String> {
     texts
 }
 
-fn by_key(map: &[(Value, Value)]) -> Vec<(String, &Value)> {
+fn by_key(map: &[(Value, Value)]) -> Vec<Entry<'_>> {
     let mut entries: Vec<_> = map
         .iter()
         .map(|(key, value)| (key.to_string(), value))
         .collect();
-    entries.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
+    entries.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
     entries
 }
 
 impl fmt::Display for Value {
-    /// Formats the value like derived `Debug` implementations.
+    /// Mimics a derived `Debug` implementation.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Leaf(text) => f.write_str(text),
@@ -206,8 +196,8 @@ fn list<T>(
     write: impl Fn(&mut fmt::Formatter<'_>, &T) -> fmt::Result,
 ) -> fmt::Result {
     f.write_str(open)?;
-    for (at, item) in items.iter().enumerate() {
-        if at > 0 {
+    for (index, item) in items.iter().enumerate() {
+        if index > 0 {
             f.write_str(", ")?;
         }
         write(f, item)?;
@@ -215,7 +205,7 @@ fn list<T>(
     f.write_str(close)
 }
 
-/// A serializer that returns the tree.
+/// A serializer that builds a [`Value`].
 #[derive(Clone, Copy, Debug)]
 struct Tree;
 
@@ -245,10 +235,10 @@ impl Serializer for Tree {
     type SerializeStructVariant = Fields;
 
     leaves!(
-        serialize_bool bool, serialize_i8 i8, serialize_i16 i16, serialize_i32 i32, serialize_i64 i64,
-        serialize_i128 i128, serialize_u8 u8, serialize_u16 u16, serialize_u32 u32, serialize_u64 u64,
-        serialize_u128 u128, serialize_f32 f32, serialize_f64 f64, serialize_char char, serialize_str &str,
-        serialize_bytes &[u8]
+        serialize_bool bool, serialize_char char, serialize_str &str, serialize_bytes &[u8],
+        serialize_i8 i8, serialize_i16 i16, serialize_i32 i32, serialize_i64 i64,
+        serialize_u8 u8, serialize_u16 u16, serialize_u32 u32, serialize_u64 u64,
+        serialize_i128 i128, serialize_u128 u128, serialize_f32 f32, serialize_f64 f64
     );
 
     fn serialize_none(self) -> Result {
@@ -350,13 +340,13 @@ impl Serializer for Tree {
         })
     }
 
-    /// Returns true, so that a UUID or an address appears as text and not as bytes.
+    /// Makes UUIDs and addresses appear as text rather than bytes.
     fn is_human_readable(&self) -> bool {
         true
     }
 }
 
-/// Items of a list, if there is no name, or of a tuple.
+/// The items of a tuple, or of a list if `name` is `None`.
 struct Parts {
     name: Option<&'static str>,
     items: Vec<Value>,
@@ -384,7 +374,9 @@ macro_rules! parts {
 }
 
 parts!(
-    SerializeSeq serialize_element, SerializeTuple serialize_element, SerializeTupleStruct serialize_field,
+    SerializeSeq serialize_element,
+    SerializeTuple serialize_element,
+    SerializeTupleStruct serialize_field,
     SerializeTupleVariant serialize_field
 );
 
@@ -427,7 +419,11 @@ macro_rules! fields {
             type Ok = Value;
             type Error = Error;
 
-            fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<()> {
+            fn serialize_field<T: Serialize + ?Sized>(
+                &mut self,
+                name: &'static str,
+                value: &T,
+            ) -> Result<()> {
                 self.fields.push((name, value.serialize(Tree)?));
                 Ok(())
             }
@@ -479,6 +475,7 @@ mod tests {
         for order in &all {
             assert_eq!(Value::of(order).to_string(), format!("{order:?}"));
         }
+
         let book = Book {
             orders: [((1, 2), vec![3, 4]), ((5, 6), vec![])].into(),
             last: 9,
@@ -504,6 +501,7 @@ mod tests {
         };
         let case =
             |path: &str, found: &str, is_order| (path.to_owned(), found.to_owned(), is_order);
+
         assert_eq!(Value::of(&book).difference(&Value::of(&book)), None);
         assert_eq!(differs(|book| book.last = 1), case(".last", "9 / 1", false));
         assert_eq!(

@@ -6,7 +6,7 @@ use super::super::BUDGET_DEFAULT;
 use super::super::increments::Totals;
 use super::*;
 
-/// `(call, ret, op, answer)`.
+/// `(call, ret, op, reply)`.
 type Answered = (u64, u64, Op, Ret);
 
 fn answered(operations: impl IntoIterator<Item = Answered>) -> History<Op, Ret> {
@@ -140,6 +140,7 @@ fn a_duplicated_increment_fails() {
         (2, 3, Op::get("a"), value("2")),
     ]));
     fails(&answered([(0, 1, Op::incr("a", 1), Ret::Number(2))]));
+
     // One increment with an unknown outcome explains one additional step.
     let one_step = answered([
         (0, 1, Op::incr("a", 1), Ret::Number(1)),
@@ -170,11 +171,13 @@ fn an_unknown_write_takes_effect_later_or_never() {
         (9, 10, Op::get("a"), value("2")),
     ]);
     passes(&and_unknown(later, 2, Op::set("a", "2")));
+
     let never = answered([
         (0, 1, Op::set("a", "1"), Ret::Stored),
         (5, 6, Op::get("a"), value("1")),
     ]);
     passes(&and_unknown(never, 2, Op::set("a", "2")));
+
     let twice = answered([
         (0, 1, Op::set("a", "1"), Ret::Stored),
         (5, 6, Op::get("a"), value("2")),
@@ -182,6 +185,7 @@ fn an_unknown_write_takes_effect_later_or_never() {
         (9, 10, Op::get("a"), value("2")),
     ]);
     fails(&and_unknown(twice, 2, Op::set("a", "2")));
+
     let before_it_was_sent = answered([(0, 1, Op::get("a"), value("2"))]);
     fails(&and_unknown(before_it_was_sent, 2, Op::set("a", "2")));
 }
@@ -211,8 +215,8 @@ fn every_kind_of_unknown_write_may_take_effect() {
 
 #[test]
 fn a_read_must_not_see_an_older_value_than_a_finished_read() {
-    // Each value is correct at some time, but after a read that has returned no read may see an
-    // older value.
+    // Both values are valid during the write, but once a read returns the new one, there's no going
+    // back.
     let writes = || [(0, 100, Op::set("a", "1"), Ret::Stored)].into_iter();
     passes(&answered(writes().chain([
         (10, 11, Op::get("a"), NOTHING),
@@ -235,15 +239,10 @@ fn operations_that_were_not_executed_are_left_out() {
     history.not_executed(ticket);
     let report = check(&history, BUDGET_DEFAULT);
     assert!(report.verdict.is_linearizable());
-    assert_eq!(
-        (
-            report.operations,
-            report.not_executed,
-            report.unknown,
-            report.partitions
-        ),
-        (1, 1, 0, 1)
-    );
+    assert_eq!(report.operations, 1);
+    assert_eq!(report.not_executed, 1);
+    assert_eq!(report.unknown, 0);
+    assert_eq!(report.partitions, 1);
 }
 
 #[test]
@@ -253,6 +252,7 @@ fn the_smallest_failing_partition_is_reported() {
         operations.push((10 * at, 10 * at + 1, Op::set("good", "1"), Ret::Stored));
         operations.push((10 * at, 10 * at + 1, Op::get("large"), value("7")));
     }
+
     let report = check(&answered(operations), BUDGET_DEFAULT);
     let Verdict::NotLinearizable(violation) = &report.verdict else {
         panic!("{}", report.verdict)
@@ -280,6 +280,7 @@ fn undecided_is_worse_than_a_pass_and_a_violation_is_worst() {
         check(&history, 0).verdict,
         Verdict::Undecided(Undecided { key: Some(_), .. })
     ));
+
     let undecided = |operations| {
         Verdict::Undecided(Undecided {
             key: None,
@@ -302,6 +303,7 @@ fn undecided_is_worse_than_a_pass_and_a_violation_is_worst() {
         violation(2),
         violation(1),
     ];
+
     for (at, worse) in from_bad_to_worse.iter().enumerate() {
         assert!(
             from_bad_to_worse[..at]
@@ -333,14 +335,16 @@ fn a_scan_must_see_the_map_at_one_point_in_time() {
             page(&[("a", a), ("b", b)], None),
         )
     };
+
     for (a, b) in [("1", "1"), ("1", "2"), ("2", "1"), ("2", "2")] {
         passes(&answered(writes().chain([scan(20, a, b)])));
     }
     passes(&answered(
         writes().chain([scan(20, "1", "2"), scan(30, "2", "2")]),
     ));
-    // Each key alone is linearizable here. But of two concurrent scans one saw only the write to
-    // `b`, and the other only the write to `a`.
+
+    // Each key is linearizable on its own, but one scan saw only the write to `b`, and the other
+    // only the write to `a`.
     let long_scan = |a, b| {
         (
             20,
@@ -353,6 +357,7 @@ fn a_scan_must_see_the_map_at_one_point_in_time() {
         writes().chain([long_scan("1", "2"), long_scan("2", "1")]),
     ));
     assert_eq!(violation.key, None);
+
     // Here key `a` alone shows the violation.
     let violation = fails(&answered(
         writes().chain([scan(20, "2", "1"), scan(30, "1", "2")]),
@@ -362,9 +367,8 @@ fn a_scan_must_see_the_map_at_one_point_in_time() {
 
 #[test]
 fn scans_can_decide_orders_that_single_keys_leave_open() {
-    // No operation reads `a` or `b` between the writes, so for each key alone both orders of its
-    // two writes are possible. Whichever order is tried first, one of these histories needs the
-    // other one.
+    // Nothing reads between the writes, so each key on its own allows either order. Whichever the
+    // search tries first, one of these histories needs the other.
     for (a, b) in [("1", "1"), ("1", "2"), ("2", "1"), ("2", "2")] {
         passes(&answered([
             (0, 9, Op::set("a", "1"), Ret::Stored),
@@ -379,8 +383,9 @@ fn scans_can_decide_orders_that_single_keys_leave_open() {
             ),
         ]));
     }
-    // A value returns here. The orders for single keys cannot tell the first write of "1" from the
-    // last one. Only the order for the whole map can.
+
+    // The per-key order can't tell which write of "1" the scan saw, so this needs the search over
+    // the whole map.
     passes(&answered([
         (0, 10, Op::set("a", "1"), Ret::Stored),
         (11, 12, Op::set("a", "2"), Ret::Stored),
@@ -408,6 +413,7 @@ fn pages_must_continue_without_gaps() {
     let scan = |start, end: Option<&'static str>, limit, seen| {
         answered(stored().chain([(5, 6, Op::scan(start, end.map(Bytes::from), limit), seen)]))
     };
+
     passes(&scan(
         "",
         None,
@@ -416,14 +422,17 @@ fn pages_must_continue_without_gaps() {
     ));
     passes(&scan("b", None, 2, page(&[("b", "2"), ("c", "3")], None)));
     passes(&scan("aa", Some("c"), 2, page(&[("b", "2")], None)));
-    // A page may be short for lack of space, but then it must name the next key.
+
+    // A page may stop early for lack of space, but must then report the next key.
     passes(&scan("", None, 9, page(&[("a", "1")], Some("b"))));
     fails(&scan("", None, 9, page(&[("a", "1")], None)));
+
     // These pages skip a key, inside the page or at its end.
     fails(&scan("", None, 2, page(&[("a", "1"), ("c", "3")], None)));
     fails(&scan("", None, 2, page(&[("a", "1")], Some("c"))));
     fails(&scan("", None, 2, page(&[("a", "1")], Some("aa"))));
-    // No map can give these pages.
+
+    // These pages are impossible for any map.
     fails(&scan(
         "",
         None,
@@ -444,6 +453,7 @@ fn pages_must_continue_without_gaps() {
         page(&[("a", "1"), ("b", "2")], Some("c")),
     ));
     fails(&scan("", None, 9, page(&[], Some("a"))));
+
     // A range that ends before it starts is empty.
     passes(&scan("c", Some("a"), 9, page(&[], None)));
     fails(&scan("c", Some("a"), 9, page(&[("b", "2")], None)));
@@ -484,6 +494,7 @@ fn increments_are_collected() {
         (0, 1, Op::set("b", "2"), Ret::Stored),
     ]);
     let history = and_unknown(history, 5, Op::incr("a", 3));
+
     let found = increments(&history, b"a").unwrap();
     assert_eq!(
         found,
@@ -494,6 +505,7 @@ fn increments_are_collected() {
     );
     assert!(Totals::new(0, 5, found.iter().copied()).check().is_ok());
     assert!(Totals::new(0, 6, found).check().is_err());
+
     assert_eq!(
         increments(&history, b"b"),
         Err(NotACounter(KeyOp::Set("2".into())))

@@ -1,4 +1,4 @@
-//! Random histories, with and without a planted mistake.
+//! Random histories, with and without an injected error.
 
 use prerequisites::sample;
 use proptest::prelude::*;
@@ -18,10 +18,11 @@ pub(super) struct Workload {
     pub(super) operations: usize,
     clients: u64,
     keys: u32,
-    /// Percentage of operations.
+    /// Percentage of operations with an unknown outcome.
     pub(super) unknown: u32,
+    /// Percentage of operations that are scans.
     pub(super) scans: u32,
-    /// Number of different values that are written; 0 if every write has a new value.
+    /// Number of distinct values to write, or 0 to make every write unique.
     values: u32,
 }
 
@@ -36,8 +37,8 @@ impl Workload {
         values: 0,
     };
 
-    /// Runs clients that each wait for a reply before the next request. Each operation is executed
-    /// on one map at a time between its invocation and its return.
+    /// Simulates closed-loop clients against one map, executing each operation at some point
+    /// between its invocation and its return.
     fn run(&self) -> History<Op, Ret> {
         let mut rng = SmallRng::seed_from_u64(self.seed);
         let mut free_at: Vec<u64> = (0..self.clients)
@@ -59,6 +60,7 @@ impl Workload {
             ));
         }
         drafts.sort_by_key(|draft| draft.0);
+
         let mut map = MapModel::init();
         let draft = |(_, client, call, ret, input): (u64, u64, u64, u64, Op)| {
             let operation = Operation {
@@ -68,14 +70,16 @@ impl Workload {
                 input,
                 output: None,
             };
+
             let is_unknown = rng.random_ratio(self.unknown, 100);
             if is_unknown && rng.random() {
-                return operation; // never executed, and its outcome is unknown
+                return operation; // Never executed.
             }
             let output = answer(&mut map, &operation.input, rng.random_range(1..5));
             if is_unknown {
                 return operation;
             }
+
             Operation {
                 ret: Some(Instant::from_nanos(ret)),
                 output: Some(output),
@@ -91,29 +95,33 @@ impl Workload {
         } else {
             rng.random_range(0..self.values)
         };
+
         let key = format!("key{:04}", rng.random_range(0..self.keys));
         if rng.random_ratio(self.scans, 100) {
             let end = format!("key{:04}", rng.random_range(0..self.keys) + 1);
-            return Op::scan(
-                key,
-                Some(end).filter(|_| rng.random()).map(Bytes::from),
-                rng.random_range(1..9),
-            );
+            let end = if rng.random() { Some(end.into()) } else { None };
+            return Op::scan(key, end, rng.random_range(1..9));
         }
+
         match rng.random_range(0..100) {
             0..50 => Op::get(key),
             50..80 => Op::set(key, text(number)),
             80..85 => Op::del(key),
             85..90 => {
-                let expect = Some(text(rng.random_range(0..=number))).filter(|_| rng.random());
-                Op::cas(key, expect.map(Bytes::from), text(number))
+                let guess = text(rng.random_range(0..=number));
+                let expect = if rng.random() {
+                    Some(guess.into())
+                } else {
+                    None
+                };
+                Op::cas(key, expect, text(number))
             }
             _ => Op::incr(key, rng.random_range(1..3)),
         }
     }
 }
 
-/// Returns a value to write. Every fourth value is a number.
+/// Every fourth value is numeric.
 fn text(number: u32) -> String {
     if number.is_multiple_of(4) {
         number.to_string()
@@ -122,7 +130,7 @@ fn text(number: u32) -> String {
     }
 }
 
-/// Executes an operation. A scan returns at most `pairs_max` pairs, as if for lack of space.
+/// Executes an operation. Scans stop after `pairs_max` rows, as if the reply were full.
 fn answer(map: &mut Arc<BTreeMap<Bytes, Bytes>>, op: &Op, pairs_max: usize) -> Ret {
     match op {
         Op::Key { key, op } => {
@@ -164,6 +172,7 @@ fn with_impossible_reply(history: &History<Op, Ret>, seed: u64) -> Option<Histor
         }
         _ => None,
     };
+
     let (victim, reply) = order
         .into_iter()
         .find_map(|at| Some((at, impossible(operations[at].output.as_ref()?)?)))?;
@@ -171,8 +180,7 @@ fn with_impossible_reply(history: &History<Op, Ret>, seed: u64) -> Option<Histor
     Some(operations.into_iter().collect())
 }
 
-/// Replaces the reply of one get with the reply of a much earlier get of the same key. All values
-/// are different.
+/// Gives one get the reply of a much earlier get of the same key. Requires unique values.
 fn with_stale_read(history: &History<Op, Ret>, seed: u64) -> History<Op, Ret> {
     let mut operations: Vec<_> = history.operations().cloned().collect();
     let is_get = |at: &usize| match (&operations[*at].input, &operations[*at].output) {
@@ -180,6 +188,7 @@ fn with_stale_read(history: &History<Op, Ret>, seed: u64) -> History<Op, Ret> {
         _ => false,
     };
     let gets: Vec<usize> = (0..operations.len()).filter(is_get).collect();
+
     let mut rng = SmallRng::seed_from_u64(seed);
     loop {
         let &early = gets.choose(&mut rng).unwrap();
