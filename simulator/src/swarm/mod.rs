@@ -1,22 +1,23 @@
-//! Randomised runs. A seed determines cluster, limits, workload and faults ([`Options`]).
+//! Randomized runs, in which a seed determines the cluster, limits, workload and faults
+//! ([`Options`]).
 //!
-//! A run has three phases. During the faults only safety is checked. Then the faults end, and a
-//! majority must recover and answer all clients. In the third phase the cluster must work as well
-//! as a new one, and survive the end of its leader. [`FurtherPhases`] may follow.
+//! A run has three phases. While faults are active, only safety is checked. Once they end, a
+//! majority must recover and answer every client. Finally, the cluster must perform as well as a
+//! new one and survive the loss of its leader. [`FurtherPhases`] may follow.
 //!
-//! Each of these modules depends only on those before it:
+//! Each module depends only on those above it:
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`options`] | Everything that a seed determines, including the schedule of faults |
-//! | `case` | A seed, and the changes that the command line makes to its options |
+//! | [`options`] | Everything that a seed determines, including the fault schedule |
+//! | `case` | A seed and its command-line overrides |
 //! | [`operators`] | Simulated operators, which run the real commands in a [`terminal`] |
-//! | `service` | The service under test, and the checks that need no model of it |
-//! | `workload` | The operations of the clients |
+//! | `service` | The service under test, and the checks that don't need a model of it |
+//! | `workload` | Client operations |
 //! | [`faults`] | Starts and ends the scheduled faults |
-//! | [`phases`] | Drives one run, and decides its [`Verdict`] |
-//! | `simulation` | Executes the cases of one service |
-//! | [`search`] | Chooses seeds, and shrinks failing runs |
+//! | [`phases`] | Drives one run to its [`Verdict`] |
+//! | `simulation` | Runs the cases of one service |
+//! | [`search`] | Picks seeds and shrinks failing runs |
 
 mod case;
 pub mod faults;

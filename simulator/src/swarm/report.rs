@@ -1,5 +1,3 @@
-//! Report on a run.
-
 use std::time::Duration;
 
 use hovercraft_core::Mode;
@@ -8,43 +6,42 @@ use super::service::exercised::Exercised;
 use super::verdict::Verdict;
 use crate::world::{CounterTotals, Faults, Traffic};
 
-/// Report on a run.
+/// The outcome and statistics of a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Report {
     /// The seed.
     pub seed: u64,
-    /// Replication mode of the cluster.
+    /// The cluster's replication mode.
     pub mode: Mode,
     /// The verdict.
     pub verdict: Verdict,
-    /// Numbers of injected faults.
+    /// Counts of injected faults.
     pub faults: Faults,
-    /// Statistics of every kind of message.
+    /// Statistics per message kind.
     pub traffic: Traffic,
-    /// Counter totals of all cores.
+    /// Counters, summed over all cores.
     pub tally: CounterTotals,
     /// Number of datagrams delivered.
     pub delivered: u64,
     /// Hash of everything delivered, in order.
     pub trace: u64,
-    /// Virtual duration of the run.
+    /// Simulated duration of the run.
     pub time: Duration,
-    /// Durations of all failovers; see [`Observer::failovers`](crate::world::Observer::failovers).
+    /// Failover durations. See [`Observer::failovers`](crate::world::Observer::failovers).
     pub failovers: Vec<Duration>,
     /// Number of operations that may have been executed.
     pub operations: u64,
-    /// Number of operations that ended with a successful reply.
+    /// Number of operations that got a successful reply.
     pub answered: u64,
-    /// The request variants and callbacks that the run has executed.
+    /// The request variants and callbacks that were executed.
     pub exercised: Exercised,
     /// Most recent events, oldest first.
     pub recent: Vec<String>,
-    /// If the run failed: the last writes that the service has executed, with their replies.
+    /// For a failed run, the last writes that the service executed, with their replies.
     pub log: Vec<String>,
 }
 
 impl Report {
-    /// Returns a made-up report of a run, for tests.
     #[cfg(test)]
     pub(super) fn of(options: &super::options::Options, verdict: Verdict) -> Self {
         Self {
@@ -66,7 +63,7 @@ impl Report {
         }
     }
 
-    /// Returns whether the run has failed. A history that was too hard to check is no failure.
+    /// Returns whether the run failed. A history that was too hard to check isn't a failure.
     pub fn has_failed(&self) -> bool {
         !matches!(self.verdict, Verdict::Clean | Verdict::Undecided(_))
     }

@@ -1,5 +1,3 @@
-//! A check without the type of its service: [`Simulation`].
-
 use std::fmt;
 use std::sync::Arc;
 
@@ -11,8 +9,7 @@ use super::report::Report;
 use super::service::plan::{Plan, Texts};
 use crate::recording::{Recording, RecordingConfig};
 
-/// A [`Check`](crate::Check) without the type of its service. The commands of `sim` work with it,
-/// so they are the same for every program.
+/// A type-erased [`Check`](crate::Check), so that the `sim` commands work with any service.
 #[derive(Clone)]
 pub struct Simulation {
     plan: Arc<Plan>,
@@ -39,8 +36,7 @@ impl Simulation {
         }
     }
 
-    /// Sets the seeds of the runs that have found mutations (deliberate bugs). Each line has a
-    /// mutation's name and a seed.
+    /// Sets the seeds known to detect mutants, as lines of a mutant's name and a seed.
     #[must_use]
     pub fn with_recorded_seeds(self, recorded_seeds: &'static str) -> Self {
         Self {
@@ -49,9 +45,8 @@ impl Simulation {
         }
     }
 
-    /// Returns the seed of the run that found a mutation (a deliberate bug) when the seeds were
-    /// last recorded. After a change to the protocol or to the random choice of runs, that run may
-    /// no longer find it.
+    /// Returns the recorded seed for a mutant. It may no longer detect it after a change to the
+    /// protocol or the simulator.
     pub fn recorded_seed(&self, mutation: &str) -> Option<u64> {
         let mut lines = self
             .recorded_seeds
@@ -60,13 +55,13 @@ impl Simulation {
         lines.find(|(name, _)| *name == mutation)?.1.parse().ok()
     }
 
-    /// Executes a run.
+    /// Runs `case`.
     pub fn run(&self, case: &Case) -> Report {
         self.run_options(case, &case.options(), None).0
     }
 
-    /// Executes a run and records it, with the last `datagrams_max` datagrams. A run that panics
-    /// before its cluster exists has no recording.
+    /// Runs `case` and records it, keeping the last `datagrams_max` datagrams. There is no
+    /// recording if the run panics before its cluster exists.
     pub fn record(&self, case: &Case, datagrams_max: usize) -> (Report, Option<Recording>) {
         let options = case.options();
         let Texts { request, reply, .. } = self.plan.of_run(&options).new.texts;
@@ -79,8 +74,7 @@ impl Simulation {
         self.run_options(case, &options, Some(recording))
     }
 
-    /// Executes a run with `options` in place of those of the case. Records it if `recording` is
-    /// set.
+    /// Runs `case` with `options` instead of its own.
     pub fn run_options(
         &self,
         case: &Case,
@@ -88,32 +82,34 @@ impl Simulation {
         recording: Option<RecordingConfig>,
     ) -> (Report, Option<Recording>) {
         let (mut report, recorded) = run_plan(options, recording, &self.plan);
-        let phases = self.phases.filter(|_| !report.has_failed());
-        let failure = phases.and_then(|phases| phases.run(case, options, recording, &mut report));
+        let failure = match self.phases {
+            Some(phases) if !report.has_failed() => {
+                phases.run(case, options, recording, &mut report)
+            }
+            _ => None,
+        };
         (report, failure.or(recorded))
     }
 
-    /// Describes the options of a run, with one subject on each line.
+    /// Describes the options of a run, one subject per line.
     pub fn describe(&self, case: &Case) -> String {
-        format!(
-            "{}{}",
-            case.options(),
-            self.phases
-                .map(|phases| phases.describe(case))
-                .unwrap_or_default()
-        )
+        let mut text = case.options().to_string();
+        if let Some(phases) = self.phases {
+            text += &phases.describe(case);
+        }
+        text
     }
 
-    /// Parses the command-line arguments that select a run, as [`Case`] displays them.
+    /// Parses a [`Case`] from its `Display` format.
     ///
     /// # Errors
-    /// An option or its value is unknown, or the seed is missing.
+    /// Fails if an option or value is unknown, or the seed is missing.
     pub fn parse(&self, text: &str) -> Result<Case, String> {
         Case::parse(&self.features(), text)
     }
 
-    /// Formats a run as command-line arguments, as [`Case`] displays it. If it is shorter, it lists
-    /// the features that the run keeps instead of those that it leaves out.
+    /// Formats `case` as command-line arguments, listing the enabled features instead of the
+    /// disabled ones if that's shorter.
     pub fn arguments(&self, case: &Case) -> String {
         let kept = self
             .features()
@@ -137,7 +133,7 @@ impl Simulation {
         }
     }
 
-    /// Returns the names of all features that a case can leave out.
+    /// Returns the names of all features that a case can disable.
     pub fn features(&self) -> Vec<&'static str> {
         let mut names = feature_names();
         for name in self.phases.map(FurtherPhases::features).unwrap_or_default() {
@@ -148,7 +144,7 @@ impl Simulation {
         names
     }
 
-    /// Returns `case` with `feature` disabled too, or `None` if its run does not use that feature.
+    /// Returns `case` with `feature` disabled, or `None` if it doesn't use that feature.
     pub fn without(&self, case: &Case, feature: &'static str) -> Option<Case> {
         let smaller = Case {
             seed: case.seed,
@@ -161,14 +157,12 @@ impl Simulation {
         (smaller.options() != case.options() || has_other_phases()).then_some(smaller)
     }
 
-    /// Returns whether equal seeds are known to give equal runs. Otherwise a run may have to be
-    /// repeated until it fails again.
+    /// Returns whether a seed is known to always produce the same run.
     pub fn is_deterministic(&self) -> bool {
         self.plan.is_deterministic
     }
 
-    /// Returns the same simulation with a budget of 0 for the linearizability search. Its models
-    /// then accept only the order of the log.
+    /// Disables the linearizability search, so that models only accept the log's order.
     #[must_use]
     pub fn without_search(self) -> Self {
         Self {
@@ -177,8 +171,8 @@ impl Simulation {
         }
     }
 
-    /// Returns the seed of run `number` in a test whose own seed is `swarm`. If the test has an old
-    /// program, the seed is chosen so that the run performs an upgrade.
+    /// Returns the seed for run `number` of a test. With an old binary, skips seeds without an
+    /// upgrade.
     #[cfg(feature = "shell")]
     pub(crate) fn seed_of(&self, swarm: u64, number: u64) -> u64 {
         let mut seed = super::seeds::seed_of(swarm, number);
@@ -192,7 +186,6 @@ impl Simulation {
         self.plan
     }
 
-    /// Returns a simulation for tests that execute no run.
     #[cfg(test)]
     pub(crate) fn of_registers() -> Self {
         Self::new(Plan::of(crate::Registers::default))

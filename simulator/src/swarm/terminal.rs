@@ -1,8 +1,7 @@
-//! The terminal of an operator. It runs the real commands ([`hovercraft_admin::operator`]) over the
-//! simulated network, one at a time.
+//! Runs the real admin commands ([`hovercraft_admin::operator`]) over the simulated network.
 //!
-//! The host of a terminal is a client of the world, so its datagrams meet all faults of the
-//! network. Each command is a new process, whose configuration lists all hosts.
+//! A terminal's host is a client of the world, so it's subject to all network faults. Each command
+//! is a new process, configured with all hosts.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -19,78 +18,69 @@ use r2p2::Instant;
 
 use crate::World;
 
-/// Factor by which the clock of a command is faster than the world. The pauses of commands are made
-/// for people, and the faults of most runs last less than half a second.
+/// How much faster a command's clock runs. Its pauses are made for humans, while most runs' faults
+/// last under half a second.
 const SPEED: u32 = 5;
 
-/// Time limit of a command that must succeed. No run reaches it, so a command that hangs counts as
-/// a cluster that does not recover.
+/// Timeout for a command that must succeed. No run reaches it, so a hang counts as a failure to
+/// recover.
 pub const UNLIMITED: Duration = Duration::from_secs(3600);
 
-/// Time limit of a command that may fail, on the clock of the command.
+/// Timeout for a command that may fail, on the command's clock.
 pub(super) const BRIEFLY: Duration = Duration::from_millis(500);
 
-/// Identifies one of the operator terminals of a run. Different terminals can run commands at the
-/// same time.
+/// Identifies a terminal. Different terminals run commands concurrently.
 #[derive(Clone, Copy, Debug)]
 pub enum Purpose {
-    /// Commands that concern the members, such as membership changes, leader transfers and rolling
-    /// restarts.
+    /// Membership changes, leader transfers and rolling restarts.
     Members,
     /// Backups.
     Backups,
     /// Rolling upgrades.
     Upgrade,
-    /// The thread of an archiver that follows the log.
+    /// The archiver thread that follows the log.
     Archiver,
-    /// The thread of an archiver that takes its bases.
+    /// The archiver thread that takes bases.
     Bases,
 }
 
-/// Number of terminals in a run without an archiver.
 pub(super) const TERMINALS: usize = Purpose::Archiver as usize;
-/// Number of the values of [`Purpose`].
 pub(super) const TERMINALS_WITH_ARCHIVER: usize = Purpose::Bases as usize + 1;
 
-/// Converts a time of the world to the clock of a command.
 pub(super) fn command_time(world: Instant) -> Instant {
     Instant::ZERO + world.since(Instant::ZERO) * SPEED
 }
 
-/// Converts a time on the clock of a command to that of the world.
 pub(super) fn world_time(command: Instant) -> Instant {
     Instant::ZERO + command.since(Instant::ZERO) / SPEED
 }
 
-/// A running command.
 type Command<R> = Pin<Box<dyn Future<Output = R>>>;
 
-/// An operator's terminal, which runs one command at a time over the simulated network. `R` is the
-/// result type of its commands.
+/// An operator's terminal, which runs one command with result `R` at a time.
 pub struct Terminal<R> {
     purpose: Purpose,
     running: Option<(Link, Command<R>)>,
 }
 
-/// The transport of a command, which it shares with its terminal.
+/// A command's transport, shared with its terminal.
 #[derive(Clone)]
 pub struct Link(Rc<RefCell<Shared>>);
 
 struct Shared {
-    /// The host's client endpoint while the command is being polled; otherwise an unused
-    /// placeholder.
+    /// The host's endpoint while the command is being polled, and otherwise a placeholder.
     endpoint: Endpoint,
-    /// Time on the clock of the endpoint.
+    /// The endpoint's clock.
     local: Instant,
-    /// Time on the clock of the command.
+    /// The command's clock.
     now: Instant,
-    /// Time, on the command's clock, until which the command waits for a request to complete.
+    /// Deadline of the current wait, on the command's clock.
     until: Instant,
     completions: Vec<Completion>,
 }
 
 impl<R: 'static> Terminal<R> {
-    /// Creates the terminal for this purpose, without a command.
+    /// Creates an idle terminal.
     pub fn new(purpose: Purpose) -> Self {
         Self {
             purpose,
@@ -98,13 +88,12 @@ impl<R: 'static> Terminal<R> {
         }
     }
 
-    /// Returns whether a command runs.
+    /// Returns whether a command is running.
     pub fn is_busy(&self) -> bool {
         self.running.is_some()
     }
 
-    /// Starts a command, and drops the running one, if any. `name` appears among the events of the
-    /// run.
+    /// Starts a command, dropping any running one. `name` appears in the run's events.
     pub fn start(
         &mut self,
         world: &mut World,
@@ -114,12 +103,11 @@ impl<R: 'static> Terminal<R> {
     ) {
         let client = world.clients().of_operator(self.purpose as usize);
         let endpoint = world.client_mut(client).begin_command(name, node);
-        let zero = Instant::ZERO;
         let shared = Shared {
             endpoint,
-            local: zero,
-            now: zero,
-            until: zero,
+            local: Instant::ZERO,
+            now: Instant::ZERO,
+            until: Instant::ZERO,
             completions: Vec::new(),
         };
         let link = Link(Rc::new(RefCell::new(shared)));
@@ -127,8 +115,8 @@ impl<R: 'static> Terminal<R> {
         self.running = Some((link, Box::pin(async move { command(&mut operator).await })));
     }
 
-    /// Resumes the command if one of its requests has completed or its pause is over. Returns its
-    /// result once, when it has finished.
+    /// Resumes the command if a request has completed or its wait is over. Returns its result once
+    /// it finishes.
     pub fn poll(&mut self, world: &mut World) -> Option<R> {
         let (Link(shared), command) = self.running.as_mut()?;
         let client = world.clients().of_operator(self.purpose as usize);
@@ -136,12 +124,14 @@ impl<R: 'static> Terminal<R> {
         if now < shared.borrow().until && !world.clients().has_completions_of(client) {
             return None;
         }
+
         shared.borrow_mut().now = now;
         let completions = world.client_mut(client).take_completions();
         shared
             .borrow_mut()
             .completions
             .extend(completions.into_iter().map(|(_, ended)| ended));
+
         let mut polled = Poll::Pending;
         world.client_mut(client).call(|endpoint, local| {
             shared.borrow_mut().local = local;
@@ -151,6 +141,7 @@ impl<R: 'static> Terminal<R> {
                 .poll(&mut Context::from_waker(Waker::noop()));
             mem::swap(endpoint, &mut shared.borrow_mut().endpoint);
         });
+
         let Poll::Ready(result) = polled else {
             return None;
         };
@@ -158,7 +149,7 @@ impl<R: 'static> Terminal<R> {
         Some(result)
     }
 
-    /// Ends the process of the command, if one runs. Its datagrams may still arrive.
+    /// Kills the running command, if any. Its datagrams may still arrive.
     pub(super) fn interrupt(&mut self, world: &mut World) {
         if self.running.take().is_some() {
             let client = world.clients().of_operator(self.purpose as usize);
@@ -191,8 +182,7 @@ impl Transport for Link {
         Box::pin(poll_fn(move |_| {
             let mut shared = self.0.borrow_mut();
             shared.until = until;
-            let waits = shared.completions.is_empty() && shared.now < until;
-            if waits {
+            if shared.completions.is_empty() && shared.now < until {
                 Poll::Pending
             } else {
                 Poll::Ready(Ok(mem::take(&mut shared.completions)))

@@ -1,11 +1,9 @@
-//! Verdict on a run.
-
 use std::fmt;
 use std::mem::{Discriminant, discriminant};
 
 use crate::checkers::Violation;
 
-/// Verdict on a run.
+/// The outcome of a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
     /// No failure.
@@ -16,19 +14,18 @@ pub enum Verdict {
     Liveness(String),
     /// The run panicked.
     Panic(String),
-    /// A history was too hard to check. That is neither a success nor a failure.
+    /// The history was too hard to check, which is neither a success nor a failure.
     Undecided(String),
 }
 
-/// Kind of a verdict. Verdicts of the same kind probably have the same cause: they come from the
-/// same checker, or from a panic at the same location.
+/// Groups verdicts that probably share a cause: the same checker, or the same panic location.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum VerdictKind {
     /// No failure.
     Clean,
-    /// A safety violation of this `Violation` variant.
+    /// A safety violation of this variant.
     Safety(Discriminant<Violation>),
-    /// The cluster did not recover after the faults, for whatever reason.
+    /// Any failure to recover.
     Liveness,
     /// A panic at this source location.
     Panic(String),
@@ -37,7 +34,7 @@ pub enum VerdictKind {
 }
 
 impl Verdict {
-    /// Returns the verdict's name, in one word.
+    /// Returns a one-word name.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Clean => "clean",

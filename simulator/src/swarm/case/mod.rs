@@ -1,4 +1,4 @@
-//! Description of a run, as given on a command line.
+//! Command-line representation of a run.
 
 pub(super) mod overrides;
 
@@ -9,17 +9,17 @@ use hovercraft_core::Mode;
 use self::overrides::Overrides;
 use super::options::Options;
 
-/// A run: its seed, and the changes to the options that the seed draws.
+/// Everything needed to reproduce a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Case {
-    /// The seed.
+    /// The seed that generates the options.
     pub seed: u64,
-    /// Changes to the drawn options.
+    /// Changes to the generated options.
     pub overrides: Overrides,
 }
 
 impl Case {
-    /// Returns the unchanged run of a seed.
+    /// Returns the case for `seed`, without overrides.
     pub fn of(seed: u64) -> Self {
         Self {
             seed,
@@ -29,17 +29,15 @@ impl Case {
 
     /// Returns the options of the run.
     pub fn options(&self) -> Options {
-        self.overrides.draw(self.seed)
+        self.overrides.generate(self.seed)
     }
 
-    /// Parses the arguments that [`Display`](fmt::Display) formats, for a simulation with these
-    /// `features`.
-    ///
-    /// # Errors
-    /// An option or its value is unknown, or the seed is missing.
+    /// Parses the [`Display`](fmt::Display) format. `features` lists the names that `--without`
+    /// accepts.
     pub(super) fn parse(features: &[&'static str], text: &str) -> Result<Self, String> {
         let mut seed = None;
         let mut overrides = Overrides::default();
+
         let words: Vec<&str> = text.split_whitespace().collect();
         for pair in words.chunks(2) {
             let [option, value] = pair else {
@@ -62,6 +60,7 @@ impl Case {
                 }
             }
         }
+
         Ok(Self {
             seed: seed.ok_or("--seed is missing")?,
             overrides,
@@ -69,7 +68,6 @@ impl Case {
     }
 }
 
-/// All replication modes, for the lookup of a mode by its name.
 const MODES: [Mode; 4] = [
     Mode::Unreplicated,
     Mode::Raft,
@@ -78,7 +76,6 @@ const MODES: [Mode; 4] = [
 ];
 
 impl fmt::Display for Case {
-    /// Formats the run as command-line arguments.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "--seed {}{}", self.seed, self.overrides)
     }

@@ -1,8 +1,8 @@
-//! Changes to the options that a seed draws. They restrict a swarm, or make a failing run smaller.
+//! Overrides for generated options, used to restrict a swarm or shrink a failing run.
 //!
-//! Two tables define all changes: [`FEATURES`] lists what can be left out, and [`QUANTITIES`] what
-//! can be set. A new line there makes an option available to the command line, to replay commands
-//! and to the shrinker. [Further phases](crate::swarm::FurtherPhases) bring features of their own.
+//! [`FEATURES`] lists what can be disabled, and [`QUANTITIES`] what can be set. Adding a row
+//! exposes an option to the command line, replay commands and the shrinker. [Further
+//! phases](crate::swarm::FurtherPhases) can add their own features.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,10 +14,9 @@ use crate::NetworkConfig;
 use crate::swarm::options::{ENOUGH_FOR_ALL_REPLIES, FaultId, Options};
 use crate::world::ExitDetectionConfig;
 
-/// A feature that can be left out of a run.
+/// A feature that `--without` can disable.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Feature {
-    /// Name on the command line.
     pub(crate) name: &'static str,
     leave_out: fn(&mut Options),
 }
@@ -26,7 +25,6 @@ const fn feature(name: &'static str, leave_out: fn(&mut Options)) -> Feature {
     Feature { name, leave_out }
 }
 
-/// All features that can be left out of a run.
 pub(crate) const FEATURES: &[Feature] = &[
     feature("splits", |o| o.partitions.splits = false),
     feature("one-way", |o| o.partitions.one_way = false),
@@ -144,7 +142,8 @@ pub(crate) const FEATURES: &[Feature] = &[
     feature("reordering", |o| o.network.links.reorder = 0.0),
     feature("bandwidth", |o| o.network.links.bandwidth = None),
     feature("processing", |o| {
-        (o.network.links.processing, o.network.slow) = (Duration::ZERO, None)
+        o.network.links.processing = Duration::ZERO;
+        o.network.slow = None;
     }),
     feature("small-sockets", |o| {
         o.network.links.socket_max = NetworkConfig::default().socket_max
@@ -157,7 +156,8 @@ pub(crate) const FEATURES: &[Feature] = &[
     feature("oversized", |o| o.workload.oversized = 0.0),
     feature("long-replies", |o| o.workload.long_replies = 0.0),
     feature("wrong-kinds", |o| {
-        (o.workload.wrong_kinds, o.clients.policy) = (0.0, None)
+        o.workload.wrong_kinds = 0.0;
+        o.clients.policy = None;
     }),
     feature("lasting", |o| o.schedule.lasting = None),
     feature("steady-state", |o| o.ending.steady_state = false),
@@ -173,7 +173,8 @@ pub(crate) const FEATURES: &[Feature] = &[
     feature("bundles", |o| o.clients.bundles = None),
     feature("session-limits", |o| {
         let limits = hovercraft_core::session::SessionLimits::default();
-        (o.sessions.expiry, o.sessions.count_max) = (limits.session_expiry, limits.sessions_max);
+        o.sessions.expiry = limits.session_expiry;
+        o.sessions.count_max = limits.sessions_max;
         o.sessions.reply_cache_bytes_max = ENOUGH_FOR_ALL_REPLIES;
         o.sessions.seq_window = limits.seq_window;
     }),
@@ -196,40 +197,34 @@ pub(crate) const FEATURES: &[Feature] = &[
     }),
 ];
 
-/// Returns the names of all [`FEATURES`].
 pub(crate) fn feature_names() -> Vec<&'static str> {
     FEATURES.iter().map(|feature| feature.name).collect()
 }
 
-/// A numeric option of a run.
+/// A numeric option that `--with` can set.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Quantity {
-    /// Name on the command line.
     pub(crate) name: &'static str,
-    /// Unit that follows the number; empty for a count.
+    /// Suffix of the value, or empty for a count.
     pub(crate) unit: &'static str,
-    /// Minimum value.
-    pub(crate) least: u64,
-    /// Maximum value.
-    pub(crate) most: u64,
+    pub(crate) min: u64,
+    pub(crate) max: u64,
     get: fn(&Options) -> u64,
     set: fn(&mut Options, u64),
 }
 
 impl Quantity {
-    /// Returns the value in these options.
     pub(crate) fn of(&self, options: &Options) -> u64 {
         (self.get)(options)
     }
 }
 
-/// All numeric options that can be set.
 pub(crate) const QUANTITIES: &[Quantity] = &[
     Quantity {
         name: "fault-time",
         unit: "us",
-        least: 1_000,
-        most: 60_000_000,
+        min: 1_000,
+        max: 60_000_000,
         get: |o| o.schedule.fault_time.as_micros() as u64,
         set: |o, micros| o.schedule.fault_time = Duration::from_micros(micros),
     },
@@ -279,28 +274,27 @@ pub(crate) const QUANTITIES: &[Quantity] = &[
 
 const fn count(
     name: &'static str,
-    least: u64,
-    most: u64,
+    min: u64,
+    max: u64,
     get: fn(&Options) -> u64,
     set: fn(&mut Options, u64),
 ) -> Quantity {
     Quantity {
         name,
         unit: "",
-        least,
-        most,
+        min,
+        max,
         get,
         set,
     }
 }
 
-/// Changes to the options that a seed draws.
+/// Changes to the options generated from a seed.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Overrides {
     mode: Option<Mode>,
-    /// Names of the features that are left out.
     without: BTreeSet<&'static str>,
-    /// Values that are set, by index into [`QUANTITIES`].
+    /// Keyed by index into [`QUANTITIES`].
     with: BTreeMap<usize, u64>,
     faults: Option<BTreeSet<FaultId>>,
 }
@@ -311,16 +305,17 @@ impl Overrides {
         self.mode = Some(mode);
     }
 
-    /// Disables the feature `name`, which is one of the `known` features of the simulation. `all`
-    /// disables every feature, and `+name` enables that feature again.
+    /// Disables the feature `name`. `all` disables every `known` feature, and `+name` re-enables
+    /// one.
     ///
     /// # Errors
-    /// There is no feature of this name.
+    /// Fails if the feature is not in `known`.
     pub fn leave_out(&mut self, known: &[&'static str], name: &str) -> Result<(), String> {
         if name == "all" {
             self.without.extend(known);
             return Ok(());
         }
+
         let feature = known
             .iter()
             .find(|known| **known == name.trim_start_matches('+'));
@@ -330,90 +325,83 @@ impl Overrides {
                 known.join(", ")
             )
         })?;
-        _ = if name.starts_with('+') {
-            self.without.remove(feature)
+
+        if name.starts_with('+') {
+            self.without.remove(feature);
         } else {
-            self.without.insert(feature)
-        };
+            self.without.insert(feature);
+        }
         Ok(())
     }
 
-    /// Returns whether the feature of this name is left out.
+    /// Returns whether the feature `name` is disabled.
     pub fn leaves_out(&self, name: &str) -> bool {
         self.without.contains(name)
     }
 
-    /// Sets a quantity, from `name=value`.
+    /// Sets a quantity given as `name=value`.
     ///
     /// # Errors
-    /// There is no quantity of this name, or the value is out of range.
+    /// Fails if the name is unknown or the value is out of range.
     pub fn set(&mut self, text: &str) -> Result<(), String> {
         let (name, value) = text
             .split_once('=')
             .ok_or_else(|| format!("expected name=value, not '{text}'"))?;
-        let at = QUANTITIES.iter().position(|quantity| quantity.name == name);
-        let names = || {
-            QUANTITIES
-                .iter()
-                .map(|quantity| quantity.name)
-                .collect::<Vec<_>>()
-                .join(", ")
+        let Some(index) = QUANTITIES.iter().position(|quantity| quantity.name == name) else {
+            let names: Vec<_> = QUANTITIES.iter().map(|quantity| quantity.name).collect();
+            let names = names.join(", ");
+            return Err(format!("unknown quantity '{name}'; use one of: {names}"));
         };
-        let at = at.ok_or_else(|| format!("unknown quantity '{name}'; use one of: {}", names()))?;
-        let Quantity {
-            unit, least, most, ..
-        } = QUANTITIES[at];
+
+        let Quantity { unit, min, max, .. } = QUANTITIES[index];
         let parsed = if unit.is_empty() {
             value.parse().ok()
         } else {
             parse_micros(value)
         };
-        let value = parsed.filter(|value| (least..=most).contains(value));
-        self.with.insert(
-            at,
-            value.ok_or_else(|| format!("{name} must be from {least}{unit} to {most}{unit}"))?,
-        );
+        let Some(value) = parsed.filter(|value| (min..=max).contains(value)) else {
+            return Err(format!("{name} must be from {min}{unit} to {max}{unit}"));
+        };
+
+        self.with.insert(index, value);
         Ok(())
     }
 
-    /// Adds a temporary fault to those that the run keeps. Once this is called, all other faults
-    /// are left out.
+    /// Adds `fault` to the allowlist of temporary faults. Once there is an allowlist, all other
+    /// faults are skipped.
     pub fn keep(&mut self, fault: FaultId) {
         self.faults.get_or_insert_default().insert(fault);
     }
 
-    /// Leaves out all temporary faults, except those that are kept by later calls.
+    /// Skips all temporary faults, except those passed to [`keep`](Self::keep) later.
     pub fn keep_none(&mut self) {
         self.faults = Some(BTreeSet::new());
     }
 
-    /// Draws the options of a seed and applies these changes.
-    pub fn draw(&self, seed: u64) -> Options {
+    /// Generates the options for `seed` and applies the overrides.
+    pub fn generate(&self, seed: u64) -> Options {
         let mut options = Options::draw(seed);
-        for (&at, &value) in &self.with {
-            (QUANTITIES[at].set)(&mut options, value);
+        for (&index, &value) in &self.with {
+            (QUANTITIES[index].set)(&mut options, value);
         }
         if let Some(mode) = self.mode {
             options.set_mode(mode);
         }
-        for feature in FEATURES
-            .iter()
-            .filter(|feature| self.leaves_out(feature.name))
-        {
-            (feature.leave_out)(&mut options);
+        for feature in FEATURES {
+            if self.leaves_out(feature.name) {
+                (feature.leave_out)(&mut options);
+            }
         }
         options.schedule.only = self.faults.clone();
         options
     }
 
-    /// Returns a copy of these overrides that also leaves out `feature`.
     pub(crate) fn without(&self, feature: &'static str) -> Self {
         let mut smaller = self.clone();
         smaller.without.insert(feature);
         smaller
     }
 
-    /// Returns a copy of these overrides that leaves out no feature.
     pub(crate) fn with_all_features(&self) -> Self {
         Self {
             without: BTreeSet::new(),
@@ -421,15 +409,13 @@ impl Overrides {
         }
     }
 
-    /// Returns a copy of these overrides that sets a quantity to `value`. `quantity` is an index
-    /// into `QUANTITIES`.
+    /// `quantity` is an index into `QUANTITIES`.
     pub(crate) fn with(&self, quantity: usize, value: u64) -> Self {
         let mut smaller = self.clone();
         smaller.with.insert(quantity, value);
         smaller
     }
 
-    /// Returns a copy of these overrides that keeps only these temporary faults.
     pub(crate) fn only(&self, faults: BTreeSet<FaultId>) -> Self {
         Self {
             faults: Some(faults),
@@ -439,40 +425,41 @@ impl Overrides {
 }
 
 impl fmt::Display for Overrides {
-    /// Formats the changes as command-line arguments, with a space before each.
+    /// Formats the overrides as command-line arguments, each with a leading space.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(mode) = self.mode {
             write!(f, " --mode {}", mode.name())?;
         }
-        let list = |f: &mut fmt::Formatter<'_>, name, items: Vec<String>| {
-            if items.is_empty() {
-                Ok(())
-            } else {
-                write!(f, " --{name} {}", items.join(","))
-            }
-        };
-        list(
-            f,
-            "without",
-            self.without.iter().map(ToString::to_string).collect(),
-        )?;
-        let quantity = |(at, value): (&usize, &u64)| {
-            format!("{}={value}{}", QUANTITIES[*at].name, QUANTITIES[*at].unit)
-        };
-        list(f, "with", self.with.iter().map(quantity).collect())?;
+
+        write_list(f, "without", &self.without)?;
+        let quantities = self.with.iter().map(|(&index, value)| {
+            let Quantity { name, unit, .. } = QUANTITIES[index];
+            format!("{name}={value}{unit}")
+        });
+        write_list(f, "with", quantities)?;
+
         match &self.faults {
             None => Ok(()),
             Some(faults) if faults.is_empty() => write!(f, " --faults none"),
-            Some(faults) => list(
-                f,
-                "faults",
-                faults.iter().map(ToString::to_string).collect(),
-            ),
+            Some(faults) => write_list(f, "faults", faults),
         }
     }
 }
 
-/// Parses a duration such as `120ms`. Returns microseconds.
+/// Writes ` --name a,b,c`, or nothing if `items` is empty.
+fn write_list(
+    f: &mut fmt::Formatter<'_>,
+    name: &str,
+    items: impl IntoIterator<Item = impl ToString>,
+) -> fmt::Result {
+    let items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
+    if items.is_empty() {
+        return Ok(());
+    }
+    write!(f, " --{name} {}", items.join(","))
+}
+
+/// Parses a duration such as `120ms` into microseconds.
 fn parse_micros(text: &str) -> Option<u64> {
     let digits = text.find(|c: char| !c.is_ascii_digit())?;
     let (number, unit) = text.split_at(digits);
@@ -492,10 +479,10 @@ mod tests {
     #[test]
     fn every_quantity_changes_some_run() {
         let none = Overrides::default();
-        for (at, quantity) in QUANTITIES.iter().enumerate() {
+        for (index, quantity) in QUANTITIES.iter().enumerate() {
             for seed in 0..50 {
-                let smaller = none.with(at, quantity.least).draw(seed);
-                assert_eq!(quantity.of(&smaller), quantity.least, "{}", quantity.name);
+                let smaller = none.with(index, quantity.min).generate(seed);
+                assert_eq!(quantity.of(&smaller), quantity.min, "{}", quantity.name);
             }
         }
     }
@@ -505,7 +492,7 @@ mod tests {
         let mut overrides = Overrides::default();
         overrides.set("nodes=2").unwrap();
         for seed in 0..200 {
-            let options = overrides.draw(seed);
+            let options = overrides.generate(seed);
             assert!(
                 options.processes.kills == 0
                     && options
@@ -520,6 +507,6 @@ mod tests {
         }
         overrides.set_mode(Mode::Unreplicated);
         overrides.leave_out(&feature_names(), "router").unwrap();
-        assert_eq!(overrides.draw(1).cluster.nodes, 1);
+        assert_eq!(overrides.generate(1).cluster.nodes, 1);
     }
 }

@@ -1,4 +1,4 @@
-//! Injection of the faults that the options describe.
+//! Executes the fault schedule.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,16 +34,15 @@ use crate::{NetworkConfig, Party, World};
 
 /// Exclusive upper bound on the number of outputs after which a node crashes.
 const OUTPUTS_MAX: u32 = 60;
-/// Share of the snapshot chunks that are lost in a run with lagging followers, so that their
-/// snapshot transfers overlap.
+/// Fraction of snapshot chunks dropped in runs with lagging followers, so that their transfers
+/// overlap.
 const CHUNK_LOSS: f64 = 0.4;
-/// Maximum error of a time of day, in nanoseconds.
+/// Maximum wall-clock error, in nanoseconds.
 const DATE_ERROR_MAX: i64 = 5_000_000_000;
 
-/// Maximum delay that a `SlowStep` fault adds to a snapshot or journal step.
+/// Maximum delay that a `SlowStep` fault adds to a snapshot or WAL step.
 const STEP_DELAY_MAX: Duration = Duration::from_millis(300);
-/// The steps that a `SlowStep` fault can delay. Likelier ones are listed twice. `None` stands for
-/// the start of a node.
+/// Steps that a `SlowStep` fault can delay, repeated for weight. `None` means node startup.
 const STEPS: [Option<Step>; 10] = {
     use Step::{Checkpoint, Install, Read, ReadJournal, Receive, Seal, Take};
     [
@@ -60,25 +59,24 @@ const STEPS: [Option<Step>; 10] = {
     ]
 };
 
-/// Starts and ends faults when they are due.
 #[derive(Debug, Default)]
 pub(crate) struct Injector {
-    /// Pending starts and ends, in order. The number distinguishes those at the same time.
+    /// Pending changes, keyed by time and a sequence number that breaks ties.
     due: BTreeMap<(Instant, u64), FaultChange>,
     changes: u64,
-    /// Pairs (from, to) that each active partition cuts off.
+    /// The `(from, to)` links that each active partition blocks.
     cuts: BTreeMap<FaultId, Vec<(Party, Party)>>,
-    /// For each paused node: the fault that has paused it.
+    /// Paused nodes, and the fault that paused each.
     paused: BTreeMap<u16, FaultId>,
     operator: Operator,
     rollout: Option<Rollout>,
     backups: Backups,
     archiving: Option<Archiving>,
-    /// Nodes that restart when a fault ends.
+    /// Nodes to restart when a fault ends.
     down: BTreeMap<FaultId, Vec<u16>>,
     forger: Forger,
     late_commands: LateCommands,
-    /// For each active fault that slows a service or fills a snapshot store: the affected node.
+    /// The target of each active `SlowService` or `SnapshotStoreFull` fault.
     impaired: BTreeMap<FaultId, u16>,
     paths: PathFaults,
     seals: SealFaults,
@@ -88,32 +86,30 @@ pub(crate) struct Injector {
     service: ServiceFaults,
     /// End of the fault phase.
     end: Instant,
-    /// Whether the clients have yet to send the burst of a [`FaultKind::Tail`].
+    /// Whether the clients still have to send the burst for a [`FaultKind::Tail`].
     wants_burst: bool,
 }
 
-/// Time allowed for a follower to store the clients' burst in a [`FaultKind::Tail`], before that
-/// follower is paused.
+/// How long a follower gets to store the burst of a [`FaultKind::Tail`] before it is paused.
 const TAIL_STORED_WITHIN: Duration = Duration::from_millis(5);
 
-/// Start or end of a fault.
 #[derive(Clone, Copy, Debug)]
 enum FaultChange {
     Start(Fault),
-    /// Pauses this node until the end of this fault, which has already begun.
+    /// Pauses a node for the rest of an active fault.
     Pause(FaultId, u16),
-    /// Lets the clients cross the partition of this fault, and makes them send a burst.
+    /// Lets the clients cross the fault's partition and send a burst.
     FreeClients(FaultId),
-    /// Reconnects the nodes of this fault, but not the clients, once only a snapshot can replace
-    /// the tail. It repeats every tick until then.
+    /// Reconnects the nodes, but not the clients, once only a snapshot can replace the tail.
+    /// Retried every tick until then.
     ReplaceTail(FaultId, Tail),
     End(FaultId),
 }
 
 impl Injector {
-    /// Applies the faults that last for the whole fault phase, and schedules the others.
+    /// Applies the faults that span the whole fault phase, and schedules the rest.
     pub(crate) fn new(options: &Options, world: &mut World) -> Self {
-        lasting_rules(options, world);
+        install_loss_rules(options, world);
         if let Some((slow, processing)) = options.network.slow {
             world.host_mut(slow).settings_mut().processing = Some(processing);
         }
@@ -122,9 +118,9 @@ impl Injector {
                 .network_mut()
                 .set_distance(Party::Node(distant), one_way);
         }
-        (1..=world.hosts()).for_each(|id| {
-            world.host_mut(id).settings_mut().service_time = options.time_of_service()
-        });
+        for id in 1..=world.hosts() {
+            world.host_mut(id).settings_mut().service_time = options.time_of_service();
+        }
         let mut injector = Self {
             operator: Operator::new(options),
             rollout: Rollout::new(options, world),
@@ -140,6 +136,7 @@ impl Injector {
                 .insert(Archiving::random(options.seed))
                 .start(world);
         }
+
         injector.end = world.now() + options.schedule.fault_time;
         for fault in options.faults() {
             if fault.id.kind == FaultKind::Outage {
@@ -150,31 +147,28 @@ impl Injector {
         injector
     }
 
-    /// Returns the end of the fault phase. Only an outage extends the phase beyond `fault_time`.
+    /// Returns the end of the fault phase. Only an outage extends it beyond `fault_time`.
     pub(crate) fn end(&self) -> Instant {
         self.end
     }
 
-    /// Returns whether a `Tail` fault has begun since the last call, so that all clients must send
-    /// a burst of requests.
+    /// Returns whether a `Tail` fault has requested a burst from all clients since the last call.
     pub(crate) fn take_burst(&mut self) -> bool {
         std::mem::take(&mut self.wants_burst)
     }
 
-    /// Returns when the next fault starts or ends.
     pub(crate) fn next(&self) -> Instant {
         self.due
             .first_key_value()
             .map_or(Instant::FAR_FUTURE, |((at, _), _)| *at)
     }
 
-    /// Returns the nodes with a fault that never ends.
+    /// Returns the nodes with a lasting fault.
     pub(crate) fn affected(&self) -> &BTreeSet<u16> {
         &self.operator.affected
     }
 
-    /// Describes the next membership change, backup, upgrade or repair that is not finished, if
-    /// any.
+    /// Describes the first unfinished membership change, backup, upgrade or repair.
     pub(crate) fn unfinished(&self, world: &World) -> Option<String> {
         self.traps
             .unfinished()
@@ -186,47 +180,51 @@ impl Injector {
             .or_else(|| self.service.unfinished(world))
     }
 
-    /// Starts and ends all faults that are due.
     pub(crate) fn act(&mut self, options: &Options, world: &mut World) {
         if let Some(rollout) = &mut self.rollout {
             rollout.act(options, world, &mut self.operator);
         }
         self.operator.act(world);
         self.backups.act(world);
-        self.archiving
-            .iter_mut()
-            .for_each(|archiving| archiving.act(world));
+        if let Some(archiving) = &mut self.archiving {
+            archiving.act(world);
+        }
         self.stragglers.act(world);
         self.late_commands.act(world);
         self.traps.act(world, &self.operator);
         self.supervisor.act(world, &self.operator);
         self.service.act(options, world);
+
         while self.next() <= world.now() {
-            match self.due.pop_first() {
-                Some((_, FaultChange::Start(fault))) => self.start_fault(options, world, fault),
-                Some((_, FaultChange::Pause(id, node))) => {
-                    if self.cuts.contains_key(&id)
-                        && world.node(node).is_some()
-                        && !self.paused.contains_key(&node)
-                    {
-                        self.paused.insert(node, id);
-                        world.node_mut(node).pause();
-                    }
-                }
-                Some((_, FaultChange::FreeClients(id))) => {
-                    if let Some(pairs) = self.cuts.get_mut(&id) {
-                        pairs.retain(|(from, _)| matches!(from, Party::Node(_)));
-                        self.block(world);
-                        self.wants_burst = true;
-                    }
-                }
-                Some((_, FaultChange::ReplaceTail(id, tail))) => {
-                    self.replace_tail(options, world, id, tail)
-                }
-                Some((_, FaultChange::End(id))) => self.end_fault(options, world, id),
-                None => return,
+            let Some((_, change)) = self.due.pop_first() else {
+                return;
+            };
+            match change {
+                FaultChange::Start(fault) => self.start_fault(options, world, fault),
+                FaultChange::Pause(id, node) => self.pause_during(world, id, node),
+                FaultChange::FreeClients(id) => self.free_clients(world, id),
+                FaultChange::ReplaceTail(id, tail) => self.replace_tail(options, world, id, tail),
+                FaultChange::End(id) => self.end_fault(options, world, id),
             }
         }
+    }
+
+    fn pause_during(&mut self, world: &mut World, id: FaultId, node: u16) {
+        let is_active = self.cuts.contains_key(&id);
+        if is_active && world.node(node).is_some() && !self.paused.contains_key(&node) {
+            self.paused.insert(node, id);
+            world.node_mut(node).pause();
+        }
+    }
+
+    fn free_clients(&mut self, world: &mut World, id: FaultId) {
+        let Some(pairs) = self.cuts.get_mut(&id) else {
+            return;
+        };
+
+        pairs.retain(|(from, _)| matches!(from, Party::Node(_)));
+        self.block(world);
+        self.wants_burst = true;
     }
 
     fn replace_tail(&mut self, options: &Options, world: &mut World, id: FaultId, tail: Tail) {
@@ -260,33 +258,24 @@ impl Injector {
         }
     }
 
-    /// Injects a fault. Returns `None` if there is no suitable node to affect.
+    /// Returns `None` if the fault has no suitable target.
     fn inject(&mut self, options: &Options, world: &mut World, fault: Fault) -> Option<()> {
         let rng = &mut SmallRng::seed_from_u64(fault.seed);
         match fault.id.kind {
-            FaultKind::Split => self.cut(
-                world,
-                fault.id,
-                with_operators(sides(options, world.hosts(), rng, true), world, rng),
-            ),
-            FaultKind::OneWay => self.cut(
-                world,
-                fault.id,
-                with_operators(sides(options, world.hosts(), rng, false), world, rng),
-            ),
-            FaultKind::Partial => self.cut(
-                world,
-                fault.id,
-                with_operators(pairs(world.hosts(), rng), world, rng),
-            ),
+            FaultKind::Split | FaultKind::OneWay => {
+                let both_ways = fault.id.kind == FaultKind::Split;
+                let links = sides(options, world.hosts(), rng, both_ways);
+                self.cut(world, fault.id, with_operators(links, world, rng));
+            }
+            FaultKind::Partial => {
+                let links = pairs(world.hosts(), rng);
+                self.cut(world, fault.id, with_operators(links, world, rng));
+            }
             FaultKind::Isolation => {
-                self.cut(
-                    world,
-                    fault.id,
-                    with_operators(around_leader(world, rng), world, rng),
-                );
+                let links = around_leader(world, rng);
+                self.cut(world, fault.id, with_operators(links, world, rng));
                 if options.operator.leaves {
-                    // The next leader replaces this membership.
+                    // The next leader will overwrite this membership entry.
                     self.operator.enqueue(Fault {
                         id: FaultId {
                             kind: FaultKind::Leave,
@@ -302,9 +291,10 @@ impl Injector {
                 world.node_mut(id).pause();
             }
             FaultKind::Kill => {
-                let spared =
-                    |id: &u16| !options.changes_members() || self.operator.can_spare(world, *id);
-                let id = victim(world, rng).filter(spared)?;
+                let id = victim(world, rng)?;
+                if options.changes_members() && !self.operator.can_spare(world, id) {
+                    return None;
+                }
                 self.operator.mark_dead(id);
                 world.node_mut(id).kill();
             }
@@ -328,10 +318,13 @@ impl Injector {
                 self.late_commands.withhold_any(world, id, rng);
                 match rng.random_range(0..8) {
                     0 => late_commands::recover_beside_leader(world, id),
-                    // This makes the command outdated within the same term.
+                    // Makes the command stale without a change of term.
                     1 => settings::change_seed(world),
-                    2 | 3 => (1..=world.hosts())
-                        .for_each(|host| _ = late_commands::join_late(world, host)),
+                    2 | 3 => {
+                        for host in 1..=world.hosts() {
+                            late_commands::join_late(world, host);
+                        }
+                    }
                     _ => {}
                 }
             }
@@ -374,30 +367,10 @@ impl Injector {
             }
             FaultKind::DiskFull => self.break_disk(world, rng, fault.id, DiskFault::Full),
             FaultKind::DiskFailure => self.break_disk(world, rng, fault.id, DiskFault::Broken),
-            FaultKind::SlowDisks => {
-                let latency = Duration::from_micros(rng.random_range(1_000..50_000));
-                if rng.random_bool(0.5) {
-                    world.cluster_mut().set_disks(DiskConfig {
-                        latency,
-                        jitter: latency,
-                    });
-                } else {
-                    // This disk hangs, or is only slower than the others.
-                    let id = victim(world, rng)?;
-                    let latency = if rng.random_bool(0.6) {
-                        latency * 100
-                    } else {
-                        latency
-                    };
-                    world.host_mut(id).volume_mut().set_speed(DiskConfig {
-                        latency,
-                        jitter: Duration::ZERO,
-                    });
-                }
-            }
+            FaultKind::SlowDisks => slow_down_disks(world, rng)?,
             FaultKind::Setting => {
                 settings::change(options, world, rng)?;
-                // The snapshot must lack the change, which is not committed yet.
+                // The change isn't committed yet, so the snapshot must not include it.
                 if options.operator.snapshot_commands {
                     ask_for_snapshots(world, rng);
                 }
@@ -421,102 +394,36 @@ impl Injector {
                     .volume_mut()
                     .set_snapshot_store_full(true);
             }
-            FaultKind::Squeeze => {
-                let id = victim(world, rng)?;
-                // Half of these last until the operator frees the space.
-                let until = if rng.random() {
-                    world.now() + fault.lasts.min(STEP_DELAY_MAX)
-                } else {
-                    Instant::FAR_FUTURE
-                };
-                let squeeze = if rng.random_ratio(1, 3) {
-                    Squeeze::Tight
-                } else {
-                    Squeeze::Leaves(rng.random_range(0..56))
-                };
-                world.host_mut(id).volume_mut().squeeze(squeeze, until);
-                if squeeze == Squeeze::Tight {
-                    let others = (1..=world.hosts())
-                        .filter(|other| *other != id)
-                        .map(Party::Node);
-                    self.cut(
-                        world,
-                        fault.id,
-                        others.map(|other| (other, Party::Node(id))).collect(),
-                    );
-                }
-            }
+            FaultKind::Squeeze => self.squeeze_disk(world, fault, rng)?,
             FaultKind::BitRot => damage::flip_bit(world, victim(world, rng)?, rng)?,
             FaultKind::VoteRot if options.changes_members() && rng.random() => {
                 self.operator.enqueue(fault)
             }
-            FaultKind::VoteRot => (1..=world.hosts())
-                .filter(|_| rng.random())
-                .for_each(|id| world.host_mut(id).volume_mut().rot_at_vote()),
+            FaultKind::VoteRot => {
+                for id in 1..=world.hosts() {
+                    if rng.random() {
+                        world.host_mut(id).volume_mut().rot_at_vote();
+                    }
+                }
+            }
             FaultKind::LateReplies => {
                 let client =
                     options.clients.plain + rng.random_range(0..options.clients.with_sessions);
                 self.stragglers.start_replies(world, fault.id, client);
             }
-            FaultKind::SlowStep => match STEPS[rng.random_range(0..STEPS.len())] {
-                Some(step) => {
-                    // Late entries let the log catch up while a received snapshot is checked.
-                    if step == Step::Seal && options.network.stragglers {
-                        let id = victim(world, rng)?;
-                        self.stragglers.start(world, fault.id, id, rng);
-                    }
-                    for id in 1..=world.hosts() {
-                        world
-                            .host_mut(id)
-                            .volume_mut()
-                            .delay_next(step, up_to(STEP_DELAY_MAX.min(fault.lasts * 2), rng));
-                    }
-                }
-                None => {
-                    let id = victim(world, rng).filter(|id| {
-                        world.config().node.durable && !self.paused.contains_key(id)
-                    })?;
-                    self.operator.restart(world, id);
-                    self.paused.insert(id, fault.id);
-                    world.node_mut(id).pause();
-                    world.tally_mut().count("slow_starts");
-                }
-            },
+            FaultKind::SlowStep => self.delay_step(options, world, fault, rng)?,
             FaultKind::Outage => {
                 self.cut(world, fault.id, between_all(world));
                 world.tally_mut().count("outages");
-                // Log time otherwise runs on until the leader resigns, and short sessions expire by
-                // then.
-                if let Some(leader) = world.leader().filter(|_| world.config().node.durable) {
+                // Otherwise log time keeps advancing until the leader resigns, by which time short
+                // sessions have expired.
+                if let Some(leader) = world.leader()
+                    && world.config().node.durable
+                {
                     self.operator.restart(world, leader);
                 }
             }
-            FaultKind::Tail => {
-                let mut pairs = around_leader_and_clients(world, rng);
-                // This follower stores the tail and pauses. Its socket then has entries of both
-                // leaders.
-                let follower = rng.random_range(1..=world.hosts());
-                if options.cluster.nodes > 3 && world.leader() != Some(follower) && rng.random() {
-                    pairs.retain(|(from, to)| ![*from, *to].contains(&Party::Node(follower)));
-                    let pause_at = world.now() + (fault.lasts / 2).min(TAIL_STORED_WITHIN);
-                    self.schedule(pause_at, FaultChange::Pause(fault.id, follower));
-                }
-                self.cut(world, fault.id, pairs);
-                self.wants_burst = world.leader().is_some();
-                let compacts_early =
-                    world.config().node.durable && options.log_entries_max() <= RETAINED_MAX;
-                if compacts_early && let Some(tail) = Tail::begin(world) {
-                    self.schedule(
-                        world.now() + options.cluster.tick,
-                        FaultChange::ReplaceTail(fault.id, tail),
-                    );
-                } else if fault.id.number % 2 == 1 {
-                    self.schedule(
-                        world.now() + fault.lasts / 2,
-                        FaultChange::FreeClients(fault.id),
-                    );
-                }
-            }
+            FaultKind::Tail => self.start_tail(options, world, fault, rng),
             FaultKind::WrongDate => {
                 for id in 1..=world.hosts() {
                     if rng.random_bool(0.5) {
@@ -548,14 +455,16 @@ impl Injector {
             | FaultKind::Leave
             | FaultKind::Replace
             | FaultKind::Transfer
-            | FaultKind::Rollback => {
-                self.operator.enqueue(fault);
-            }
-            FaultKind::Restart | FaultKind::PowerLoss => self.operator.enqueue(fault),
+            | FaultKind::Rollback
+            | FaultKind::Restart
+            | FaultKind::PowerLoss => self.operator.enqueue(fault),
             FaultKind::Backup => self.backups.begin(world, rng),
             FaultKind::ArchiverDown => self.archiving.as_mut()?.disturb(world, rng),
-            FaultKind::AggCrash => (0..world.config().aggregators)
-                .for_each(|number| world.aggregator_mut(number).kill()),
+            FaultKind::AggCrash => {
+                for number in 0..world.config().aggregators {
+                    world.aggregator_mut(number).kill();
+                }
+            }
             FaultKind::AggPause => {
                 world.aggregator_mut(0).pause();
                 if rng.random_bool(0.5) {
@@ -565,14 +474,103 @@ impl Injector {
             FaultKind::AggTwin => world.aggregator_mut(1).start(),
             FaultKind::AggCut => {
                 let number = rng.random_range(0..world.config().aggregators);
-                self.cut(
-                    world,
-                    fault.id,
-                    aggregator_pairs(number, world.hosts(), rng),
-                );
+                let links = aggregator_pairs(number, world.hosts(), rng);
+                self.cut(world, fault.id, links);
             }
         }
         Some(())
+    }
+
+    fn squeeze_disk(&mut self, world: &mut World, fault: Fault, rng: &mut SmallRng) -> Option<()> {
+        let id = victim(world, rng)?;
+        // Half of the squeezes last until the operator frees the space.
+        let until = if rng.random() {
+            world.now() + fault.lasts.min(STEP_DELAY_MAX)
+        } else {
+            Instant::FAR_FUTURE
+        };
+        let squeeze = if rng.random_ratio(1, 3) {
+            Squeeze::Tight
+        } else {
+            Squeeze::Leaves(rng.random_range(0..56))
+        };
+        world.host_mut(id).volume_mut().squeeze(squeeze, until);
+
+        if squeeze == Squeeze::Tight {
+            let inbound = (1..=world.hosts())
+                .filter(|other| *other != id)
+                .map(|other| (Party::Node(other), Party::Node(id)))
+                .collect();
+            self.cut(world, fault.id, inbound);
+        }
+        Some(())
+    }
+
+    fn delay_step(
+        &mut self,
+        options: &Options,
+        world: &mut World,
+        fault: Fault,
+        rng: &mut SmallRng,
+    ) -> Option<()> {
+        let Some(step) = STEPS[rng.random_range(0..STEPS.len())] else {
+            return self.delay_startup(world, fault, rng);
+        };
+
+        // Delayed entries let the log catch up while a received snapshot is being verified.
+        if step == Step::Seal && options.network.stragglers {
+            let id = victim(world, rng)?;
+            self.stragglers.start(world, fault.id, id, rng);
+        }
+
+        for id in 1..=world.hosts() {
+            let delay = up_to(STEP_DELAY_MAX.min(fault.lasts * 2), rng);
+            world.host_mut(id).volume_mut().delay_next(step, delay);
+        }
+        Some(())
+    }
+
+    fn delay_startup(&mut self, world: &mut World, fault: Fault, rng: &mut SmallRng) -> Option<()> {
+        let id = victim(world, rng)?;
+        if !world.config().node.durable || self.paused.contains_key(&id) {
+            return None;
+        }
+
+        self.operator.restart(world, id);
+        self.paused.insert(id, fault.id);
+        world.node_mut(id).pause();
+        world.tally_mut().count("slow_starts");
+        Some(())
+    }
+
+    fn start_tail(
+        &mut self,
+        options: &Options,
+        world: &mut World,
+        fault: Fault,
+        rng: &mut SmallRng,
+    ) {
+        let mut pairs = around_leader_and_clients(world, rng);
+        // This follower stores the tail and then pauses, so its socket collects entries from both
+        // leaders.
+        let follower = rng.random_range(1..=world.hosts());
+        if options.cluster.nodes > 3 && world.leader() != Some(follower) && rng.random() {
+            pairs.retain(|(from, to)| ![*from, *to].contains(&Party::Node(follower)));
+            let pause_at = world.now() + (fault.lasts / 2).min(TAIL_STORED_WITHIN);
+            self.schedule(pause_at, FaultChange::Pause(fault.id, follower));
+        }
+        self.cut(world, fault.id, pairs);
+        self.wants_burst = world.leader().is_some();
+
+        let compacts_early =
+            world.config().node.durable && options.log_entries_max() <= RETAINED_MAX;
+        if compacts_early && let Some(tail) = Tail::begin(world) {
+            let next_tick = world.now() + options.cluster.tick;
+            self.schedule(next_tick, FaultChange::ReplaceTail(fault.id, tail));
+        } else if fault.id.number % 2 == 1 {
+            let halfway = world.now() + fault.lasts / 2;
+            self.schedule(halfway, FaultChange::FreeClients(fault.id));
+        }
     }
 
     fn end_fault(&mut self, options: &Options, world: &mut World, id: FaultId) {
@@ -582,6 +580,7 @@ impl Injector {
         if self.cuts.remove(&id).is_some() {
             self.block(world);
         }
+
         let freed: Vec<u16> = self
             .paused
             .iter()
@@ -592,12 +591,14 @@ impl Injector {
             self.paused.remove(&node);
             world.node_mut(node).resume();
         }
+
         match id.kind {
             FaultKind::SlowApplications => world.cluster_mut().slow_applications(false),
-            FaultKind::ArchiverDown => self
-                .archiving
-                .iter_mut()
-                .for_each(|archiving| archiving.start(world)),
+            FaultKind::ArchiverDown => {
+                if let Some(archiving) = &mut self.archiving {
+                    archiving.start(world);
+                }
+            }
             FaultKind::AggCrash => world.aggregator_mut(0).start(),
             FaultKind::AggPause => world.aggregator_mut(0).resume(),
             FaultKind::AggTwin => world.aggregator_mut(1).kill(),
@@ -605,6 +606,7 @@ impl Injector {
             FaultKind::GatewayPause => world.gateway_mut().resume(),
             _ => {}
         }
+
         if let Some(node) = self.impaired.remove(&id) {
             repair(world, node);
         }
@@ -619,8 +621,8 @@ impl Injector {
         }
     }
 
-    /// Ends the temporary faults, restarts every node that may return, and begins the run's lasting
-    /// fault, if any. The delays of `SlowStep` faults remain.
+    /// Ends the temporary faults, restarts every node that may return, and starts the run's lasting
+    /// fault, if any. `SlowStep` delays stay in place.
     pub(crate) fn heal(&mut self, options: &Options, world: &mut World) {
         world.network_mut().heal();
         world.network_mut().set_config(NetworkConfig::default());
@@ -631,11 +633,13 @@ impl Injector {
         if let Some(disk) = options.disks.speed {
             world.cluster_mut().set_disks(disk);
         }
+
         self.operator.heal();
-        self.rollout
-            .iter_mut()
-            .for_each(|rollout| rollout.heal(world));
+        if let Some(rollout) = &mut self.rollout {
+            rollout.heal(world);
+        }
         self.due.clear();
+
         if world.config().aggregators > 0 {
             world.aggregator_mut(0).resume();
             world.aggregator_mut(0).start();
@@ -643,45 +647,25 @@ impl Injector {
         }
         world.gateway_mut().resume();
         world.gateway_mut().start();
+
         for id in 1..=world.hosts() {
-            let settings = world.host_mut(id).settings_mut();
-            (settings.processing, settings.service_time) = (None, Duration::ZERO);
-            world
-                .network_mut()
-                .set_distance(Party::Node(id), Duration::ZERO);
-            repair(world, id);
-            world.node_mut(id).resume();
-            world.disk_mut(id).set_fault(None);
-            world.host_mut(id).spare();
-            // A worker whose crash is still due may have told the router that it leaves. A real
-            // process always ends after that.
-            let is_stopping =
-                options.router().is_some() && self.down.values().flatten().any(|down| *down == id);
-            // A background job of a store may have met a fault of the disk. The node stops for that
-            // only when it needs the result.
-            let has_failed = self.down.iter().any(|(fault, down)| {
-                matches!(
-                    fault.kind,
-                    FaultKind::DiskFull | FaultKind::DiskFailure | FaultKind::FailedSync
-                ) && down.contains(&id)
-            });
-            let is_down = (options.disks.is_durable() || options.router().is_some())
-                && world.node(id).is_none();
-            if is_down || is_stopping || has_failed {
-                self.operator.restart(world, id);
-            }
+            self.heal_host(options, world, id);
         }
         world.cluster_mut().end_hangs();
-        (0..world.clients().count()).for_each(|client| world.network_mut().set_nat(client, None));
+
+        for client in 0..world.clients().count() {
+            world.network_mut().set_nat(client, None);
+        }
         if options.network.moves {
             world.cluster_mut().publish_addresses();
         }
         self.stragglers.heal(world);
         self.traps.heal(world);
         self.service.heal(world);
-        self.archiving
-            .iter_mut()
-            .for_each(|archiving| archiving.start(world));
+        if let Some(archiving) = &mut self.archiving {
+            archiving.start(world);
+        }
+
         self.operator.affected = lasting::begin(options, world);
         if !self.operator.affected.is_empty() {
             // The operator may be unable to reach the leader.
@@ -690,7 +674,38 @@ impl Injector {
         }
     }
 
-    /// Stops the archiver for good, and checks its archive.
+    fn heal_host(&mut self, options: &Options, world: &mut World, id: u16) {
+        let settings = world.host_mut(id).settings_mut();
+        settings.processing = None;
+        settings.service_time = Duration::ZERO;
+        world
+            .network_mut()
+            .set_distance(Party::Node(id), Duration::ZERO);
+        repair(world, id);
+        world.node_mut(id).resume();
+        world.disk_mut(id).set_fault(None);
+        world.host_mut(id).spare();
+
+        // A worker with a pending crash may already have told the router that it's leaving, and a
+        // real process always exits after that.
+        let is_stopping =
+            options.router().is_some() && self.down.values().flatten().any(|down| *down == id);
+        // A store's background job may have hit the disk fault, which only stops the node once it
+        // needs the result.
+        let has_failed = self.down.iter().any(|(fault, down)| {
+            matches!(
+                fault.kind,
+                FaultKind::DiskFull | FaultKind::DiskFailure | FaultKind::FailedSync
+            ) && down.contains(&id)
+        });
+        let is_down =
+            (options.disks.is_durable() || options.router().is_some()) && world.node(id).is_none();
+        if is_down || is_stopping || has_failed {
+            self.operator.restart(world, id);
+        }
+    }
+
+    /// Stops the archiver permanently and checks its archive.
     pub(crate) fn finish_archive(&mut self, world: &mut World) {
         if let Some(mut archiving) = self.archiving.take() {
             archiving.lose_power(world);
@@ -709,7 +724,7 @@ impl Injector {
         self.block(world);
     }
 
-    /// Blocks exactly the pairs that active partitions cut off.
+    /// Syncs the network's blocked links with the active partitions.
     fn block(&self, world: &mut World) {
         world.network_mut().reconnect();
         for &(from, to) in self.cuts.values().flatten() {
@@ -718,16 +733,39 @@ impl Injector {
     }
 }
 
-/// Removes the delays of `SlowStep` faults. They outlast the other faults, because most nodes need
-/// a snapshot only after those.
+/// Removes the `SlowStep` delays. They outlast the other faults because most nodes only need a
+/// snapshot afterwards.
 pub(crate) fn end_slow_steps(options: &Options, world: &mut World) {
     if options.processes.slow_steps {
-        (1..=world.hosts()).for_each(|id| world.host_mut(id).volume_mut().remove_delays());
+        for id in 1..=world.hosts() {
+            world.host_mut(id).volume_mut().remove_delays();
+        }
         world.cluster_mut().end_hangs();
     }
 }
 
-/// Ends the slow service and the full snapshot store of node `id`.
+fn slow_down_disks(world: &mut World, rng: &mut SmallRng) -> Option<()> {
+    let mut latency = Duration::from_micros(rng.random_range(1_000..50_000));
+    if rng.random_bool(0.5) {
+        world.cluster_mut().set_disks(DiskConfig {
+            latency,
+            jitter: latency,
+        });
+        return Some(());
+    }
+
+    // A single disk either hangs or is merely slower than the others.
+    let id = victim(world, rng)?;
+    if rng.random_bool(0.6) {
+        latency *= 100;
+    }
+    world.host_mut(id).volume_mut().set_speed(DiskConfig {
+        latency,
+        jitter: Duration::ZERO,
+    });
+    Some(())
+}
+
 fn repair(world: &mut World, id: u16) {
     world.host_mut(id).settings_mut().service_delay = Duration::ZERO;
     world
@@ -745,21 +783,21 @@ fn ask_for_snapshots(world: &mut World, rng: &mut SmallRng) {
     }
 }
 
-/// Draws a running node. Half of the draws take the leader, if there is one; the others take any
-/// node.
+/// Picks the leader half of the time, if there is one, and otherwise any running node.
 fn victim(world: &World, rng: &mut SmallRng) -> Option<u16> {
-    let leader = rng.random_bool(0.5);
+    let prefers_leader = rng.random_bool(0.5);
     let running = world.running();
-    let at = rng.random_range(0..running.len().max(1));
-    let anybody = running.get(at).copied();
-    if leader {
-        world.leader().or(anybody)
+    let index = rng.random_range(0..running.len().max(1));
+    let any_node = running.get(index).copied();
+
+    if prefers_leader {
+        world.leader().or(any_node)
     } else {
-        anybody
+        any_node
     }
 }
 
-/// Draws the party whose clock a fault changes: usually a node, otherwise a client.
+/// Picks the target of a clock fault: usually a node, sometimes a client.
 fn clock_owner(options: &Options, world: &World, rng: &mut SmallRng) -> Option<Party> {
     let clients = options.clients.count();
     if rng.random_bool(0.2) {
@@ -768,16 +806,15 @@ fn clock_owner(options: &Options, world: &World, rng: &mut SmallRng) -> Option<P
     victim(world, rng).map(Party::Node)
 }
 
-fn up_to(most: Duration, rng: &mut SmallRng) -> Duration {
-    Duration::from_nanos(rng.random_range(0..=most.as_nanos() as u64))
+fn up_to(max: Duration, rng: &mut SmallRng) -> Duration {
+    Duration::from_nanos(rng.random_range(0..=max.as_nanos() as u64))
 }
 
-/// Installs the loss rules for the whole fault phase: extra loss at single nodes, loss of snapshot
-/// chunks, and a node that receives nothing from clients.
-fn lasting_rules(options: &Options, world: &mut World) {
-    for (at, &share) in options.network.receiver_loss.iter().enumerate() {
+/// Installs the packet loss rules that apply throughout the fault phase.
+fn install_loss_rules(options: &Options, world: &mut World) {
+    for (index, &share) in options.network.receiver_loss.iter().enumerate() {
         if share > 0.0 {
-            let id = at as u16 + 1;
+            let id = index as u16 + 1;
             let mut rng = stream(options.seed, "receiver loss", id.into());
             let receiver = Party::Node(id);
             world
@@ -785,12 +822,14 @@ fn lasting_rules(options: &Options, world: &mut World) {
                 .lose_when(move |flight| flight.to == receiver && rng.random_bool(share));
         }
     }
+
     if options.partitions.laggards {
         let mut rng = stream(options.seed, "chunk loss", 0);
         world.network_mut().lose_when(move |flight| {
             flight.what == "snapshot_chunk" && rng.random_bool(CHUNK_LOSS)
         });
     }
+
     if let Some(deaf) = options.network.deaf {
         world.network_mut().lose_when(move |flight| {
             flight.to == Party::Node(deaf)

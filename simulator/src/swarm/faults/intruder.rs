@@ -1,19 +1,18 @@
-//! A client whose valid key permits only reads, and which attempts more than that
-//! (docs/internals/protocol/keys.md).
+//! A client with a valid read-only key that tries to exceed its permissions.
 //!
-//! It writes, uses the sessions of other clients, and sends admin commands. An operator revokes its
-//! key now and then, and undoes the revocation. The checkers of entries see whether any attempt
-//! succeeds. Its packets name the key but are not encrypted, like packets that a packet protector
-//! has already decrypted.
+//! It writes, hijacks other clients' sessions and sends admin commands, and the entry checkers
+//! detect any attempt that succeeds. An operator occasionally revokes and reinstates its key. Its
+//! packets carry the key number but are unencrypted, as if a packet protector had already decrypted
+//! them.
 //!
-//! It also opens sessions of its own, which a revocation must end. There it uses seqs at both ends
-//! of the window, as no honest client does.
+//! It also opens its own sessions, which a revocation must close. In those it uses seqs at both
+//! edges of the window, which no honest client does. See docs/internals/protocol/keys.md.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::admin::{AdminCommand, Setting};
-use hovercraft_core::log::entry::{Bundling, EntryKind, RequestHead};
+use hovercraft_core::log::entry::{Bundling, EntryKind};
 use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{ClientKey, Extensions, MessageType, Policy, Session, SessionTerms};
@@ -25,25 +24,25 @@ use crate::checkers::Violation;
 use crate::swarm::options::Options;
 use crate::world::request_address;
 
-/// The intruder's key, which no other client has.
+/// Not shared with any other client.
 const KEY: ClientKey = ClientKey {
     number: 777,
     rights: 0,
 };
-/// The value that the intruder wants for the setting `timing.lease_wait_s`. No operator sets it.
+/// The value that the intruder tries to give `timing.lease_wait_s`. No operator uses it.
 const LEASE_WAIT_S: u64 = 777;
-/// Maximum length of a write that the intruder copies, in bytes. It fits into one packet.
+/// Size limit in bytes for a copied write, so that it fits in one packet.
 const BODY_MAX: usize = 512;
 
-/// Options of the intruder's sessions. They are anonymous, so the service sends them no messages.
-/// They expire soon, which frees their slots for honest clients.
+/// The intruder's sessions are anonymous, so the service sends them no events, and expire quickly
+/// to free their slots for honest clients.
 const TERMS: SessionTerms = SessionTerms {
     expiry: Duration::from_millis(200),
     is_anonymous: true,
 };
 
-/// Sends one request as the intruder, or lets the operator revoke the intruder's key or undo that.
-/// Returns `None` if nothing is sent.
+/// Sends one request as the intruder, or has the operator revoke or reinstate its key. Returns
+/// `None` if nothing was sent.
 pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> Option<()> {
     let leader = world.leader()?;
     let node = world
@@ -53,22 +52,23 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
     let cluster = Some(node.cluster().0);
     if log.settings().timeline.lease_wait_s() == LEASE_WAIT_S {
         world.report(Violation::WrongSettings {
-            what: "a client without that right has changed one".to_owned(),
+            what: "a client without permission changed a setting".to_owned(),
         });
         return None;
     }
-    let of_intruder = Extensions {
+
+    let base = Extensions {
         key: Some(KEY),
         cluster,
         ..Extensions::default()
     };
-    let is_open = |id: &u64| {
+    let is_own_session = |id: &u64| {
         world
             .applier(leader)
-            .and_then(|of| of.sessions().owner(*id))
+            .and_then(|applier| applier.sessions().owner(*id))
             .is_some_and(|(_, key)| key == KEY.number)
     };
-    let own = (log.first()..=log.last()).rev().find(is_open);
+    let own_session = (log.first()..=log.last()).rev().find(is_own_session);
     let choice = rng.random_range(0..12);
     // A bundle is valid only with the rid of its first operation.
     let mut rid = None;
@@ -79,61 +79,61 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
             } else {
                 AdminCommand::Revoke(KEY.number)
             };
-            (
-                Extensions {
-                    admin: true,
-                    key: None,
-                    ..of_intruder
-                },
-                command.encode_with(node.members_report().precondition()),
-            )
+            let extensions = Extensions {
+                admin: true,
+                key: None,
+                ..base
+            };
+            let body = command.encode_with(node.members_report().precondition());
+            (extensions, body)
         }
         1 => {
             let command = AdminCommand::Set(Setting {
                 name: "timing.lease_wait_s".to_owned(),
                 value: LEASE_WAIT_S,
             });
-            (
-                Extensions {
-                    admin: true,
-                    ..of_intruder
-                },
-                command.encode_with(node.members_report().precondition()),
-            )
+            let extensions = Extensions {
+                admin: true,
+                ..base
+            };
+            let body = command.encode_with(node.members_report().precondition());
+            (extensions, body)
         }
-        6.. if own.is_none() => {
+        6.. if own_session.is_none() => {
             let nonce = Session {
                 client: 0,
                 seq: rng.random_range(1..1 << 40),
                 first_unacked: TERMS.to_word(),
             };
-            (
-                Extensions {
-                    session: Some(nonce),
-                    ..of_intruder
-                },
-                Bytes::new(),
-            )
+            let extensions = Extensions {
+                session: Some(nonce),
+                ..base
+            };
+            (extensions, Bytes::new())
         }
         _ => {
-            // The intruder knows no service, so it copies the last write of another client.
-            let mut records = (log.first()..=log.last())
+            // The intruder knows nothing about the service, so it copies another client's latest
+            // write.
+            let write = (log.first()..=log.last())
                 .rev()
-                .filter_map(|index| log.get(index));
-            let write =
-                records.find(|of| of.entry.kind == EntryKind::Request && !of.entry.read_only)?;
-            let stolen = |own: Session| Session {
-                seq: rng.random_range(1 << 40..1 << 41),
-                first_unacked: 0,
-                ..own
-            };
-            let mut session = write
-                .entry
-                .request
-                .session
-                .filter(|_| choice < 4)
-                .map(stolen);
-            if let (6.., Some(client)) = (choice, own) {
+                .filter_map(|index| log.get(index))
+                .find(|record| {
+                    record.entry.kind == EntryKind::Request && !record.entry.read_only
+                })?;
+
+            let mut session = None;
+            if choice < 4
+                && let Some(stolen) = write.entry.request.session
+            {
+                session = Some(Session {
+                    seq: rng.random_range(1 << 40..1 << 41),
+                    first_unacked: 0,
+                    ..stolen
+                });
+            }
+            if choice >= 6
+                && let Some(client) = own_session
+            {
                 let first_unacked = rng.random_range(1..3);
                 let window = log.settings().sessions.seq_window;
                 let seq =
@@ -144,33 +144,27 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
                     first_unacked,
                 });
             }
-            // A clock that jumps far ahead makes a node forget sessionless requests too early.
-            if write.body.len() > BODY_MAX
-                || session.is_none() && (!options.clocks.jump_max.is_zero() || options.has_leaps())
-            {
+
+            // A large clock jump makes a node forget sessionless requests too early.
+            let clocks_jump = !options.clocks.jump_max.is_zero() || options.has_leaps();
+            if write.body.len() > BODY_MAX || (session.is_none() && clocks_jump) {
                 return None;
             }
-            let RequestHead {
-                rid: first,
-                bundling,
-                ..
-            } = write.entry.request;
-            let bundle = if let Bundling::Bundle { count, .. } = bundling {
-                Some(count)
-            } else {
-                None
+
+            let mut bundle = None;
+            if let Bundling::Bundle { count, .. } = write.entry.request.bundling {
+                bundle = Some(count);
+                rid = Some(write.entry.request.rid);
+            }
+            let extensions = Extensions {
+                session,
+                bundle,
+                ..base
             };
-            rid = bundle.map(|_| first);
-            (
-                Extensions {
-                    session,
-                    bundle,
-                    ..of_intruder
-                },
-                Bytes::clone(&write.body),
-            )
+            (extensions, Bytes::clone(&write.body))
         }
     };
+
     let from = Address::new([10, 9, 7, 7], 777);
     let is_command = extensions.admin;
     let head = MessageHead {

@@ -1,5 +1,5 @@
-//! Faults that never end. The group must still make progress, as long as a majority is connected
-//! pairwise and in both directions. With less, Raft may be unable to elect a leader.
+//! Faults that never end. The group must keep making progress as long as a majority is fully
+//! connected, which Raft needs to guarantee an election.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,30 +13,29 @@ use crate::swarm::options::{LastingFault, Options};
 use crate::world::DiskConfig;
 use crate::{Party, World};
 
-/// Duration of a sync of a slow disk.
-const SLOW: DiskConfig = DiskConfig {
+const SLOW_DISK: DiskConfig = DiskConfig {
     latency: Duration::from_millis(200),
     jitter: Duration::ZERO,
 };
 
-/// Begins the lasting fault of a run. Returns the affected nodes, which need not keep up with the
-/// others. There are none if the group cannot afford the fault.
+/// Starts the run's lasting fault, if the group can tolerate it. Returns the affected nodes, which
+/// are allowed to lag.
 pub(super) fn begin(options: &Options, world: &mut World) -> BTreeSet<u16> {
-    // During a membership change it is not known which nodes the group can afford to lose.
-    let Some(kind) = options
-        .schedule
-        .lasting
-        .filter(|_| !options.changes_members())
-    else {
+    let Some(kind) = options.schedule.lasting else {
         return BTreeSet::new();
     };
-    // In mode `raft` only the leader takes requests, and no other node notices that it is deaf. A
-    // router cannot know that a worker is.
+    // With membership changes, we can't tell which nodes the group can afford to lose.
+    if options.changes_members() {
+        return BTreeSet::new();
+    }
+    // In `raft` mode only the leader receives requests, so nobody notices that it's deaf. Neither
+    // can a router detect a deaf worker.
     if options.cluster.mode == Mode::Unreplicated
         || options.cluster.mode == Mode::Raft && kind == LastingFault::Deaf
     {
         return BTreeSet::new();
     }
+
     let mut nodes = world.running();
     nodes.shuffle(&mut stream(options.seed, "lasting nodes", 0));
     if kind == LastingFault::Deaf {
@@ -45,10 +44,11 @@ pub(super) fn begin(options: &Options, world: &mut World) -> BTreeSet<u16> {
     let &[one, other, ..] = &nodes[..] else {
         return BTreeSet::new();
     };
-    // The members are those of the start. Without `one`, a majority must be connected.
+    // The initial members need a connected majority without `one`.
     if (nodes.len() - 1) * 2 <= usize::from(options.cluster.nodes) {
         return BTreeSet::new();
     }
+
     match kind {
         LastingFault::OneWayCut => world
             .network_mut()
@@ -62,7 +62,7 @@ pub(super) fn begin(options: &Options, world: &mut World) -> BTreeSet<u16> {
                 .block(Party::Node(other), Party::Node(one));
         }
         LastingFault::Deaf => {
-            // Followers must repeat these replies, because the leader hears no retransmission.
+            // The leader hears no retransmissions, so followers have to repeat these replies.
             let mut first = 0..3;
             let until = world.now() + Duration::from_millis(50);
             world.network_mut().lose_when(move |flight| {
@@ -74,7 +74,7 @@ pub(super) fn begin(options: &Options, world: &mut World) -> BTreeSet<u16> {
             });
         }
         LastingFault::SlowDisk if options.disks.is_durable() => {
-            world.host_mut(one).volume_mut().set_speed(SLOW)
+            world.host_mut(one).volume_mut().set_speed(SLOW_DISK)
         }
         LastingFault::SlowDisk => return BTreeSet::new(),
         LastingFault::NoMulticast if options.network.unicast => return BTreeSet::new(),

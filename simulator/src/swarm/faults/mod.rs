@@ -1,7 +1,7 @@
-//! The faults of a run.
+//! Fault injection.
 //!
-//! The `injector` starts and ends each fault of the [schedule](super::Options::faults). The other
-//! modules implement the kinds that need more than a few lines.
+//! The `injector` starts and ends each fault in the [schedule](super::Options::faults). The other
+//! modules implement the more complex kinds.
 
 pub(super) mod damage;
 mod forger;

@@ -1,5 +1,5 @@
-//! A second complete cluster, with the same group number, node ids and multicast addresses. Neither
-//! cluster may notice the other one (docs/internals/protocol/clusters.md#cluster-id).
+//! A second cluster with the same group id, node ids and multicast addresses. Neither cluster may
+//! notice the other. See docs/internals/protocol/clusters.md#cluster-id.
 
 use std::time::Duration;
 
@@ -12,36 +12,32 @@ use crate::streams::scramble;
 use crate::swarm::options::Options;
 use crate::{Registers, World, WorldConfig};
 
-/// Interval between two writes of the neighbour cluster's client. Each write must be answered
-/// before the next one.
+/// Each write must be answered within this interval.
 const WRITE_EVERY: Duration = Duration::from_millis(20);
-/// Amount that the neighbour cluster's client adds to its register. No client of the cluster under
-/// test sends this amount.
+/// An increment that no client of the cluster under test uses.
 const STEP: u64 = 1_000;
 
-/// A second cluster, with three nodes and no faults, on the same multicast addresses as the cluster
-/// under test. Its client increments a register.
+/// A fault-free three-node cluster whose client keeps incrementing a register.
 pub(crate) struct Neighbour {
     world: World,
-    /// How long this cluster had already run when the cluster under test started.
+    /// Head start over the cluster under test.
     ahead: Duration,
     writes: u64,
     write_at: Instant,
 }
 
 impl Neighbour {
-    /// Starts the neighbour cluster. `None` if the run has none.
     pub(crate) fn start(options: &Options) -> Option<Self> {
         if !options.cluster.neighbour || !options.names_cluster() {
             return None;
         }
+
         let mut config = WorldConfig::new(scramble(options.seed), 3);
-        (
-            config.collect,
-            config.client.needs_cluster,
-            config.node.sessionless_clients,
-        ) = (true, true, false);
+        config.collect = true;
+        config.client.needs_cluster = true;
+        config.node.sessionless_clients = false;
         config.seals = options.security.seals;
+
         let mut world = World::new(config, Registers::default);
         world.elect();
         world.run_for(WRITE_EVERY);
@@ -53,8 +49,7 @@ impl Neighbour {
         })
     }
 
-    /// Runs this cluster up to the current time of the cluster under test, `other`, and exchanges
-    /// datagrams with it.
+    /// Catches up with the cluster under test, `other`, and exchanges datagrams with it.
     pub(crate) fn act(&mut self, other: &mut World) {
         other.network_mut().pass_to(self.world.network_mut());
         while self.world.step(other.now() + self.ahead) {}
@@ -62,10 +57,12 @@ impl Neighbour {
         if other.now() < self.write_at {
             return;
         }
+
         if let Some(what) = self.disturbance() {
             other.report(Violation::ClustersMix { what });
         }
-        (self.writes, self.write_at) = (self.writes + 1, other.now() + WRITE_EVERY);
+        self.writes += 1;
+        self.write_at = other.now() + WRITE_EVERY;
         self.world
             .client_mut(0)
             .submit(Class::Write, Request::Add(0, STEP).encode());
@@ -79,16 +76,12 @@ impl Neighbour {
         {
             return Some(format!("a node has stopped: {reason}"));
         }
-        match self
-            .world
-            .client_mut(0)
-            .take_completions()
-            .pop()
-            .map(|(_, completion)| completion.outcome)
-        {
+
+        let completion = self.world.client_mut(0).take_completions().pop();
+        match completion.map(|(_, completion)| completion.outcome) {
             None if self.writes == 0 => None,
             Some(Outcome::Ok(reply)) if decode_reply(&reply) == Some(self.writes * STEP) => None,
-            other => Some(format!("write {} has ended as {other:?}", self.writes)),
+            other => Some(format!("write {} completed with {other:?}", self.writes)),
         }
     }
 }

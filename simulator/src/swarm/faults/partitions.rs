@@ -1,4 +1,4 @@
-//! Network partitions, each represented by the (sender, receiver) pairs that it blocks.
+//! Network partitions, represented by the `(sender, receiver)` pairs that they block.
 
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -7,8 +7,7 @@ use rand::seq::SliceRandom;
 use crate::swarm::options::Options;
 use crate::{Party, World};
 
-/// Draws two sides of a partition that cannot reach each other, or only in one direction. Some
-/// clients reach both sides.
+/// Splits the nodes and clients into two sides. Some clients can reach both.
 pub(super) fn sides(
     options: &Options,
     hosts: u16,
@@ -25,6 +24,7 @@ pub(super) fn sides(
             side.push(Party::Client(client));
         }
     }
+
     let [one, other] = sides;
     let mut pairs = Vec::new();
     for &a in &one {
@@ -38,24 +38,25 @@ pub(super) fn sides(
     pairs
 }
 
-/// Adds the operators' hosts to the blocked pairs of a partition. Each host is cut off like one of
-/// the nodes, or reaches all nodes. So an operator can end up on the side of an isolated leader.
+/// Extends a partition to the operators' hosts. Each either shares the fate of one node, which may
+/// be an isolated leader, or reaches all nodes.
 pub(super) fn with_operators(
     mut pairs: Vec<(Party, Party)>,
     world: &World,
     rng: &mut SmallRng,
 ) -> Vec<(Party, Party)> {
-    for operator in (0..world.config().operators)
-        .map(|number| Party::Client(world.clients().of_operator(number)))
-    {
-        let beside = [
+    for number in 0..world.config().operators {
+        let operator = Party::Client(world.clients().of_operator(number));
+        let candidates = [
             None,
             world.leader(),
             Some(rng.random_range(1..=world.hosts())),
-        ][rng.random_range(0..3)];
+        ];
+        let beside = candidates[rng.random_range(0..3)];
         let Some(node) = beside.map(Party::Node) else {
             continue;
         };
+
         let place = |party| if party == node { operator } else { party };
         let own: Vec<_> = pairs
             .iter()
@@ -67,7 +68,6 @@ pub(super) fn with_operators(
     pairs
 }
 
-/// Draws connections between an aggregator and some nodes, in one direction or both.
 pub(super) fn aggregator_pairs(number: u16, hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
     some_directions(
         (1..=hosts).map(|id| (Party::Node(id), Party::Aggregator(number))),
@@ -75,10 +75,12 @@ pub(super) fn aggregator_pairs(number: u16, hosts: u16, rng: &mut SmallRng) -> V
     )
 }
 
-/// Returns the connections between the leader, perhaps with one follower, and all other nodes.
+/// Isolates the leader, possibly together with one follower.
 pub(super) fn around_leader(world: &World, rng: &mut SmallRng) -> Vec<(Party, Party)> {
-    let friend = (world.running().len() >= 5).then(|| rng.random_range(1..=world.hosts()));
-    let inside: Vec<u16> = world.leader().into_iter().chain(friend).collect();
+    let mut inside: Vec<u16> = world.leader().into_iter().collect();
+    if world.running().len() >= 5 {
+        inside.push(rng.random_range(1..=world.hosts()));
+    }
     let outside = (1..=world.hosts())
         .filter(|id| !inside.contains(id))
         .map(Party::Node);
@@ -91,7 +93,7 @@ pub(super) fn around_leader(world: &World, rng: &mut SmallRng) -> Vec<(Party, Pa
         .collect()
 }
 
-/// Draws random pairs of nodes to block, each in both directions.
+/// Disconnects random pairs of nodes.
 pub(super) fn pairs(hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
     let mut pairs = Vec::new();
     for a in 1..=hosts {
@@ -107,12 +109,11 @@ pub(super) fn pairs(hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
     pairs
 }
 
-/// Draws connections between the gateway and some nodes, in one direction or both.
 pub(super) fn gateway_pairs(hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
     some_directions((1..=hosts).map(|id| (Party::Gateway, Party::Node(id))), rng)
 }
 
-/// Draws for each connection whether it is cut in one direction, in both, or not at all.
+/// Cuts each connection in one, both or neither direction.
 fn some_directions(
     connections: impl Iterator<Item = (Party, Party)>,
     rng: &mut SmallRng,
@@ -126,33 +127,35 @@ fn some_directions(
     connections.flat_map(cut).collect()
 }
 
-/// Returns the pairs that cut off a minority of the running nodes, drawn from the followers with
-/// the highest ids.
+/// Isolates a minority, picked from the running followers with the highest ids.
 pub(super) fn around_minority(world: &World, rng: &mut SmallRng) -> Vec<(Party, Party)> {
     let running = world.running();
     let followers = running
         .iter()
         .rev()
         .filter(|id| Some(**id) != world.leader());
-    let minority = followers
-        .take(running.len().saturating_sub(1) / 2)
-        .filter(|_| rng.random_bool(0.7))
-        .map(|id| Party::Node(*id));
-    let pairs =
-        minority.flat_map(|one| running.iter().map(move |other| (one, Party::Node(*other))));
+
+    let mut pairs = Vec::new();
+    for &id in followers.take(running.len().saturating_sub(1) / 2) {
+        if !rng.random_bool(0.7) {
+            continue;
+        }
+        for &other in running.iter().filter(|other| **other != id) {
+            pairs.push((Party::Node(id), Party::Node(other)));
+            pairs.push((Party::Node(other), Party::Node(id)));
+        }
+    }
     pairs
-        .filter(|(one, other)| one != other)
-        .flat_map(|(one, other)| [(one, other), (other, one)])
-        .collect()
 }
 
-/// Returns the pairs that cut off the leader, perhaps with one follower. Clients, the gateway and
-/// aggregators can then reach only these nodes.
+/// Like [`around_leader`], but clients, the gateway and aggregators can only reach the isolated
+/// side.
 pub(super) fn around_leader_and_clients(world: &World, rng: &mut SmallRng) -> Vec<(Party, Party)> {
     let mut pairs = around_leader(world, rng);
     let Some(leader) = world.leader().map(Party::Node) else {
         return pairs;
     };
+
     let outside: Vec<Party> = pairs
         .iter()
         .filter(|(from, _)| *from == leader)
@@ -160,13 +163,13 @@ pub(super) fn around_leader_and_clients(world: &World, rng: &mut SmallRng) -> Ve
         .collect();
     let senders = (0..world.clients().count())
         .map(Party::Client)
-        .chain([Party::Gateway]);
-    let senders = senders.chain((0..world.config().aggregators).map(Party::Aggregator));
+        .chain([Party::Gateway])
+        .chain((0..world.config().aggregators).map(Party::Aggregator));
     pairs.extend(senders.flat_map(|from| outside.iter().map(move |to| (from, *to))));
     pairs
 }
 
-/// Returns the pairs to block so that no node receives anything from another node or an aggregator.
+/// Cuts every node off from all other nodes and aggregators.
 pub(super) fn between_all(world: &World) -> Vec<(Party, Party)> {
     let nodes = || (1..=world.hosts()).map(Party::Node);
     let senders = nodes().chain((0..world.config().aggregators).map(Party::Aggregator));

@@ -1,4 +1,4 @@
-//! Faults of addresses and paths: hosts that move, multicast that fails, and NAT.
+//! Addressing and routing faults: host moves, multicast failures and NAT.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +10,13 @@ use crate::swarm::options::{FaultId, FaultKind, Options};
 use crate::world::Nat;
 use crate::{Party, World};
 
-/// The active multicast failures, each with the id of its loss rule. This type also starts and ends
-/// host moves and NAT changes.
 #[derive(Debug, Default)]
 pub(super) struct PathFaults {
+    /// The loss rule of each active multicast failure.
     rules: BTreeMap<FaultId, u64>,
 }
 
 impl PathFaults {
-    /// Starts a fault. `victim` is the node that it affects, if it affects only one.
     pub(super) fn start(
         &mut self,
         options: &Options,
@@ -31,20 +29,18 @@ impl PathFaults {
             FaultKind::Move if rng.random_bool(0.2) => world.node_mut(victim).move_host_back(),
             FaultKind::Move => world.node_mut(victim).move_host(),
             FaultKind::Nat => {
-                // Clients without a session come first. They cannot retransmit.
+                // Skip the sessionless clients, which can't retransmit.
                 let client =
                     options.clients.plain + rng.random_range(0..options.clients.with_sessions);
-                // Replies to requests through a gateway do not pass a symmetric NAT
+                // Replies to requests sent via a gateway can't traverse a symmetric NAT
                 // (docs/internals/protocol/networks.md#clients-behind-nat).
                 let strictest = if options.frontend.gateway.is_some() {
                     Nat::Cone
                 } else {
                     Nat::Symmetric
                 };
-                world.network_mut().set_nat(
-                    client,
-                    [None, Some(Nat::Cone), Some(strictest)][rng.random_range(0..3)],
-                );
+                let nat = [None, Some(Nat::Cone), Some(strictest)][rng.random_range(0..3)];
+                world.network_mut().set_nat(client, nat);
             }
             FaultKind::NoMulticast => {
                 let party = [
@@ -64,7 +60,7 @@ impl PathFaults {
         }
     }
 
-    /// Ends a fault. The move of a host ends when the name server publishes the new address.
+    /// A host move ends when DNS publishes the new address.
     pub(super) fn end(&mut self, world: &mut World, id: FaultId) {
         if let Some(rule) = self.rules.remove(&id) {
             world.network_mut().remove_rule(rule);

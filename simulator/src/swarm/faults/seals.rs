@@ -1,5 +1,4 @@
-//! Faults of the packet protectors (the encryption layer), in runs that encrypt packets: clocks
-//! that jump, and running processes that get a new packet protector.
+//! Clock jumps and key reloads for the packet protectors, in runs that encrypt packets.
 
 use std::collections::BTreeMap;
 
@@ -10,18 +9,23 @@ use rand::seq::IndexedRandom;
 use crate::swarm::options::FaultId;
 use crate::{Party, World};
 
-/// Maximum jumps of a clock, in seconds. Packet protectors tolerate 1 s, renew a salt after 30 s,
+/// Upper bounds for a jump, in seconds. Protectors tolerate 1 s of skew, rotate a salt after 30 s
 /// and forget it after 40 s.
 const JUMPS: [i64; 6] = [3, 3, 35, 100, 100, 3600];
 
-/// The clock jumps that are undone when their fault ends. Each has the affected party and the jump
-/// in microseconds.
+/// Clock jumps to undo when their fault ends.
 #[derive(Debug, Default)]
-pub(super) struct SealFaults(BTreeMap<FaultId, (Party, i64)>);
+pub(super) struct SealFaults(BTreeMap<FaultId, ClockJump>);
+
+#[derive(Debug)]
+struct ClockJump {
+    party: Party,
+    micros: i64,
+}
 
 impl SealFaults {
-    /// Lets time pass for all packet protectors, or makes the clock of one machine jump in either
-    /// direction. Half of these clocks stay wrong for the rest of the run.
+    /// Advances all protectors' clocks, or shifts one in either direction. Half of the single
+    /// shifts are permanent.
     pub(super) fn jump(
         &mut self,
         world: &mut World,
@@ -29,33 +33,36 @@ impl SealFaults {
         rng: &mut SmallRng,
     ) -> Option<()> {
         let parties = parties(world);
-        let most = JUMPS.choose(rng)? * 1_000_000;
+        let max = JUMPS.choose(rng)? * 1_000_000;
         let seals = world.seals_mut()?;
+
         if rng.random_bool(0.4) {
-            let by = rng.random_range(0..=most);
-            parties
-                .into_iter()
-                .for_each(|party| seals.shift_clock(party, by));
+            let micros = rng.random_range(0..=max);
+            for party in parties {
+                seals.shift_clock(party, micros);
+            }
             return Some(());
         }
+
         let party = *parties.choose(rng)?;
-        let by = rng.random_range(-most..=most);
-        seals.shift_clock(party, by);
+        let micros = rng.random_range(-max..=max);
+        seals.shift_clock(party, micros);
         if rng.random_bool(0.5) {
-            self.0.insert(id, (party, by));
+            self.0.insert(id, ClockJump { party, micros });
         }
         Some(())
     }
 
-    /// Undoes the clock jump of fault `id`, unless that jump is permanent.
     pub(super) fn end(&mut self, world: &mut World, id: FaultId) {
-        if let (Some((party, by)), Some(seals)) = (self.0.remove(&id), world.seals_mut()) {
-            seals.shift_clock(party, -by);
+        if let Some(jump) = self.0.remove(&id)
+            && let Some(seals) = world.seals_mut()
+        {
+            seals.shift_clock(jump.party, -jump.micros);
         }
     }
 }
 
-/// Makes a client or a network role read its key file again, which gives it a new packet protector.
+/// Makes a client or network role reload its key file, which replaces its packet protector.
 pub(super) fn reload(world: &mut World, rng: &mut SmallRng) -> Option<()> {
     let mut parties = parties(world);
     parties.retain(|party| !matches!(party, Party::Node(_)));

@@ -1,10 +1,8 @@
-//! Faults of the service, and the operator who deals with them.
+//! Service faults, and the operator's response. See docs/internals/protocol/divergence.md.
 //!
-//! - A write panics on every replica. The operator skips its entry
-//!   (docs/internals/protocol/divergence.md#panics).
-//! - The state of one replica is damaged. The replicas must find that, and repair it. If snapshots
-//!   have spread the damage to half of them, the operator chooses the leader's state
-//!   (docs/internals/protocol/divergence.md#replicas-that-differ).
+//! - A write panics on every replica, and the operator skips its entry.
+//! - One replica's state is corrupted, which the replicas must detect and repair. If snapshots have
+//!   spread the damage to half of them, the operator picks the leader's state.
 
 use std::collections::BTreeSet;
 
@@ -14,24 +12,23 @@ use crate::World;
 use crate::swarm::options::Options;
 use crate::swarm::service::observed::Observed;
 
-/// The faults of the service in one run.
 #[derive(Debug, Default)]
 pub(super) struct ServiceFaults {
-    /// The node whose state was to be damaged. A run has only one, because a replica waits 10 s
-    /// before it repairs its state again.
+    /// At most one per run, because a replica waits 10 s between repairs.
     damaged: Option<u16>,
 }
 
 impl ServiceFaults {
-    /// Lets the next write damage the state of a node, unless the run has had such a fault.
+    /// Makes the next write corrupt the state of node `id`.
     pub(super) fn damage(&mut self, world: &World, id: u16) {
-        if let (None, Some(service)) = (self.damaged, world.applier(id).and_then(Observed::of)) {
+        if self.damaged.is_none()
+            && let Some(service) = world.applier(id).and_then(Observed::of)
+        {
             service.set_next_write_damages(true);
             self.damaged = Some(id);
         }
     }
 
-    /// Ends the fault phase. No later write damages a state.
     pub(super) fn heal(&self, world: &World) {
         if let Some(service) = self
             .damaged
@@ -42,8 +39,7 @@ impl ServiceFaults {
         }
     }
 
-    /// Gives the operator commands that are needed: skips the entry on which the service has
-    /// panicked, or resolves differing states in favour of the leader.
+    /// Skips an entry on which the service panicked, and resolves divergence in the leader's favor.
     pub(super) fn act(&self, options: &Options, world: &mut World) {
         if options.panics()
             && let Some(halt) = world
@@ -51,21 +47,20 @@ impl ServiceFaults {
                 .and_then(|id| world.applier(id))
                 .and_then(Applier::halt)
         {
-            // The leader refuses until all members have reported that they lack the entry.
+            // The leader refuses until every member has reported that it hasn't applied the entry.
             _ = world
                 .cluster_mut()
                 .command(|node, now| node.skip_entry(now, halt.index, halt.position));
         }
-        if self.damaged.is_some() && states(world).len() > 1 {
-            // A node ignores the command unless it reports a dispute.
-            world
-                .running()
-                .into_iter()
-                .for_each(|id| world.node_mut(id).accept_state_of_leader());
+
+        if self.damaged.is_some() && replicas_differ(world) {
+            // A no-op unless the node reports a dispute.
+            for id in world.running() {
+                world.node_mut(id).accept_state_of_leader();
+            }
         }
     }
 
-    /// Describes a repair that is not finished, if any.
     pub(super) fn unfinished(&self, world: &World) -> Option<String> {
         let id = self.damaged?;
         let is_diverged = |id: u16| {
@@ -73,16 +68,21 @@ impl ServiceFaults {
                 .node(id)
                 .is_some_and(|node| node.diverged_at().is_some())
         };
-        (states(world).len() > 1 || world.running().into_iter().any(is_diverged))
-            .then(|| format!("the replicas have not repaired the damaged state of n{id}"))
+
+        if !replicas_differ(world) && !world.running().into_iter().any(is_diverged) {
+            return None;
+        }
+        Some(format!(
+            "the replicas have not repaired the damaged state of n{id}"
+        ))
     }
 }
 
-/// Returns the set of `is_damaged` values of the running replicas. It has two elements if some
-/// states are damaged and others are not.
-fn states(world: &World) -> BTreeSet<bool> {
-    (1..=world.hosts())
+/// Returns whether some running replicas are damaged and others aren't.
+fn replicas_differ(world: &World) -> bool {
+    let states: BTreeSet<bool> = (1..=world.hosts())
         .filter_map(|id| world.applier(id))
         .map(Observed::is_damaged)
-        .collect()
+        .collect();
+    states.len() > 1
 }

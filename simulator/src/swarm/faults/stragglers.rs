@@ -1,10 +1,8 @@
-//! Internal messages that arrive much too late: after an election, a restart or a membership
-//! change.
+//! Messages that arrive much too late: after an election, restart or membership change.
 //!
-//! Random latency delays single datagrams, and a retransmission soon replaces each. This fault
-//! holds back all messages of some kinds, so that the cluster has moved on when they arrive. Copies
-//! of the replies to a client are held back in the same way. A *filter* fault is similar, but its
-//! datagrams never arrive.
+//! Random latency only delays single datagrams, which are soon retransmitted. This fault holds back
+//! all messages of some kinds, or copies of a client's replies, until the cluster has moved on. A
+//! *filter* fault drops them instead.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,27 +14,25 @@ use hovercraft_core::message::Message;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use crate::flight::message;
+use crate::flight::{Flight, message};
 use crate::swarm::options::FaultId;
 use crate::world::{aggregator_address, client_address};
 use crate::{Party, World};
 
-/// Maximum number of datagrams that one fault holds back. Further datagrams are lost, unless the
-/// fault only holds back copies and lets the originals pass.
+/// Datagrams held per fault. Any excess is dropped, unless the fault only holds copies.
 const HELD_MAX: usize = 256;
 
-/// Maximum number of copies of replies that one fault keeps.
+/// Reply copies held per fault.
 const REPLIES_MAX: usize = 48;
 
-/// Time that the affected node takes to verify a received snapshot. It is long enough for the held
-/// entries to arrive meanwhile.
+/// Time to verify a received snapshot, long enough for the held entries to arrive meanwhile.
 const SEAL_DELAY: Duration = Duration::from_millis(8);
 
-/// Alternative to [`SEAL_DELAY`] that is shorter than most syncs, so that the snapshot replaces the
-/// log while the held entries are still being written.
+/// Shorter than most syncs, so that the snapshot replaces the log while the held entries are still
+/// being written.
 const BRIEF_SEAL_DELAY: Duration = Duration::from_micros(500);
 
-/// Groups of message kinds. A fault that draws a group delays all kinds in it.
+/// Message kinds that are delayed together.
 const KINDS: &[&[&str]] = &[
     &["append"],
     &["append", "heartbeat"],
@@ -63,10 +59,27 @@ const KINDS: &[&[&str]] = &[
     ],
 ];
 
-/// Sender, receiver, packet and UDP payload of a datagram.
-type Datagram = (Party, Party, Bytes, Bytes);
+#[derive(Clone, Debug)]
+struct Datagram {
+    from: Party,
+    to: Party,
+    packet: Bytes,
+    /// The UDP payload.
+    wire: Bytes,
+}
 
-/// Kinds of datagrams that a `Filter` fault may drop.
+impl Datagram {
+    fn capture(flight: &Flight<'_>) -> Self {
+        Self {
+            from: flight.from,
+            to: flight.to,
+            packet: flight.packet.clone(),
+            wire: flight.wire.clone(),
+        }
+    }
+}
+
+/// Message kinds that a `Filter` fault may drop.
 const FILTERED: &[&str] = &[
     "request",
     "response",
@@ -78,164 +91,157 @@ const FILTERED: &[&str] = &[
     "vote_reply",
 ];
 
-/// The active faults that delay or filter datagrams, each with the id of its loss rule and the
-/// datagrams that it holds.
+/// The active faults that delay or filter datagrams.
 #[derive(Debug, Default)]
-pub(super) struct Stragglers(BTreeMap<FaultId, (u64, Rc<RefCell<Held>>)>);
+pub(super) struct Stragglers(BTreeMap<FaultId, ActiveFault>);
+
+#[derive(Debug)]
+struct ActiveFault {
+    /// Id of the network's loss rule.
+    rule: u64,
+    held: Rc<RefCell<Held>>,
+}
 
 #[derive(Debug, Default)]
 struct Held {
     datagrams: Vec<Datagram>,
-    /// The node whose messages are held; `None` for the replies to a client, and for a filter.
+    /// `None` for client replies and filters.
     node: Option<u16>,
-    /// Whether the node receives nothing from other nodes until it has verified its received
-    /// snapshot.
+    /// Cuts the node off from its peers until it has verified its received snapshot.
     is_deaf: bool,
-    /// The first heartbeat during the fault, if the fault replaces each later heartbeat by a copy
-    /// of it.
+    /// The first heartbeat, if the fault substitutes it for all later ones.
     heartbeat: Option<Datagram>,
-    /// Whether a heartbeat was dropped, so that a copy of the saved `heartbeat` must be delivered
-    /// instead.
+    /// A heartbeat was dropped, and `heartbeat` has yet to be delivered in its place.
     owes_heartbeat: bool,
-    /// Whether the datagrams arrive newest first, so that chunks of earlier snapshots meet the
-    /// transfer of a later one.
+    /// Deliver newest first, so that chunks of older snapshots hit a newer transfer.
     is_reversed: bool,
 }
 
 impl Stragglers {
-    /// Begins to hold back messages to a node, or copies of them.
+    /// Starts holding back messages to `node`, or copies of them.
     pub(super) fn start(&mut self, world: &mut World, id: FaultId, node: u16, rng: &mut SmallRng) {
         let is_brief = !id.number.is_multiple_of(2) && rng.random_bool(0.5);
-        world
-            .host_mut(node)
-            .volume_mut()
-            .set_seal_delay(if is_brief {
-                BRIEF_SEAL_DELAY
-            } else {
-                SEAL_DELAY
-            });
-        let shared = Rc::new(RefCell::new(Held {
+        let seal_delay = if is_brief {
+            BRIEF_SEAL_DELAY
+        } else {
+            SEAL_DELAY
+        };
+        world.host_mut(node).volume_mut().set_seal_delay(seal_delay);
+
+        let held = Rc::new(RefCell::new(Held {
             node: Some(node),
             ..Held::default()
         }));
         let node = Party::Node(node);
         let keeps_copies = rng.random_bool(0.3);
-        let mut kinds: Vec<_> = KINDS
-            .iter()
-            .filter(|_| rng.random_bool(0.25))
-            .flat_map(|kinds| *kinds)
-            .collect();
-        // A follower that only lacks entries can still fetch a snapshot.
-        let lacks_entries = world
+        let mut kinds = Vec::new();
+        for group in KINDS {
+            if rng.random_bool(0.25) {
+                kinds.extend_from_slice(group);
+            }
+        }
+        // A follower that is only missing entries can still fetch a snapshot.
+        let is_follower = world
             .leader()
-            .is_none_or(|leader| Party::Node(leader) != node)
-            && rng.random_bool(0.4);
-        let misses_commits = lacks_entries && id.number.is_multiple_of(2);
-        if lacks_entries {
-            kinds = if misses_commits {
-                vec![&"append", &"commit_notice", &"read_round", &"agg_commit"]
-            } else {
-                vec![&"append"]
-            };
+            .is_none_or(|leader| Party::Node(leader) != node);
+        let misses_entries = is_follower && rng.random_bool(0.4);
+        let misses_commits = misses_entries && id.number.is_multiple_of(2);
+        if misses_commits {
+            kinds = vec!["append", "commit_notice", "read_round", "agg_commit"];
+        } else if misses_entries {
+            kinds = vec!["append"];
+            if rng.random_bool(0.4) {
+                kinds.push("snapshot_chunk");
+                held.borrow_mut().is_reversed = true;
+            }
         }
-        if lacks_entries && !misses_commits && rng.random_bool(0.4) {
-            kinds.push(&"snapshot_chunk");
-            shared.borrow_mut().is_reversed = true;
-        }
-        let held = shared.clone();
+
+        let shared = held.clone();
         let rule = world.network_mut().lose_when(move |flight| {
-            let mut held = held.borrow_mut();
+            let mut held = shared.borrow_mut();
             let is_affected = match (flight.from, flight.to) {
                 (from, Party::Aggregator(0)) => from == node,
                 (from @ (Party::Node(_) | Party::Aggregator(_)), to) => to == node && from != node,
                 _ => false,
             };
-            if misses_commits && is_affected && flight.what == "heartbeat" {
-                held.heartbeat.get_or_insert((
-                    flight.from,
-                    flight.to,
-                    flight.packet.clone(),
-                    flight.wire.clone(),
-                ));
+            if !is_affected {
+                return false;
+            }
+
+            if misses_commits && flight.what == "heartbeat" {
+                held.heartbeat
+                    .get_or_insert_with(|| Datagram::capture(flight));
                 held.owes_heartbeat = true;
                 return true;
             }
-            let is_late = is_affected && kinds.contains(&&flight.what);
+
+            let is_late = kinds.contains(&flight.what);
             if is_late && held.datagrams.len() < HELD_MAX {
-                held.datagrams.push((
-                    flight.from,
-                    flight.to,
-                    flight.packet.clone(),
-                    flight.wire.clone(),
-                ));
+                held.datagrams.push(Datagram::capture(flight));
             }
-            is_late && !keeps_copies || is_affected && held.is_deaf
+            (is_late && !keeps_copies) || held.is_deaf
         });
-        self.0.insert(id, (rule, shared));
+        self.0.insert(id, ActiveFault { rule, held });
     }
 
-    /// Begins to hold back copies of the replies to a client with a session.
+    /// Starts holding back copies of the replies to `client`, which must have a session.
     pub(super) fn start_replies(&mut self, world: &mut World, id: FaultId, client: usize) {
-        let shared = Rc::<RefCell<Held>>::default();
-        let held = shared.clone();
+        let held = Rc::<RefCell<Held>>::default();
+        let shared = held.clone();
         let rule = world.network_mut().lose_when(move |flight| {
-            let datagrams = &mut held.borrow_mut().datagrams;
+            let datagrams = &mut shared.borrow_mut().datagrams;
             if matches!(flight.from, Party::Node(_))
                 && flight.to == Party::Client(client)
                 && datagrams.len() < REPLIES_MAX
             {
-                datagrams.push((
-                    flight.from,
-                    flight.to,
-                    flight.packet.clone(),
-                    flight.wire.clone(),
-                ));
+                datagrams.push(Datagram::capture(flight));
             }
             false
         });
-        self.0.insert(id, (rule, shared));
+        self.0.insert(id, ActiveFault { rule, held });
     }
 
-    /// Begins to lose all datagrams of one kind, either from a node or to it.
+    /// Starts dropping one kind of message, either from or to `node`.
     pub(super) fn filter(&mut self, world: &mut World, id: FaultId, node: u16, rng: &mut SmallRng) {
         let kind = FILTERED[rng.random_range(0..FILTERED.len())];
         let is_outward = rng.random_bool(0.5);
         let rule = world.network_mut().lose_when(move |flight| {
-            flight.what == kind
-                && Party::Node(node) == if is_outward { flight.from } else { flight.to }
+            let party = if is_outward { flight.from } else { flight.to };
+            flight.what == kind && party == Party::Node(node)
         });
-        self.0
-            .insert(id, (rule, Rc::new(RefCell::new(Held::default()))));
+        let held = Rc::default();
+        self.0.insert(id, ActiveFault { rule, held });
     }
 
-    /// Delivers the held entries while their node verifies a received snapshot, which makes that
-    /// snapshot outdated.
+    /// Delivers held entries while their node is verifying a received snapshot, making that
+    /// snapshot stale.
     ///
-    /// Every second fault delivers only the Appends from before the commit of that snapshot, and
-    /// the node receives nothing else. So its log may pass the snapshot, while its commit index
-    /// does not.
+    /// Even-numbered faults deliver only the Appends sent before the snapshot's index was
+    /// committed, so the log can pass the snapshot while the commit index doesn't.
     pub(super) fn act(&mut self, world: &mut World) {
         let mut ended = Vec::new();
-        for (&id, (_, held)) in &self.0 {
-            let is_owed = std::mem::take(&mut held.borrow_mut().owes_heartbeat);
-            let heartbeat = held.borrow().heartbeat.clone().filter(|_| is_owed);
-            deliver(world, heartbeat.into_iter().collect());
-            // A durable leader offers a snapshot only for entries that have left its journal.
-            if let Some(leader) = world
-                .leader()
-                .filter(|id| is_owed && world.config().node.durable && !world.host(*id).is_paused())
-            {
-                world.node_mut(leader).take_snapshot();
+        for (&id, ActiveFault { held, .. }) in &self.0 {
+            let owes_heartbeat = std::mem::take(&mut held.borrow_mut().owes_heartbeat);
+            if owes_heartbeat {
+                let heartbeat = held.borrow().heartbeat.clone();
+                deliver(world, heartbeat);
+                // A durable leader only offers a snapshot for entries that are gone from its WAL.
+                if let Some(leader) = world.leader()
+                    && world.config().node.durable
+                    && !world.host(leader).is_paused()
+                {
+                    world.node_mut(leader).take_snapshot();
+                }
             }
+
             let mut held = held.borrow_mut();
-            match (
-                held.node
-                    .and_then(|node| world.host(node).volume().sealed_index()),
-                held.is_deaf,
-            ) {
-                (Some(index), false) if id.number.is_multiple_of(2) => {
+            let sealed = held
+                .node
+                .and_then(|node| world.host(node).volume().sealed_index());
+            match sealed {
+                Some(index) if !held.is_deaf && id.number.is_multiple_of(2) => {
                     held.is_deaf = true;
-                    let is_early = |(.., packet, _): &mut Datagram| match message(packet) {
+                    let is_early = |datagram: &mut Datagram| match message(&datagram.packet) {
                         Some((_, Message::Append(append))) => append.commit < index,
                         _ => false,
                     };
@@ -243,24 +249,26 @@ impl Stragglers {
                     drop(held);
                     deliver(world, early);
                 }
-                (Some(_), false) | (None, true) => ended.push(id),
+                Some(_) if !held.is_deaf => ended.push(id),
+                None if held.is_deaf => ended.push(id),
                 _ => {}
             }
         }
-        ended.into_iter().for_each(|id| self.end(world, id));
+
+        for id in ended {
+            self.end(world, id);
+        }
     }
 
-    /// Ends all faults that delay or filter datagrams, and delivers the held messages.
     pub(super) fn heal(&mut self, world: &mut World) {
         while let Some((&id, _)) = self.0.first_key_value() {
             self.end(world, id);
         }
     }
 
-    /// Ends the fault `id` and delivers the messages that it has held. Does nothing for faults of
-    /// other kinds.
+    /// Delivers the messages held by fault `id`. A no-op for other kinds of fault.
     pub(super) fn end(&mut self, world: &mut World, id: FaultId) {
-        let Some((rule, held)) = self.0.remove(&id) else {
+        let Some(ActiveFault { rule, held }) = self.0.remove(&id) else {
             return;
         };
         world.network_mut().remove_rule(rule);
@@ -283,9 +291,14 @@ impl Stragglers {
     }
 }
 
-/// Lets held datagrams arrive now.
-fn deliver(world: &mut World, datagrams: Vec<Datagram>) {
-    for (from, to, packet, wire) in datagrams {
+fn deliver(world: &mut World, datagrams: impl IntoIterator<Item = Datagram>) {
+    for Datagram {
+        from,
+        to,
+        packet,
+        wire,
+    } in datagrams
+    {
         let address = |party| {
             if let Party::Node(id) = party {
                 world.host(id).addresses().peers

@@ -1,7 +1,7 @@
 //! Makes a deposed leader install a snapshot that ends within its divergent tail.
 //!
-//! Clients cannot cause that: they retransmit every request of the tail to the next leader, whose
-//! snapshot then ends after the tail. So they stay cut off, and that leader appends a few settings
+//! Clients can't trigger this, because they retransmit the whole tail to the next leader, whose
+//! snapshot then ends after it. We keep them cut off and have that leader append a few settings
 //! entries instead.
 
 use hovercraft_core::LogIndex;
@@ -9,16 +9,16 @@ use hovercraft_core::LogIndex;
 use crate::World;
 use crate::swarm::operators::settings;
 
-/// The uncommitted entries of a leader that is cut off.
+/// The uncommitted entries of an isolated leader.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Tail {
     pub(super) leader: u16,
-    /// Index of the first entry that the leader appends after it was cut off.
+    /// The first entry appended in isolation.
     first: LogIndex,
 }
 
 impl Tail {
-    /// Returns the tail that the current leader is about to append, if there is a leader.
+    /// Returns the tail that the current leader is about to append.
     pub(super) fn begin(world: &World) -> Option<Self> {
         let leader = world.leader()?;
         Some(Self {
@@ -27,8 +27,8 @@ impl Tail {
         })
     }
 
-    /// Takes one step towards a new leader that has compacted the entry at which the tail starts.
-    /// Returns whether there is such a leader, so that only a snapshot can replace the tail.
+    /// Nudges the new leader towards compacting the tail's first index. Returns `true` once it has,
+    /// so that only a snapshot can replace the tail.
     pub(super) fn compact_successor(self, world: &mut World) -> bool {
         let Some(successor) = world.leader().filter(|id| *id != self.leader) else {
             return false;
@@ -40,7 +40,7 @@ impl Tail {
             return true;
         }
 
-        // An entry must leave both the memory and the WAL.
+        // The entry has to leave both memory and the WAL.
         if log.first() > self.first {
             world.node_mut(successor).take_snapshot();
         } else {

@@ -1,7 +1,7 @@
-//! Crashes that strike a durable node between two changes of its files.
+//! Crashes a durable node between two file operations.
 //!
-//! A crash at a random time rarely falls into the few changes that begin a segment or store a
-//! snapshot. A trap counts changes, or waits for a snapshot.
+//! A crash at a random time rarely hits the few operations that start a segment or store a
+//! snapshot, so a trap counts operations or waits for a snapshot.
 
 use std::time::Duration;
 
@@ -14,23 +14,21 @@ use crate::swarm::options::RETAINED_MAX;
 use crate::world::DiskTrap;
 use crate::{Party, World};
 
-/// Exclusive upper bound on the number of changes after which a node crashes.
+/// Exclusive upper bound on the file operations before a crash.
 const CHANGES_MAX: u32 = 60;
 
-/// Time after the end of the other faults during which nodes still crash when they install a
-/// snapshot. Most nodes that have fallen behind receive their snapshot only then.
+/// How long install crashes outlast the other faults, since most lagging nodes only receive their
+/// snapshot then.
 const INSTALLS_WITHIN: Duration = Duration::from_millis(300);
 
-/// The faults of a run that crash a node at a specific change of its files.
 #[derive(Debug, Default)]
 pub(super) struct Traps {
-    /// Time until which lagging nodes are forced to install a snapshot, and crash while they do.
-    /// `None` if no such fault is active.
+    /// Until then, lagging nodes are forced to install a snapshot and crash doing so.
     leaves_behind_until: Option<Instant>,
 }
 
 impl Traps {
-    /// Lets a node crash after a few changes, or at its next snapshot.
+    /// Makes a node crash after a few file operations, or at its next snapshot.
     pub(super) fn crash_soon(id: u16, world: &mut World, rng: &mut SmallRng) {
         let trap = if rng.random_bool(0.3) {
             DiskTrap::CrashAtTake
@@ -43,8 +41,8 @@ impl Traps {
         }
     }
 
-    /// Makes all nodes crash when they install a snapshot, and makes node `id` the first to fall
-    /// behind. Returns the (sender, receiver) pairs to block for that.
+    /// Makes every node crash when it installs a snapshot. Returns the links to block so that node
+    /// `id` falls behind first.
     pub(super) fn leave_behind(&mut self, id: u16, world: &mut World) -> Vec<(Party, Party)> {
         self.arm_until(Instant::FAR_FUTURE, world);
         let others = (1..=world.hosts())
@@ -56,38 +54,38 @@ impl Traps {
             .collect()
     }
 
-    /// Ends the fault phase. If nodes crash when they install a snapshot, they keep doing so for
-    /// `INSTALLS_WITHIN`.
     pub(super) fn heal(&mut self, world: &mut World) {
         if self.leaves_behind_until.is_some() {
             self.arm_until(world.now() + INSTALLS_WITHIN, world);
         }
     }
 
-    /// Returns a description if nodes may still crash when they install a snapshot.
     pub(super) fn unfinished(&self) -> Option<String> {
         self.leaves_behind_until
             .map(|_| "nodes still crash when they install a snapshot".to_owned())
     }
 
-    /// Restarts the nodes that a planned crash has killed. Also makes the leader take a snapshot
-    /// while a node lags, so that this node cannot catch up from the journal.
+    /// Restarts trapped nodes, and makes the leader snapshot so that a lagging node can't catch up
+    /// from the WAL.
     pub(super) fn act(&mut self, world: &mut World, operator: &Operator) {
         for id in 1..=world.hosts() {
             if world.host_mut(id).volume_mut().take_trapped() {
                 operator.restart(world, id);
             }
         }
+
         if self
             .leaves_behind_until
-            .take_if(|until| *until <= world.now())
-            .is_some()
+            .is_some_and(|until| until <= world.now())
         {
-            (1..=world.hosts()).for_each(|id| world.host_mut(id).spare());
+            self.leaves_behind_until = None;
+            for id in 1..=world.hosts() {
+                world.host_mut(id).spare();
+            }
         }
-        if let Some(leader) = self
-            .leaves_behind_until
-            .and_then(|_| leader_with_needed_journal(world))
+
+        if self.leaves_behind_until.is_some()
+            && let Some(leader) = leader_with_needed_wal(world)
         {
             world.node_mut(leader).take_snapshot();
         }
@@ -95,21 +93,22 @@ impl Traps {
 
     fn arm_until(&mut self, until: Instant, world: &mut World) {
         self.leaves_behind_until = Some(until);
-        (1..=world.hosts()).for_each(|id| world.host_mut(id).volume_mut().crash_at_install());
+        for id in 1..=world.hosts() {
+            world.host_mut(id).volume_mut().crash_at_install();
+        }
     }
 }
 
-/// Returns the leader, if some node could catch up only from the leader's journal.
-fn leader_with_needed_journal(world: &World) -> Option<u16> {
+/// Returns the leader if some node could only catch up from its WAL.
+fn leader_with_needed_wal(world: &World) -> Option<u16> {
     let leader = world.leader()?;
     let log = |id| world.host(id).volume().stored().map(|stored| &stored.log);
-    let only_in_journal = log(leader)?.base().0
-        ..world
-            .node(leader)?
-            .applied()
-            .saturating_sub(RETAINED_MAX as u64);
-    (1..=world.hosts())
+    let base = log(leader)?.base().0;
+    let applied = world.node(leader)?.applied();
+    let only_in_wal = base..applied.saturating_sub(RETAINED_MAX as u64);
+
+    let is_needed = (1..=world.hosts())
         .filter_map(log)
-        .any(|log| only_in_journal.contains(&log.last()))
-        .then_some(leader)
+        .any(|log| only_in_wal.contains(&log.last()));
+    is_needed.then_some(leader)
 }

@@ -1,8 +1,8 @@
-//! Backups with the real command, while the cluster has faults and changes its members.
+//! Runs the real backup command during faults and membership changes.
 //!
-//! A backup of the leader must have every write that was acknowledged before the command began.
-//! Every backup must hold the state that the replicas had at its index. A backup that fails is
-//! repeated, and must succeed after the faults.
+//! A backup must match the replicas' state at its index and, if taken from the leader, include
+//! every write acknowledged before it started. Failed backups are retried, and must succeed once
+//! the faults end.
 
 use hovercraft_admin::operator::{BackupError, Copied, OperatorError};
 use hovercraft_core::snapshot::{MemorySnapshotStore, SnapshotStore as _};
@@ -15,14 +15,13 @@ use crate::World;
 use crate::checkers::Violation;
 use crate::swarm::terminal::{Purpose, Terminal, UNLIMITED};
 
-/// Share of the backups that are taken from an explicitly named node instead of the leader.
+/// Fraction of backups taken from a specific node instead of the leader.
 const FROM_ANY_NODE: f64 = 0.2;
 
-/// The scheduled backups of a run.
 #[derive(Debug)]
 pub(crate) struct Backups {
     terminal: Terminal<Result<(Copied, MemorySnapshotStore), BackupError>>,
-    /// Index of the last entry that the running backup must contain.
+    /// The running backup must reach this index.
     promised: LogIndex,
 }
 
@@ -36,16 +35,17 @@ impl Default for Backups {
 }
 
 impl Backups {
-    /// Begins a backup, unless one runs.
+    /// Starts a backup, unless one is running.
     pub(crate) fn begin(&mut self, world: &mut World, rng: &mut SmallRng) {
-        if !self.terminal.is_busy() {
-            let from = world
-                .running()
-                .choose(rng)
-                .copied()
-                .filter(|_| rng.random_bool(FROM_ANY_NODE));
-            self.start(world, from);
+        if self.terminal.is_busy() {
+            return;
         }
+
+        let from = match world.running().choose(rng) {
+            Some(&id) if rng.random_bool(FROM_ANY_NODE) => Some(id),
+            _ => None,
+        };
+        self.start(world, from);
     }
 
     fn start(&mut self, world: &mut World, from: Option<u16>) {
@@ -69,42 +69,46 @@ impl Backups {
             });
     }
 
-    /// Aborts the running backup.
     pub(crate) fn interrupt(&mut self, world: &mut World) {
         self.terminal.interrupt(world);
     }
 
-    /// Describes the backup that is not finished, if any.
     pub(crate) fn unfinished(&self) -> Option<String> {
-        self.terminal
-            .is_busy()
-            .then(|| "a backup is not finished".to_owned())
+        if !self.terminal.is_busy() {
+            return None;
+        }
+        Some("a backup is not finished".to_owned())
     }
 
-    /// Polls the running backup, and checks it when it is complete.
+    /// Polls the running backup, and checks it on completion.
     pub(crate) fn act(&mut self, world: &mut World) {
         let what = match self.terminal.poll(world) {
             None => return,
             Some(Ok((Copied { info, from, .. }, _))) if info.index < self.promised => format!(
                 "the backup of {from} ends with entry {}, but entry {} was acknowledged before it \
-                 began",
+                 started",
                 info.index, self.promised
             ),
-            Some(Ok((Copied { info, from, .. }, mut snapshot_store))) => match snapshot_store
-                .open(info.id)
-            {
-                Ok(Some(backup)) => return drop(world.cluster_mut().check_backup(from.0, backup)),
+            Some(Ok((Copied { info, from, .. }, mut store))) => match store.open(info.id) {
+                Ok(Some(backup)) => {
+                    _ = world.cluster_mut().check_backup(from.0, backup);
+                    return;
+                }
                 other => format!("the backup of {from} cannot be opened: {other:?}"),
             },
-            Some(Err(error)) if is_exempt(&error) => return self.start(world, None),
-            Some(Err(error)) => format!("`cluster backup` fails: {error}"),
+            Some(Err(error)) if is_exempt(&error) => {
+                self.start(world, None);
+                return;
+            }
+            Some(Err(error)) => format!("`cluster backup` failed: {error}"),
         };
         world.report(Violation::RecipeFails { what });
     }
 }
 
-/// Returns whether injected faults can explain this backup error. The operator then retries the
-/// backup. `Waiting` is the same as `NoReply`, except that a node outside the cluster has answered.
+/// Returns whether injected faults can explain `error`, in which case the backup is retried.
+///
+/// `Waiting` is like `NoReply`, except that a node outside the cluster answered.
 pub fn is_exempt(error: &BackupError) -> bool {
     matches!(
         error,

@@ -1,8 +1,8 @@
-//! The supervisor and the operator of nodes whose disks another process fills
-//! (docs/internals/protocol/snapshots.md#disk-space).
+//! Supervisor and operator for nodes whose disks another process fills. See
+//! docs/internals/protocol/snapshots.md#disk-space.
 //!
-//! The operator frees space only where a node asks for it. While the fault model promises progress,
-//! it does not even do that until the clients are served (docs/reference/fault-model.md).
+//! The operator only frees space on nodes that ask for it. As long as docs/reference/fault-model.md
+//! promises progress, it waits until the clients have been served.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,10 +15,9 @@ use r2p2::Instant;
 use super::membership::Operator;
 use crate::{Party, World};
 
-/// Interval at which nodes that have exited for lack of space are started again.
 const RESTART_EVERY: Duration = Duration::from_millis(100);
 
-/// Restarts nodes that have exited for lack of space, as systemd would.
+/// Restarts nodes that ran out of disk space, as systemd would.
 #[derive(Debug, Default)]
 pub(crate) struct Supervisor {
     restart_at: Instant,
@@ -39,7 +38,7 @@ impl Supervisor {
     }
 }
 
-/// Frees space on the nodes that report a shortage, unless they are expected to do without.
+/// Frees space on nodes that report a shortage, unless the cluster should cope without.
 pub(crate) fn apply_remedy(world: &mut World, affected: &BTreeSet<u16>, are_clients_served: bool) {
     for id in 1..=world.hosts() {
         let is_asking = world.host(id).volume().is_squeezed()
@@ -51,14 +50,13 @@ pub(crate) fn apply_remedy(world: &mut World, affected: &BTreeSet<u16>, are_clie
     }
 }
 
-/// Describes a node that is still down for lack of space.
 pub(crate) fn unfinished(world: &World, operator: &Operator) -> Option<String> {
     let id = (1..=world.hosts())
         .find(|id| has_exited(world, *id) && operator.may_restart(world, *id))?;
-    Some(format!("n{id} has exited for lack of disk space"))
+    Some(format!("n{id} ran out of disk space and exited"))
 }
 
-/// Whether a majority of every known membership runs with intact state and enough disk space.
+/// Whether a majority of every known membership is running with intact state and enough space.
 fn is_progress_promised(world: &World, affected: &BTreeSet<u16>) -> bool {
     let is_healthy = |member: MemberId| {
         let id = member.node().0;
@@ -72,6 +70,7 @@ fn is_progress_promised(world: &World, affected: &BTreeSet<u16>) -> bool {
             && !affected.contains(&id)
             && !reports_shortage(world, id)
     };
+
     let mut nodes = (1..=world.hosts()).filter_map(|id| world.node(id));
     world.checkers().newest_membership().is_quorum(is_healthy)
         && nodes.all(|node| node.membership().is_quorum(is_healthy))

@@ -1,8 +1,8 @@
-//! Commands of an operator that arrive after the cluster has moved on
-//! (docs/internals/protocol/membership.md#clients-and-a-group-that-changes).
+//! Admin commands that arrive after the cluster has moved on. See
+//! docs/internals/protocol/membership.md#clients-and-a-group-that-changes.
 //!
-//! Each is composed for the state that a node reports, and then withheld across elections, restarts
-//! and recoveries. It is delivered when it would do harm, and must have no effect.
+//! Each command is built for a node's current state and withheld across elections, restarts and
+//! recoveries. It is delivered when it would do harm, and must have no effect.
 
 use hovercraft_core::admin::{AdminCommand, Applicant, Precondition, Setting};
 use hovercraft_core::membership::UNCLAIMED;
@@ -15,10 +15,10 @@ use rand::rngs::SmallRng;
 use crate::World;
 use crate::checkers::Violation;
 
-/// Boot id of a process that has asked to join, and no longer runs.
+/// Boot id of a process that asked to join and has since exited.
 const FORMER_BOOT_ID: u64 = 0xdead;
 
-/// The commands that are being withheld.
+/// Commands waiting to become stale.
 #[derive(Debug, Default)]
 pub struct LateCommands(Vec<Withheld>);
 
@@ -30,19 +30,20 @@ struct Withheld {
 }
 
 impl LateCommands {
-    /// Withholds `command`, for the current state of `node`. Does nothing if the node is down.
+    /// Builds `command` for the current state of `node` and withholds it. A no-op if the node is
+    /// down.
     pub fn withhold(&mut self, world: &World, node: u16, command: AdminCommand) {
-        let seen = world
-            .node(node)
-            .map(|node| node.members_report().precondition());
-        self.0.extend(seen.map(|seen| Withheld {
+        let Some(target) = world.node(node) else {
+            return;
+        };
+        let seen = target.members_report().precondition();
+        self.0.push(Withheld {
             node,
             command,
             seen,
-        }));
+        });
     }
 
-    /// Withholds a random command to `node`.
     pub(crate) fn withhold_any(&mut self, world: &World, node: u16, rng: &mut SmallRng) {
         let other = rng.random_range(1..=world.hosts()).into();
         let command = match rng.random_range(0..6) {
@@ -58,32 +59,27 @@ impl LateCommands {
         self.withhold(world, node, command);
     }
 
-    /// Delivers the commands that are outdated, and that their nodes would otherwise obey.
+    /// Delivers the stale commands that their nodes would otherwise obey.
     pub fn act(&mut self, world: &mut World) {
         let due: Vec<_> = self
             .0
             .extract_if(.., |withheld| withheld.is_due(world))
             .collect();
-        for Withheld {
-            node,
-            command,
-            seen,
-        } in due
-        {
+        for late in due {
             world.tally_mut().count("late_commands");
-            deliver(world, node, &command, seen);
+            deliver(world, late.node, &late.command, late.seen);
         }
     }
 }
 
 impl Withheld {
     fn is_due(&self, world: &World) -> bool {
-        let Some(node) = world
-            .node(self.node)
-            .filter(|_| !world.host(self.node).is_paused())
-        else {
+        let Some(node) = world.node(self.node) else {
             return false;
         };
+        if world.host(self.node).is_paused() {
+            return false;
+        }
         let raft = node.consensus();
         let would_obey = match self.command {
             AdminCommand::Recover(_) => {
@@ -97,8 +93,8 @@ impl Withheld {
     }
 }
 
-/// Sends `recover` to node `id` if that knows a leader. The precondition is current, so only the
-/// leader is a reason to refuse.
+/// Sends `recover` to node `id` if it knows a leader. The precondition is current, so the leader is
+/// the only reason to refuse.
 pub(crate) fn recover_beside_leader(world: &mut World, id: u16) {
     let Some(node) = world.node(id) else { return };
     if node.consensus().leader().is_some() && !world.host(id).is_paused() {
@@ -107,14 +103,14 @@ pub(crate) fn recover_beside_leader(world: &mut World, id: u16) {
     }
 }
 
-/// Sends the leader a request to join from a process on host `id`, which predates the last
-/// incarnation of that node. That incarnation may be a member, or may have been removed since.
+/// Sends the leader a join request from a process that predates the latest incarnation of node
+/// `id`, whether or not that incarnation is still a member.
 pub(crate) fn join_late(world: &mut World, id: u16) -> Option<()> {
     let leader = world.leader()?;
     let node = world.node(leader)?;
     let membership = node.consensus().membership();
     let member = membership.of_node(NodeId(id)).map(|(member, _)| member);
-    // Any process may claim a member that an operator has announced.
+    // Any process may claim an announced member.
     if member.is_some_and(|member| membership.boot_ids.get(&member) == Some(&UNCLAIMED)) {
         return None;
     }
@@ -132,7 +128,7 @@ pub(crate) fn join_late(world: &mut World, id: u16) -> Option<()> {
     Some(())
 }
 
-/// Delivers a command to node `id`, and reports a violation if it has an effect.
+/// Reports a violation if the command has any effect.
 fn deliver(world: &mut World, id: u16, command: &AdminCommand, seen: Precondition) {
     let from = Address::new([10, 9, 8, 8], 888);
     let request = AdminRequest {
@@ -142,20 +138,21 @@ fn deliver(world: &mut World, id: u16, command: &AdminCommand, seen: Preconditio
         nonce: None,
         body: command.encode_with(seen),
     };
+
     let has_effect = world.node_mut(id).call(|node, now| {
-        let before = traces_of_commands(node);
+        let before = command_footprint(node);
         node.serve_admin(now, &request);
-        traces_of_commands(node) != before
+        command_footprint(node) != before
     });
 
     if has_effect == Some(true) {
-        let what = format!("n{id} obeys {command:?}, which was sent for {seen:?}");
+        let what = format!("n{id} obeyed {command:?}, which was sent for {seen:?}");
         world.report(Violation::RecipeFails { what });
     }
 }
 
-/// Returns values of which every withheld command would change one.
-fn traces_of_commands(node: &Node) -> (LogIndex, bool) {
+/// Every withheld command would change one of these values.
+fn command_footprint(node: &Node) -> (LogIndex, bool) {
     (
         node.consensus().log().last(),
         node.consensus().is_transferring(),

@@ -1,5 +1,5 @@
-//! Simulated operators, who change members, programs and settings and take backups during the
-//! faults.
+//! Simulated operators that change members, binaries and settings, and take backups, while faults
+//! are active.
 
 pub mod archives;
 pub mod backups;

@@ -1,5 +1,5 @@
-//! An operator who moves the quota around the size of the tables during faults
-//! (docs/internals/protocol/upgrades.md#quota).
+//! An operator that moves the quota above and below the size of the tables. See
+//! docs/internals/protocol/upgrades.md#quota.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::World;
 use crate::streams::stream;
 use crate::swarm::options::Options;
 
-/// Share of the suitable runs with tables that have this operator.
+/// Fraction of eligible runs that have this operator.
 const SHARE: f64 = 0.5;
 
 pub(crate) struct QuotaOperator {
@@ -21,14 +21,16 @@ pub(crate) struct QuotaOperator {
 }
 
 impl QuotaOperator {
-    /// Returns the operator, if the run has one.
     pub(crate) fn start(options: &Options) -> Option<Self> {
         let mut rng = stream(options.seed, "quota", 0);
-        // A sessionless client is not told of a refusal, which would look like a lost request.
+        // A sessionless client isn't told about a refusal, so it would look like a lost request.
         let is_checkable =
             options.cluster.mode != Mode::Unreplicated && options.without_sessions() == 0;
-        let is_present = options.service.tables.is_some() && is_checkable && rng.random_bool(SHARE);
-        is_present.then_some(Self {
+        if options.service.tables.is_none() || !is_checkable || !rng.random_bool(SHARE) {
+            return None;
+        }
+
+        Some(Self {
             rng,
             next: Instant::ZERO,
         })
@@ -38,7 +40,8 @@ impl QuotaOperator {
         if world.now() < self.next {
             return;
         }
-        // The small quota is a few rows, so that deletes can get below it again.
+
+        // The small quota fits a few rows, so that deletes can get back under it.
         let bytes =
             [None, Some(0), Some(self.rng.random_range(0..400))][self.rng.random_range(0..3)];
         // There may be no leader, or it may be busy with another change.

@@ -1,18 +1,17 @@
-//! The operator procedures (*recipes*) of operating.md that stop nodes: the rolling restart, and
-//! the replacement of a machine. Only the real commands decide when the next node stops.
+//! The documented procedures (*recipes*) that stop nodes: rolling restart and machine replacement.
+//! Only the real commands decide when the next node stops.
 //!
-//! For each node, the operator runs `cluster can-stop`, stops the node, starts it, and runs
-//! `cluster wait` for it. If all members are alive, the operator may run only `cluster wait` for
-//! the whole cluster between the nodes. A node that has lost its data joins while `cluster wait`
-//! runs.
+//! For each node, the operator runs `cluster can-stop`, restarts the node and runs `cluster wait`
+//! for it. If all members are alive, it may just run a cluster-wide `cluster wait` between nodes. A
+//! wiped node joins during the wait.
 //!
-//! The recipes promise to lose nothing. That is checked against the true state of the hosts:
+//! Recipes promise not to lose anything, which is checked against the true state of the hosts:
 //!
-//! - When a node stops, the other members that have their data are a quorum.
-//! - When `cluster wait` returns, each awaited node is a member, and has its vote.
+//! - When a node stops, the other members that have their data form a quorum.
+//! - When `cluster wait` returns, each awaited node is a member and has its vote.
 //!
-//! A successful `can-stop` or `wait` guarantees nothing about later failures. So the operator gives
-//! up if a machine fails for good meanwhile.
+//! Neither command protects against later failures, so a recipe is abandoned if a machine fails
+//! permanently.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -29,67 +28,58 @@ use crate::World;
 use crate::checkers::Violation;
 use crate::swarm::terminal::{BRIEFLY, Terminal, UNLIMITED};
 
-/// Maximum time for which a stopping leader waits for its successor.
+/// How long a stopping leader waits for a successor.
 const RESIGNS_FOR: Duration = Duration::from_millis(20);
 
-/// Factors by which the startup clock of a joining node runs faster than the simulation. With a low
-/// factor, `cluster wait` sees each step of the replacement.
+/// Speedups for a joining node's startup clock. Low ones let `cluster wait` see every step.
 const JOIN_SPEEDS: [u32; 4] = [10, 10, 2, 1];
 
-/// Role of a member that never gets a vote.
 const PERMANENT_LEARNER: MemberRole = MemberRole::Learner { promote: false };
 
-/// The result of an operator's command. `Ok(true)` means that the operator may continue with its
-/// task.
-pub(super) type Agrees = Result<bool, OperatorError>;
+/// `Ok(true)` if the operator may proceed.
+pub(super) type CommandResult = Result<bool, OperatorError>;
 
-/// A multi-step operator procedure in progress: a rolling restart, or the replacement of a machine.
 #[derive(Debug)]
 pub(super) struct Recipe {
-    /// The nodes that are still to stop.
+    /// Nodes that have yet to be restarted.
     nodes: VecDeque<u16>,
     step: Step,
-    /// Whether a node starts without its data.
     loses_data: bool,
-    /// Whether the operator runs `cluster can-stop` and `cluster wait` for each node. Otherwise it
-    /// only runs `cluster wait` for the whole cluster.
+    /// Whether to run `can-stop` and `wait` per node, rather than only a cluster-wide `wait`.
     names_nodes: bool,
     join_speed: u32,
-    /// Number of machines that had failed for good when the recipe began.
+    /// Permanent machine failures when the recipe started.
     deaths: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    Begins,
-    /// The operator is running `cluster can-stop` for node `id`.
-    Asks {
+    Start,
+    /// Running `cluster can-stop`.
+    CanStop {
         id: u16,
     },
-    /// Node `id` has received SIGTERM, and has time `until` then to transfer its leadership.
-    Stops {
+    /// The node got a SIGTERM, and can transfer its leadership until the deadline.
+    Stop {
         id: u16,
         until: Instant,
     },
-    /// The operator is running `cluster wait`. `started` is the node that it has just started, if
-    /// any.
-    Waits {
+    /// Running `cluster wait`, possibly after starting a node.
+    Wait {
         started: Option<u16>,
     },
 }
 
-/// What the operator does after a step of a [`Recipe`].
 pub(super) enum Next {
     Continue,
-    /// Restarts this node as [`Recipe::check_stop`] says, and then calls [`Recipe::wait`].
+    /// Restart the node as [`Recipe::check_stop`] directs, then call [`Recipe::wait`].
     Restart(u16),
     End,
 }
 
-/// How a stopped node starts again.
 pub(super) enum Restart {
     WithData,
-    /// The node joins with an empty disk. `speed` is one of [`JOIN_SPEEDS`].
+    /// Join with an empty disk, at one of the [`JOIN_SPEEDS`].
     Empty {
         promote: bool,
         speed: u32,
@@ -97,11 +87,10 @@ pub(super) enum Restart {
 }
 
 impl Recipe {
-    /// Prepares the replacement of the machine of one member.
     pub(super) fn replacement(id: u16, deaths: usize, rng: &mut SmallRng) -> Self {
         Self {
             nodes: [id].into(),
-            step: Step::Begins,
+            step: Step::Start,
             loses_data: true,
             names_nodes: true,
             join_speed: *JOIN_SPEEDS.choose(rng).expect("the list is not empty"),
@@ -109,7 +98,7 @@ impl Recipe {
         }
     }
 
-    /// Prepares a restart of all members that are alive, in random order.
+    /// Restarts all live members in random order.
     pub(super) fn rolling_restart(
         world: &World,
         members: &Membership,
@@ -120,6 +109,7 @@ impl Recipe {
         let alive = members.members.keys().filter(|member| is_alive(**member));
         let mut nodes: Vec<u16> = alive.map(|member| member.node().0).collect();
         nodes.shuffle(rng);
+
         let is_whole = nodes.len() == members.members.len() && members.awaited.is_empty();
         let names_nodes = !is_whole || members.voters().count() < 3 || rng.random_bool(0.3);
         let loses_data = !world.config().node.durable;
@@ -131,57 +121,52 @@ impl Recipe {
         }
     }
 
-    /// Makes the procedure end after at most two more nodes. With two, it still tests a stop that
-    /// follows the `cluster wait` for a restarted node.
+    /// Keeps two nodes, enough to still test a stop that follows the wait for a restarted node.
     pub(super) fn shorten(&mut self) {
         self.nodes.truncate(2);
     }
 
-    /// Takes the next step if it is due. `deaths` is the number of machines that have failed for
-    /// good. `agrees` says whether a command that has just ended permits that step; `None` if no
-    /// command has ended.
+    /// Advances the recipe. `deaths` counts permanent machine failures. If a command has just
+    /// finished, `outcome` says whether it allows the next step.
     pub(super) fn act(
         &mut self,
         world: &mut World,
-        terminal: &mut Terminal<Agrees>,
+        terminal: &mut Terminal<CommandResult>,
         deaths: usize,
-        agrees: Option<bool>,
+        outcome: Option<bool>,
     ) -> Next {
         if deaths > self.deaths {
             return Next::End;
         }
-        match (self.step, agrees) {
-            (Step::Begins, _) if self.names_nodes => return self.take_next(world, terminal),
-            (Step::Begins, _) => self.wait(world, terminal, None),
-            (Step::Stops { id, until }, _)
-                if world.leader() != Some(id) || world.now() >= until =>
-            {
+        match (self.step, outcome) {
+            (Step::Start, _) if self.names_nodes => return self.next_node(world, terminal),
+            (Step::Start, _) => self.wait(world, terminal, None),
+            (Step::Stop { id, until }, _) if world.leader() != Some(id) || world.now() >= until => {
                 return Next::Restart(id);
             }
-            (Step::Stops { .. }, _) | (_, None) => {}
+            (Step::Stop { .. }, _) | (_, None) => {}
             (_, Some(false)) => return Next::End,
-            (Step::Asks { id }, Some(true)) => self.stop(world, id),
-            (Step::Waits { started }, Some(true)) => {
+            (Step::CanStop { id }, Some(true)) => self.stop(world, id),
+            (Step::Wait { started }, Some(true)) => {
                 self.check_ready(world, started);
-                return self.take_next(world, terminal);
+                return self.next_node(world, terminal);
             }
         }
         Next::Continue
     }
 
-    /// Begins the procedure for the next node, if one is left.
-    fn take_next(&mut self, world: &mut World, terminal: &mut Terminal<Agrees>) -> Next {
+    fn next_node(&mut self, world: &mut World, terminal: &mut Terminal<CommandResult>) -> Next {
         let Some(id) = self.nodes.pop_front() else {
             return Next::End;
         };
         if self.names_nodes {
-            self.step = Step::Asks { id };
+            self.step = Step::CanStop { id };
             terminal.start(world, "can-stop", Some(id), async move |operator| {
-                // A cluster that never replies must not pass for one that objects.
+                // Don't mistake an unresponsive cluster for one that objects.
                 operator.overview(UNLIMITED).await?;
                 match operator.can_stop(NodeId(id), 2 * BRIEFLY).await {
                     Ok(verdict) => Ok(verdict.reasons.is_empty()),
-                    // A fault may silence all nodes for longer than this time limit.
+                    // A fault may silence all nodes for longer than the timeout.
                     Err(OperatorError::NoReply { .. }) => Ok(false),
                     Err(error) => Err(error),
                 }
@@ -196,14 +181,14 @@ impl Recipe {
         if !world.host(id).is_paused() {
             world.node_mut(id).resign();
         }
-        self.step = Step::Stops {
+        self.step = Step::Stop {
             id,
             until: world.now() + RESIGNS_FOR,
         };
     }
 
-    /// Checks that a quorum is left when node `id` stops, and returns how it starts again.
-    /// Otherwise reports a violation, and returns `None`.
+    /// Returns how to restart node `id`, or reports a violation if stopping it would break the
+    /// quorum.
     pub(super) fn check_stop(
         &self,
         world: &mut World,
@@ -220,6 +205,7 @@ impl Recipe {
             world.report(Violation::RecipeFails { what });
             return None;
         }
+
         world.tally_mut().count("nodes_stopped_by_recipes");
         if self.loses_data {
             let promote = members
@@ -234,15 +220,14 @@ impl Recipe {
         }
     }
 
-    /// Runs `cluster wait`. `started` is the node that the operator has just started, if any.
     pub(super) fn wait(
         &mut self,
         world: &mut World,
-        terminal: &mut Terminal<Agrees>,
+        terminal: &mut Terminal<CommandResult>,
         started: Option<u16>,
     ) {
-        self.step = Step::Waits { started };
-        let node = started.filter(|_| self.names_nodes);
+        self.step = Step::Wait { started };
+        let node = if self.names_nodes { started } else { None };
         terminal.start(world, "wait", node, async move |operator| {
             operator
                 .wait_ready(node.map(NodeId), UNLIMITED)
@@ -251,21 +236,20 @@ impl Recipe {
         });
     }
 
-    /// Checks the nodes for which `cluster wait` has waited. Any of them may have crashed since its
-    /// reply, so only facts count that a crash does not change.
+    /// Checks the awaited nodes. They may have crashed since replying, so this only looks at facts
+    /// that survive a crash.
     fn check_ready(&self, world: &mut World, started: Option<u16>) {
         let members = world.checkers().newest_membership();
-        let all = members
-            .members
-            .keys()
-            .map(|member| member.node().0)
-            .filter(|_| !self.names_nodes);
-        let lacks = |id: u16| {
-            let member = world
-                .host(id)
-                .member()
-                .filter(|_| !world.host(id).is_gone())
-                .and_then(|member| members.get(member));
+        let mut awaited: Vec<u16> = started.into_iter().collect();
+        if !self.names_nodes {
+            awaited.extend(members.members.keys().map(|member| member.node().0));
+        }
+
+        let problem = |id: u16| {
+            let member = match world.host(id).member() {
+                Some(member) if !world.host(id).is_gone() => members.get(member),
+                _ => None,
+            };
             match member.map(|member| member.role) {
                 None => Some(format!(
                     "`cluster wait` has returned, but n{id} has not joined"
@@ -276,7 +260,7 @@ impl Recipe {
                 )),
             }
         };
-        if let Some(what) = started.into_iter().chain(all).find_map(lacks) {
+        if let Some(what) = awaited.into_iter().find_map(problem) {
             world.report(Violation::RecipeFails { what });
         }
     }

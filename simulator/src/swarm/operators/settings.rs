@@ -1,8 +1,7 @@
-//! An operator who changes the settings of the cluster while faults happen
-//! (docs/internals/protocol/upgrades.md#settings).
+//! An operator that changes cluster settings during faults. See
+//! docs/internals/protocol/upgrades.md#settings.
 //!
-//! A command that the leader accepts must change exactly its own setting. The operator also gives
-//! commands that the leader must refuse.
+//! An accepted command must change its own setting and nothing else. Some commands must be refused.
 
 use hovercraft_core::Settings;
 use hovercraft_core::session::SessionLimits;
@@ -15,22 +14,22 @@ use crate::checkers::Violation;
 use crate::streams::scramble;
 use crate::swarm::options::Options;
 
-/// Values to try for `limits.reply_max`, around the length of the test service's longest reply.
-/// None exceeds the default, so that the service's longest message always exceeds the limit.
+/// `limits.reply_max` values around the size of the test service's largest reply. None exceeds the
+/// default, so its largest event is always over the limit.
 const REPLY_LIMITS: [u64; 4] = [16_384, 51_999, 52_000, 65_536];
 
-/// Values of `limits.reply_cache_bytes_max`: room for one long reply, for a few, and for all.
+/// `limits.reply_cache_bytes_max` values that fit one large reply, a few, or all.
 const CACHE_LIMITS: [u64; 3] = [70_000, 200_000, 64 << 20];
 
-/// Gives a random command that concerns the settings, and checks its effect. Also configures the
-/// next process on a random host with session limits that differ from those in the log.
+/// Issues a random settings command and checks its effect. Also gives a random host's next process
+/// session limits that differ from the log's.
 pub(crate) fn change(options: &Options, world: &mut World, rng: &mut SmallRng) -> Option<()> {
-    // Until the first settings are committed, any configuration may still become that of the
-    // cluster.
+    // Until the initial settings are committed, any node's configuration could still win.
     let id = world.leader()?;
     let leader = world.node(id).filter(|node| node.cluster().is_complete())?;
     let mut expected = leader.consensus().log().settings().clone();
     let applied = leader.applied();
+
     let limits = SessionLimits {
         sessions_max: 1,
         seq_window: 3,
@@ -40,27 +39,28 @@ pub(crate) fn change(options: &Options, world: &mut World, rng: &mut SmallRng) -
         .host_mut(rng.random_range(1..=world.hosts()))
         .settings_mut()
         .sessions = Some(limits);
+
     let (command, result) = if rng.random_bool(0.1) {
-        // An entry that the leader has executed cannot be skipped, unless it is skipped already.
+        // An applied entry can't be skipped, unless it already was.
         let index = rng.random_range(1..=applied.max(1));
-        let result = (index <= applied).then(|| {
-            world
-                .cluster_mut()
-                .command(|node, now| node.skip_entry(now, index, 0))
-        })?;
+        if index > applied {
+            return None;
+        }
+        let result = world
+            .cluster_mut()
+            .command(|node, now| node.skip_entry(now, index, 0));
         (format!("skip {index}"), result)
     } else {
-        let (name, value) = draw(options, &mut expected, rng);
-        (
-            format!("set {name} {value}"),
-            world
-                .cluster_mut()
-                .command(|node, now| node.change_setting(now, name, value)),
-        )
+        let (name, value) = pick_setting(options, &mut expected, rng);
+        let result = world
+            .cluster_mut()
+            .command(|node, now| node.change_setting(now, name, value));
+        (format!("set {name} {value}"), result)
     };
+
     // The leader may refuse, for example during a leader transfer.
     result.ok()?;
-    // The command may crash its leader, and a deposed one knows nothing of it.
+    // The command may crash the leader, and a deposed one won't have seen it.
     let found = world.node(id)?.consensus().log().settings();
     if *found != expected {
         let what = format!("after `{command}` the leader has {found:?} instead of {expected:?}");
@@ -69,8 +69,7 @@ pub(crate) fn change(options: &Options, world: &mut World, rng: &mut SmallRng) -
     Some(())
 }
 
-/// Asks the leader to change the `seed` setting, which adds a settings entry to its log and affects
-/// no limit. The leader may refuse.
+/// Asks the leader to change `seed`, which appends a settings entry without affecting any limit.
 pub(crate) fn change_seed(world: &mut World) {
     let Some(leader) = world.leader().and_then(|id| world.node(id)) else {
         return;
@@ -83,16 +82,20 @@ pub(crate) fn change_seed(world: &mut World) {
     }
 }
 
-/// Draws the name of a setting and a value. Also updates `settings` to what the leader must have
-/// after that command.
-fn draw(options: &Options, settings: &mut Settings, rng: &mut SmallRng) -> (&'static str, u64) {
+/// Picks a setting and a value, and updates `settings` to the expected result.
+fn pick_setting(
+    options: &Options,
+    settings: &mut Settings,
+    rng: &mut SmallRng,
+) -> (&'static str, u64) {
     let names = settings.values().map(|(name, _)| name);
-    // Evictions need a low limit of sessions, so that setting changes most often.
+    // Favor the session limit, because evictions need a low one.
     let name = if rng.random_bool(0.4) {
         "limits.sessions_max"
     } else {
         names[rng.random_range(0..names.len())]
     };
+
     let mut pick = |values: &[u64]| *values.choose(rng).expect("the list is not empty");
     let value = match name {
         "limits.request_max" => pick(&[1_000, 100_000]),
@@ -103,8 +106,9 @@ fn draw(options: &Options, settings: &mut Settings, rng: &mut SmallRng) -> (&'st
         "timing.lease_wait_s" => pick(&[0, 1, 60]),
         _ => rng.random(),
     };
+
     match name {
-        // This limit is fixed when the cluster starts.
+        // Fixed when the cluster is created.
         "limits.request_max" => {}
         "limits.reply_max" => settings.reply_max = value as usize,
         "limits.sessions_max" => settings.sessions.sessions_max = value as usize,

@@ -1,29 +1,27 @@
-//! Options for the faults of aggregators.
-
 use std::fmt;
 
 use super::random::Draw;
 
-/// The faults of the aggregators.
+/// Aggregator faults, which only apply in `hovercraft++` mode.
 #[derive(Clone, PartialEq, Debug)]
 pub struct AggregatorOptions {
-    /// Whether aggregators crash and restart. Aggregators exist only in mode `hovercraft++`.
+    /// Aggregators crash and restart.
     pub crashes: bool,
-    /// Whether aggregators are paused. In half of the cases another one starts meanwhile.
+    /// Aggregators are paused. Half of the time, another one starts meanwhile.
     pub pauses: bool,
-    /// Whether aggregators are cut off from some nodes.
+    /// Aggregators are cut off from some nodes.
     pub cuts: bool,
-    /// Whether a second aggregator runs at times.
+    /// A second aggregator runs at times.
     pub twins: bool,
 }
 
 impl AggregatorOptions {
-    pub(super) fn draw(draw: Draw) -> Self {
+    pub(super) fn generate(sampler: Draw) -> Self {
         Self {
-            crashes: draw.chance("aggregator crashes", 0.5),
-            pauses: draw.chance("aggregator pauses", 0.5),
-            cuts: draw.chance("aggregator cuts", 0.5),
-            twins: draw.chance("aggregator twins", 0.5),
+            crashes: sampler.chance("aggregator crashes", 0.5),
+            pauses: sampler.chance("aggregator pauses", 0.5),
+            cuts: sampler.chance("aggregator cuts", 0.5),
+            twins: sampler.chance("aggregator twins", 0.5),
         }
     }
 

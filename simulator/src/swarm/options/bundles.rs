@@ -1,44 +1,43 @@
-//! The options of the runs whose clients send bundles (docs/internals/protocol/bundles.md).
+//! Bundle options. See docs/internals/protocol/bundles.md.
 
 use std::fmt;
 use std::time::Duration;
 
 use super::random::Draw;
 
-/// Share of the runs with bundles.
+/// Fraction of runs with bundles.
 const SHARE: f64 = 0.7;
 
-/// How the clients of a run form bundles (several operations in one request). No other option
-/// depends on these, so leaving them out changes nothing else in the run.
+/// How clients form bundles. No other option depends on these.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Bundles {
-    /// Maximum number of operations in a bundle.
+    /// Maximum operations per bundle.
     pub operations_max: usize,
-    /// Maximum number of operations that a client submits at once. It may have that many in flight.
+    /// Maximum operations that a client submits together, and may have in flight.
     pub burst: usize,
-    /// Whether the operations that a client submits at once are all reads or all writes, which
-    /// makes bundles large.
+    /// Each burst is all reads or all writes, which makes for large bundles.
     pub is_uniform: bool,
-    /// If set, an upper bound on the service time of each request. A slow service replies to each
-    /// operation separately, so that clients would hardly send bundles.
+    /// Caps the service time, because a slow service replies to operations one by one and clients
+    /// then hardly bundle.
     pub service_time_max: Option<Duration>,
 }
 
 impl Bundles {
-    /// Draws the options, if the run has bundles.
-    pub(super) fn draw(draw: Draw) -> Option<Self> {
-        draw.chance("bundles", SHARE).then(|| Self {
-            operations_max: *draw.pick("bundle", &[2, 3, 8, 32, 32, 32]),
-            burst: *draw.pick("burst", &[2, 3, 4, 8, 16, 40]),
-            is_uniform: draw.chance("uniform bursts", 0.3),
-            service_time_max: draw
-                .chance("fast service", 0.7)
-                .then(|| draw.micros("time in a bundle", 2..=40)),
+    pub(super) fn generate(sampler: Draw) -> Option<Self> {
+        if !sampler.chance("bundles", SHARE) {
+            return None;
+        }
+
+        let is_fast = sampler.chance("fast service", 0.7);
+        Some(Self {
+            operations_max: *sampler.pick("bundle", &[2, 3, 8, 32, 32, 32]),
+            burst: *sampler.pick("burst", &[2, 3, 4, 8, 16, 40]),
+            is_uniform: sampler.chance("uniform bursts", 0.3),
+            service_time_max: is_fast.then(|| sampler.micros("time in a bundle", 2..=40)),
         })
     }
 
-    /// Returns the factor by which each client's number of operations is multiplied. Bundles need
-    /// enough operations to grow.
+    /// Multiplier for each client's operation count, since bundles need enough load to grow.
     pub(crate) fn load(self) -> usize {
         1 + self.burst / 16
     }

@@ -1,5 +1,3 @@
-//! Options of the clients.
-
 use std::time::Duration;
 
 use r2p2::wire::Policy;
@@ -8,49 +6,47 @@ use super::bundles::Bundles;
 use super::random::Draw;
 use crate::WorldConfig;
 
-/// The number of clients, and how they send their requests.
+/// Client count and behavior.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ClientOptions {
     /// Number of clients with sessions.
     pub with_sessions: usize,
-    /// Number of clients without sessions. Their writes go to registers that are not checked.
+    /// Number of sessionless clients. They write to unchecked registers.
     pub plain: usize,
-    /// Whether clients first send a read to a single node.
+    /// Clients first send a read to a single node.
     pub direct_reads: bool,
-    /// How clients form bundles (several operations in one request); `None` if they do not. Behind
-    /// a gateway or router, clients only submit in bursts.
+    /// How clients bundle, if at all. Behind a gateway or router, they only submit in bursts.
     pub bundles: Option<Bundles>,
-    /// If set, the R2P2 routing policy in the headers of all requests, whatever their operation. It
-    /// is not used with a gateway or router, because these act on the policy.
+    /// Forces this R2P2 policy on all requests. Unused with a gateway or router, which act on it.
     pub policy: Option<Policy>,
-    /// If set, clients with sessions have only this many request ids, so they reuse them soon.
-    /// Duplicates of replies then arrive late at times.
+    /// Limits clients with sessions to this many request ids, so that late duplicate replies meet
+    /// reused ids.
     pub few_rids: Option<usize>,
 }
 
 impl ClientOptions {
-    pub(super) fn draw(draw: Draw) -> Self {
+    pub(super) fn generate(sampler: Draw) -> Self {
         Self {
-            with_sessions: draw.range("clients", 1..=8),
-            plain: if draw.chance("plain", 0.3) {
-                draw.range("plain clients", 1..=2)
+            with_sessions: sampler.range("clients", 1..=8),
+            plain: if sampler.chance("plain", 0.3) {
+                sampler.range("plain clients", 1..=2)
             } else {
                 0
             },
-            direct_reads: draw.chance("direct reads", 0.5),
-            bundles: Bundles::draw(draw),
-            policy: if draw.chance("odd policy", 0.1) {
-                *draw.pick("policy", &POLICIES)
+            direct_reads: sampler.chance("direct reads", 0.5),
+            bundles: Bundles::generate(sampler),
+            policy: if sampler.chance("odd policy", 0.1) {
+                *sampler.pick("policy", &POLICIES)
             } else {
                 None
             },
-            few_rids: draw
+            few_rids: sampler
                 .chance("few rids", 0.25)
-                .then(|| *draw.pick("rids", &[16, 32, 64])),
+                .then(|| *sampler.pick("rids", &[16, 32, 64])),
         }
     }
 
-    /// Returns the number of all clients.
+    /// Returns the total number of clients.
     pub fn count(&self) -> usize {
         self.with_sessions + self.plain
     }
@@ -64,7 +60,7 @@ impl ClientOptions {
     pub(super) fn configure(&self, config: &mut WorldConfig) {
         config.clients = self.count();
         config.rid_count = self.few_rids;
-        // A client that gave up would hide a missing reply.
+        // A client timeout would hide a missing reply.
         config.client.timeout = Duration::from_secs(3600);
         config.client.direct_reads = self.direct_reads;
         config.client.single_reads_to_group = true;

@@ -1,5 +1,3 @@
-//! Options for the faults of clocks.
-
 use std::fmt;
 use std::time::Duration;
 
@@ -8,42 +6,41 @@ use super::random::Draw;
 use crate::WorldConfig;
 use crate::world::ClockConfig;
 
-/// Maximum value of a clock when its process starts.
+/// Maximum clock reading at process start.
 const CLOCK_START_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The faults of the clocks.
+/// Clock faults.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ClockOptions {
-    /// Maximum drift of clocks, in parts per million.
+    /// Maximum drift, in parts per million.
     pub drift_ppm_max: u32,
-    /// Maximum jump of a clock; zero for none.
+    /// Maximum forward jump, or zero for none.
     pub jump_max: Duration,
-    /// Maximum standstill of a clock that is set back; zero for none.
+    /// Maximum stall of a clock that is set back, or zero for none.
     pub stall_max: Duration,
-    /// Whether hours or days pass during the faults; see
-    /// [`Options::has_leaps`](super::Options::has_leaps).
+    /// Hours or days pass. See [`Options::has_leaps`](super::Options::has_leaps).
     pub leaps: bool,
-    /// Whether hosts have a wrong time of day.
+    /// Hosts have a wrong wall clock.
     pub wrong_dates: bool,
 }
 
 impl ClockOptions {
-    pub(super) fn draw(draw: Draw, clients: &ClientOptions) -> Self {
+    pub(super) fn generate(sampler: Draw, clients: &ClientOptions) -> Self {
         Self {
-            drift_ppm_max: *draw.pick("drift", &[0, 0, 200, 200, 200, 100_000]),
-            // A clock that jumps far ahead makes a node forget sessionless requests too early.
+            drift_ppm_max: *sampler.pick("drift", &[0, 0, 200, 200, 200, 100_000]),
+            // A large clock jump makes a node forget sessionless requests too early.
             jump_max: if clients.plain > 0 {
                 Duration::ZERO
             } else {
-                *draw.pick("jump", &JUMPS)
+                *sampler.pick("jump", &JUMPS)
             },
-            stall_max: if draw.chance("stalls", 0.25) {
-                draw.micros("stall", 1_000..=500_000)
+            stall_max: if sampler.chance("stalls", 0.25) {
+                sampler.micros("stall", 1_000..=500_000)
             } else {
                 Duration::ZERO
             },
-            leaps: draw.chance("leaps", 0.3),
-            wrong_dates: draw.chance("wrong dates", 0.25),
+            leaps: sampler.chance("leaps", 0.3),
+            wrong_dates: sampler.chance("wrong dates", 0.25),
         }
     }
 
@@ -64,7 +61,7 @@ impl ClockOptions {
     }
 }
 
-/// Maximum clock jumps: none in half of the draws, sometimes longer than every timeout.
+/// Choices for `jump_max`. The largest exceeds every timeout.
 const JUMPS: [Duration; 6] = [
     Duration::ZERO,
     Duration::ZERO,

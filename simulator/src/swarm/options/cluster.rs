@@ -1,5 +1,3 @@
-//! Options of the cluster as a whole.
-
 use std::fmt;
 use std::time::Duration;
 
@@ -10,45 +8,43 @@ use r2p2::client::Route;
 use super::random::Draw;
 use crate::WorldConfig;
 
-/// The size, mode and timing of the cluster.
+/// Cluster size, mode and timing.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ClusterOptions {
-    /// Number of nodes with which the group starts, 1 to 9.
+    /// Initial group size, from 1 to 9.
     pub nodes: u16,
-    /// Number of hosts without a node, on which nodes may be added.
+    /// Number of empty hosts on which nodes can be added.
     pub spares: u16,
     /// Replication mode.
     pub mode: Mode,
-    /// Strategy by which leaders choose the replier (the node that replies to the client) of each
-    /// request.
+    /// How leaders choose repliers.
     pub replier_choice: ReplierChoice,
-    /// Interval between two ticks of the Raft clock.
+    /// Raft tick interval.
     pub tick: Duration,
-    /// Time after which a leader whose disk or service hangs transfers leadership.
+    /// How long a leader's disk or service may hang before it transfers leadership.
     pub stuck_after: Duration,
-    /// Whether requests must name their cluster; see
+    /// Requests carry the cluster id. See
     /// [`Options::names_cluster`](super::Options::names_cluster).
     pub cluster_ids: bool,
-    /// Whether a second cluster uses the same multicast addresses. Only if requests name their
-    /// cluster.
+    /// A second cluster shares the multicast addresses. Requires `cluster_ids`.
     pub neighbour: bool,
 }
 
 impl ClusterOptions {
-    pub(super) fn draw(draw: Draw) -> Self {
+    pub(super) fn generate(sampler: Draw) -> Self {
         Self {
-            nodes: *draw.pick("nodes", &[1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7, 8, 9]),
-            spares: if has_changing_members(draw) {
-                draw.range("spares", 0..=3)
+            nodes: *sampler.pick("nodes", &[1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7, 8, 9]),
+            spares: if has_changing_members(sampler) {
+                sampler.range("spares", 0..=3)
             } else {
                 0
             },
-            mode: if is_routed(draw) {
+            mode: if is_routed(sampler) {
                 Mode::Unreplicated
             } else {
-                mode(draw)
+                mode(sampler)
             },
-            replier_choice: *draw.pick(
+            replier_choice: *sampler.pick(
                 "replier choice",
                 &[
                     ReplierChoice::Jbsq,
@@ -56,10 +52,10 @@ impl ClusterOptions {
                     ReplierChoice::Random,
                 ],
             ),
-            tick: draw.micros("tick", 1_000..=5_000),
-            stuck_after: Duration::from_millis(*draw.pick("stuck after", &[50, 200, 1_000])),
-            cluster_ids: draw.chance("cluster ids", 0.5),
-            neighbour: draw.chance("neighbour", 0.25),
+            tick: sampler.micros("tick", 1_000..=5_000),
+            stuck_after: Duration::from_millis(*sampler.pick("stuck after", &[50, 200, 1_000])),
+            cluster_ids: sampler.chance("cluster ids", 0.5),
+            neighbour: sampler.chance("neighbour", 0.25),
         }
     }
 
@@ -68,7 +64,7 @@ impl ClusterOptions {
         self.mode != Mode::Unreplicated
     }
 
-    /// Returns the number of hosts for aggregators.
+    /// Returns the number of aggregator hosts.
     pub fn aggregators(&self) -> u16 {
         if self.mode == Mode::HovercraftPlusPlus {
             2
@@ -77,7 +73,6 @@ impl ClusterOptions {
         }
     }
 
-    /// Returns the largest number of nodes that is less than a majority.
     pub(super) fn minority(&self) -> u16 {
         (self.nodes - 1) / 2
     }
@@ -116,27 +111,25 @@ impl ClusterOptions {
     }
 }
 
-/// Returns whether the seed asks for a router in front of independent nodes. Such a run costs
-/// little, and no other run tests that code.
-pub(super) fn is_routed(draw: Draw) -> bool {
-    draw.chance("routed", 0.05)
+/// Forces a router in front of independent nodes. Such runs are cheap, and no others cover that
+/// code.
+pub(super) fn is_routed(sampler: Draw) -> bool {
+    sampler.chance("routed", 0.05)
 }
 
-/// Returns whether the seed allows spare hosts and membership changes.
-pub(super) fn has_changing_members(draw: Draw) -> bool {
-    draw.chance("members", 0.4)
+pub(super) fn has_changing_members(sampler: Draw) -> bool {
+    sampler.chance("members", 0.4)
 }
 
-fn mode(draw: Draw) -> Mode {
-    match *draw.pick("mode", &MODES) {
-        // The aggregator has its own stream, so adding this mode changed no other draw.
-        Mode::Hovercraft if draw.chance("aggregator", 0.4) => Mode::HovercraftPlusPlus,
+fn mode(sampler: Draw) -> Mode {
+    match *sampler.pick("mode", &MODES) {
+        // A separate stream, so that adding this mode didn't change other seeds.
+        Mode::Hovercraft if sampler.chance("aggregator", 0.4) => Mode::HovercraftPlusPlus,
         mode => mode,
     }
 }
 
-/// The modes, weighted by their probability. `hovercraft++` is missing, because a separate draw
-/// derives it from `hovercraft`.
+/// Modes, repeated for weight. `mode` derives `hovercraft++` from `hovercraft`.
 const MODES: [Mode; 12] = {
     let mut modes = [Mode::Hovercraft; 12];
     modes[9] = Mode::Raft;

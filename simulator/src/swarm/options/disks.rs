@@ -1,5 +1,3 @@
-//! Options of the disks.
-
 use std::fmt;
 
 use super::random::Draw;
@@ -7,68 +5,66 @@ use super::service::ServiceOptions;
 use crate::WorldConfig;
 use crate::world::{DiskConfig, SMALL_DISK, StorageConfig};
 
-/// The disks of the nodes, and their faults.
+/// Disks and their faults.
 #[derive(Clone, PartialEq, Debug)]
 pub struct DiskOptions {
-    /// Speed of the nodes' disks; `None` if the nodes are not durable.
+    /// Disk speed, or `None` if nodes aren't durable.
     pub speed: Option<DiskConfig>,
-    /// How durable nodes keep their files.
+    /// Storage configuration of durable nodes.
     pub storage: StorageConfig,
-    /// Whether durable nodes crash between any two changes of their files, or within a write.
+    /// Nodes crash between file operations, or in the middle of a write.
     pub file_crashes: bool,
-    /// Whether durable nodes fall behind, and crash while they store the snapshot that they
-    /// receive.
+    /// Nodes fall behind, and crash while storing a received snapshot.
     pub install_crashes: bool,
-    /// Whether all durable nodes lose power at once.
+    /// All nodes lose power together.
     pub blackouts: bool,
-    /// Whether single machines lose their power with durability `os`; see
-    /// [`Options::loses_power`](super::Options::loses_power).
+    /// Single machines lose power. See [`Options::loses_power`](super::Options::loses_power).
     pub power_losses: bool,
-    /// Whether disks or snapshot stores are full, disks or syncs fail, and stored bits flip.
+    /// Disks or snapshot stores fill up, disks or syncs fail, and bits flip.
     pub failures: bool,
-    /// Whether disks become slow.
+    /// Disks slow down.
     pub slowdowns: bool,
-    /// Whether bits flip in the journal batches that hold the term and the vote.
+    /// Bits flip in the WAL batches that hold the term and vote.
     pub vote_rot: bool,
-    /// Whether the data of durable nodes is replaced by old copies.
+    /// Data directories are replaced by old copies.
     pub rollbacks: bool,
 }
 
 impl DiskOptions {
-    pub(super) fn draw(draw: Draw, service: &ServiceOptions) -> Self {
+    pub(super) fn generate(sampler: Draw, service: &ServiceOptions) -> Self {
         Self {
-            speed: draw.chance("durable", 0.4).then(|| DiskConfig {
-                latency: draw.micros("sync", 1..=1_000),
-                jitter: draw.micros("sync jitter", 0..=2_000),
+            speed: sampler.chance("durable", 0.4).then(|| DiskConfig {
+                latency: sampler.micros("sync", 1..=1_000),
+                jitter: sampler.micros("sync jitter", 0..=2_000),
             }),
             storage: StorageConfig {
-                segment_bytes: *draw
+                segment_bytes: *sampler
                     .pick("segment", &[1 << 10, 4 << 10, 4 << 10, 16 << 10, 64 << 10]),
-                syncs: draw.chance("syncs", 0.75),
-                overwrites_in_place: draw.chance("overwrites in place", 0.5),
-                start_crashes: draw.chance("start crashes", 0.7),
-                is_small: draw.chance(
+                syncs: sampler.chance("syncs", 0.75),
+                overwrites_in_place: sampler.chance("overwrites in place", 0.5),
+                start_crashes: sampler.chance("start crashes", 0.7),
+                is_small: sampler.chance(
                     "small disks",
                     if service.tables.is_some() { 0.6 } else { 0.25 },
                 ),
             },
-            file_crashes: draw.chance("file crashes", 0.6),
-            install_crashes: draw.chance("install crashes", 0.4),
-            blackouts: draw.chance("blackouts", 0.3),
-            power_losses: draw.chance("power losses", 0.8),
-            failures: draw.chance("disk faults", 0.3),
-            slowdowns: draw.chance("slow disks", 0.3),
-            vote_rot: draw.chance("vote rot", 0.3),
-            rollbacks: draw.chance("rollbacks", 0.4),
+            file_crashes: sampler.chance("file crashes", 0.6),
+            install_crashes: sampler.chance("install crashes", 0.4),
+            blackouts: sampler.chance("blackouts", 0.3),
+            power_losses: sampler.chance("power losses", 0.8),
+            failures: sampler.chance("disk faults", 0.3),
+            slowdowns: sampler.chance("slow disks", 0.3),
+            vote_rot: sampler.chance("vote rot", 0.3),
+            rollbacks: sampler.chance("rollbacks", 0.4),
         }
     }
 
-    /// Returns whether the nodes have disks. Otherwise they keep all data in memory.
+    /// Returns whether the nodes have disks.
     pub fn is_durable(&self) -> bool {
         self.speed.is_some()
     }
 
-    /// On small disks, this lowers the limits that `config` already has.
+    /// With small disks, lowers the limits already in `config`.
     pub(super) fn configure(&self, config: &mut WorldConfig) {
         config.disk = self.speed.unwrap_or_default();
         config.storage = self.storage;
@@ -88,16 +84,17 @@ impl DiskOptions {
              {}, slow {}",
             speed.latency, speed.jitter, self.blackouts, self.failures, self.slowdowns
         )?;
+
+        let size = if self.storage.is_small {
+            "small disks, "
+        } else {
+            ""
+        };
+        let durability = if self.storage.syncs { "sync" } else { "os" };
         writeln!(
             f,
-            "files      {}durability {}, segments of {} B, in place {}, crashes at changes {}, \
-             installs {}, starts {}",
-            if self.storage.is_small {
-                "small disks, "
-            } else {
-                ""
-            },
-            if self.storage.syncs { "sync" } else { "os" },
+            "files      {size}durability {durability}, segments of {} B, in place {}, crashes at \
+             changes {}, installs {}, starts {}",
             self.storage.segment_bytes,
             self.storage.overwrites_in_place,
             self.file_crashes,

@@ -1,14 +1,11 @@
-//! Options for the end of a run.
-
-/// The checks that follow the recovery. A run has all of them, unless its case leaves some out.
+/// Checks after recovery. All are enabled unless overridden.
 #[derive(Clone, PartialEq, Debug)]
 pub struct EndingOptions {
-    /// Whether the run ends with a steady-state check: a phase without faults, in which the network
-    /// loses all retransmissions, and then the leader dies.
+    /// Run without faults while dropping all retransmissions, then kill the leader.
     pub steady_state: bool,
-    /// Whether the cluster's traffic must fall to the idle level after the steady-state check.
+    /// Check that traffic falls to the idle level after the steady-state check.
     pub idle: bool,
-    /// Whether the run ends by leaping to the timers that are still pending.
+    /// Finish by leaping to the pending timers.
     pub final_leaps: bool,
 }
 

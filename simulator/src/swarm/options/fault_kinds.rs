@@ -1,11 +1,14 @@
-//! The kinds of faults, their names on the command line, and their pace.
+//! Fault kinds, with their command-line names and pace.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// Defines [`FaultKind`] from a table, so that no kind can lack a name or a pace.
+/// Defines [`FaultKind`] from a table, so that every kind has a name and a pace.
 macro_rules! fault_kinds {
-    ($($(#[$doc:meta])* $kind:ident { name: $name:literal, every: $every:literal, lasts: $lasts:literal },)*) => {
+    ($(
+        $(#[$doc:meta])*
+        $kind:ident { name: $name:literal, every: $every:literal, lasts: $lasts:literal },
+    )*) => {
         /// Kinds of temporary faults.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
         pub enum FaultKind {
@@ -15,8 +18,7 @@ macro_rules! fault_kinds {
         impl FaultKind {
             pub(super) const ALL: &[Self] = &[$(Self::$kind),*];
 
-            /// Returns the name of this fault kind on the command line. It also names the kind's
-            /// random stream.
+            /// Returns the command-line name, which also labels the kind's random stream.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Self::$kind => $name,)*
@@ -33,65 +35,64 @@ macro_rules! fault_kinds {
 }
 
 fault_kinds! {
-    /// A partition: the two sides cannot reach each other.
+    /// Two sides of a partition can't reach each other.
     Split { name: "split", every: 4, lasts: 5 },
-    /// A one-way partition: one side still receives messages of the other.
+    /// A partition that blocks only one direction.
     OneWay { name: "oneway", every: 4, lasts: 5 },
     /// Some pairs of nodes cannot reach each other.
     Partial { name: "partial", every: 4, lasts: 5 },
-    /// The leader, perhaps with one follower, is cut off from the other nodes for at least the
-    /// shortest election timeout.
+    /// The leader, possibly with one follower, is isolated for at least the minimum election
+    /// timeout.
     Isolation { name: "isolation", every: 6, lasts: 1 },
     /// Some kinds of messages to a node, or copies of them, arrive much later.
     Straggler { name: "straggler", every: 2, lasts: 5 },
     /// All datagrams of one kind from or to a node are lost.
     Filter { name: "filter", every: 4, lasts: 5 },
-    /// A node is paused for a while.
+    /// A node is paused.
     Pause { name: "pause", every: 6, lasts: 6 },
     /// A node is killed.
     Kill { name: "kill", every: 6, lasts: 0 },
-    /// The connections between a node and some others break, although all processes live.
+    /// Some of a node's connections break, although no process exits.
     Break { name: "break", every: 6, lasts: 0 },
     /// A clock jumps ahead.
     Jump { name: "jump", every: 6, lasts: 0 },
     /// Hours or days pass: all clocks jump ahead together.
     Leap { name: "leap", every: 5, lasts: 0 },
-    /// A command of an operator is withheld until the cluster has moved on.
+    /// An admin command is withheld until the cluster has moved on.
     LateCommand { name: "latecommand", every: 1, lasts: 0 },
-    /// A clock is set back, and stands still.
+    /// A clock is set back and stalls.
     Stall { name: "stall", every: 6, lasts: 0 },
-    /// A durable node or a router's worker crashes between any two outputs, and restarts.
+    /// A durable node or a router's worker crashes between two outputs, and restarts.
     Crash { name: "crash", every: 3, lasts: 2 },
-    /// A durable node crashes between any two changes of its files, and restarts at once.
+    /// A durable node crashes between two file operations, and restarts immediately.
     FileCrash { name: "filecrash", every: 3, lasts: 0 },
-    /// A durable node is cut off until it needs a snapshot, and crashes while it stores that
-    /// snapshot.
+    /// A durable node is cut off until it needs a snapshot, and crashes while storing it.
     InstallCrash { name: "installcrash", every: 3, lasts: 3 },
-    /// One sync of a file fails. Its node stops, and restarts.
+    /// A file sync fails, so its node stops and restarts.
     FailedSync { name: "failedsync", every: 6, lasts: 2 },
-    /// All durable nodes lose power at once.
+    /// All durable nodes lose power together.
     Blackout { name: "blackout", every: 12, lasts: 2 },
-    /// A disk is full for a while. Its node stops, and restarts when there is space.
+    /// A disk fills up, so its node stops until there is space.
     DiskFull { name: "diskfull", every: 10, lasts: 4 },
-    /// A disk fails for a while.
+    /// A disk fails.
     DiskFailure { name: "diskfailure", every: 10, lasts: 4 },
-    /// All disks are slow for a while, or one is slow or hangs.
+    /// All disks slow down, or one is slow or hangs.
     SlowDisks { name: "slowdisks", every: 8, lasts: 4 },
     /// A node joins the group.
     Join { name: "join", every: 3, lasts: 0 },
     /// A member is removed.
     Leave { name: "leave", every: 3, lasts: 0 },
-    /// A member loses its state and returns as another incarnation.
+    /// A member loses its state and returns as a new incarnation.
     Replace { name: "replace", every: 3, lasts: 0 },
     /// Leadership is transferred.
     Transfer { name: "transfer", every: 4, lasts: 0 },
-    /// The operator restarts all members, one after the other.
+    /// The operator performs a rolling restart.
     Restart { name: "restart", every: 2, lasts: 0 },
     /// The operator takes a backup.
     Backup { name: "backup", every: 2, lasts: 0 },
-    /// A node gets another address. The name server follows after a while.
+    /// A node's address changes, and DNS lags behind.
     Move { name: "move", every: 6, lasts: 3 },
-    /// Multicast fails for a while, for one process or for all.
+    /// Multicast fails for one process or for all.
     NoMulticast { name: "nomulticast", every: 8, lasts: 10 },
     /// A client moves behind a different NAT, or leaves its NAT.
     Nat { name: "nat", every: 4, lasts: 0 },
@@ -101,85 +102,80 @@ fault_kinds! {
     AggPause { name: "aggpause", every: 4, lasts: 4 },
     /// An aggregator is cut off from some nodes, in one direction or both.
     AggCut { name: "aggcut", every: 4, lasts: 5 },
-    /// A second aggregator runs for a while.
+    /// A second aggregator runs.
     AggTwin { name: "aggtwin", every: 4, lasts: 4 },
     /// The gateway or router is killed, and restarts.
     GatewayCrash { name: "gatewaycrash", every: 6, lasts: 3 },
-    /// The gateway or router is paused for a while.
+    /// The gateway or router is paused.
     GatewayPause { name: "gatewaypause", every: 8, lasts: 3 },
     /// The gateway or router is cut off from some nodes, in one direction or both.
     GatewayCut { name: "gatewaycut", every: 6, lasts: 5 },
-    /// A process outside the group sends forged messages that only nodes may send.
+    /// An outsider forges messages that only nodes may send.
     Forgery { name: "forgery", every: 1, lasts: 0 },
-    /// An attacker without a key sends recorded datagrams again.
+    /// An attacker without a key replays recorded datagrams.
     Replay { name: "replay", every: 1, lasts: 0 },
-    /// The clock that one machine uses for packet encryption jumps, or the encryption clocks of all
-    /// machines advance.
+    /// One packet protector's clock jumps, or all of them advance.
     ProtectorClock { name: "guardclock", every: 2, lasts: 2 },
-    /// A client or a network role reads its key file again.
+    /// A client or network role reloads its key file.
     KeyReload { name: "keyreload", every: 4, lasts: 0 },
-    /// The data of a node is replaced by an old copy.
+    /// A node's data is replaced by an old copy.
     Rollback { name: "rollback", every: 2, lasts: 0 },
-    /// A setting of the cluster changes, and the configuration of a host contradicts it.
+    /// A cluster setting changes, and a host's configuration contradicts it.
     Setting { name: "setting", every: 2, lasts: 0 },
-    /// The next write damages the state of a replica.
+    /// The next write damages a replica's state.
     DamagedState { name: "damagedstate", every: 2, lasts: 0 },
-    /// A minority of the nodes is cut off from all other nodes.
+    /// A minority is cut off from all other nodes.
     Laggards { name: "laggards", every: 2, lasts: 2 },
-    /// A client attempts operations that its key does not permit, or an operator revokes that key.
+    /// A client exceeds its key's permissions, or an operator revokes that key.
     Intrusion { name: "intrusion", every: 1, lasts: 0 },
     /// An operator asks some nodes for a snapshot.
     Snapshot { name: "snapshot", every: 3, lasts: 0 },
-    /// A service is slow or hangs for a while.
+    /// A service is slow or hangs.
     SlowService { name: "slowservice", every: 4, lasts: 5 },
-    /// The applications of the clients take no messages for a while.
+    /// Client applications stop consuming events.
     SlowApplications { name: "slowapplications", every: 4, lasts: 8 },
-    /// The time of day of some hosts is set wrong.
+    /// Some hosts' wall clocks are set wrong.
     WrongDate { name: "wrongdate", every: 5, lasts: 0 },
-    /// A node has no room for snapshots for a while.
+    /// A node has no space for snapshots.
     SnapshotStoreFull { name: "archivefull", every: 6, lasts: 5 },
-    /// A bit flips in the newest snapshot or a journal record of a running node, or bits flip on
-    /// several disks at their next start.
+    /// A bit flips in a running node's latest snapshot or WAL, or on several disks at startup.
     BitRot { name: "bitrot", every: 2, lasts: 0 },
-    /// Duplicates of the replies to a client arrive much later, after it has reused their request
-    /// ids.
+    /// Duplicate replies reach a client after it has reused their request ids.
     LateReplies { name: "lateanswers", every: 2, lasts: 3 },
-    /// On each node, the next snapshot or journal step of one kind is slow; or a node hangs
-    /// directly after its start.
+    /// Each node's next snapshot or WAL step of one kind is slow, or a node hangs on startup.
     SlowStep { name: "slowstep", every: 1, lasts: 4 },
-    /// No node can reach any other node, for longer than the expiry time of short sessions.
+    /// All nodes are disconnected for longer than short sessions take to expire.
     Outage { name: "outage", every: 3, lasts: 4 },
-    /// The leader is cut off together with all clients. Their burst of requests gives its log a
-    /// long uncommitted tail that diverges from the next leader's. In every other fault, the
-    /// clients then move to that leader, whose snapshot may replace the tail. If the nodes are
-    /// durable and keep few entries in memory, the clients stay, so that the snapshot ends within
-    /// the tail.
+    /// The leader is isolated with all clients, whose burst leaves a long divergent tail in its
+    /// log.
+    ///
+    /// In every other fault, the clients then move to the new leader, whose snapshot may replace
+    /// the tail. With durable nodes and a short log they stay, so the snapshot ends within it.
     Tail { name: "tail", every: 4, lasts: 2 },
-    /// A machine with durability `os` (no syncs) loses power, and with it writes that it had
-    /// acknowledged.
+    /// A machine with durability `os` loses power, and with it acknowledged writes.
     PowerLoss { name: "powerloss", every: 1, lasts: 0 },
-    /// Bits flip in the journal batches that hold the term and the vote.
+    /// Bits flip in the WAL batches that hold the term and vote.
     VoteRot { name: "voterot", every: 3, lasts: 0 },
-    /// Another program takes most of the room on a small disk.
+    /// Another process fills most of a small disk.
     Squeeze { name: "squeeze", every: 2, lasts: 4 },
-    /// The archiver is stopped or killed, its machine loses power, or its disk is full for a while.
+    /// The archiver is stopped or killed, loses power, or runs out of disk space.
     ArchiverDown { name: "archiverdown", every: 5, lasts: 3 },
 }
 
-/// How often faults of one kind happen, in units of `ScheduleOptions::fault_every`.
+/// Timing of a fault kind, in units of `ScheduleOptions::fault_every`.
 pub(super) struct Pace {
-    /// Mean interval between two faults.
+    /// Mean interval.
     pub(super) every: u32,
-    /// Mean duration of a fault; 0 if it does not end by itself.
+    /// Mean duration, or 0 if the fault doesn't end by itself.
     pub(super) lasts: u32,
 }
 
-/// Name of a fault in a run: `pause3` is the third pause.
+/// Identifies a fault within a run: `pause3` is the third pause.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct FaultId {
-    /// Kind of the fault.
+    /// The kind of fault.
     pub kind: FaultKind,
-    /// Number among the faults of its kind, from 1.
+    /// Position among the faults of its kind, starting at 1.
     pub number: u32,
 }
 
@@ -202,30 +198,31 @@ impl FromStr for FaultId {
             .copied()
             .find(|kind| kind.name() == name);
         let number = number.parse().ok().filter(|number| *number > 0);
-        match (kind, number) {
-            (Some(kind), Some(number)) => Ok(Self { kind, number }),
-            _ => {
-                let names: Vec<&str> = FaultKind::ALL.iter().map(|kind| kind.name()).collect();
-                Err(format!(
-                    "unknown fault '{text}'; use a kind ({}) followed by a number from 1",
-                    names.join(", ")
-                ))
-            }
+        if let Some(kind) = kind
+            && let Some(number) = number
+        {
+            return Ok(Self { kind, number });
         }
+
+        let names: Vec<&str> = FaultKind::ALL.iter().map(|kind| kind.name()).collect();
+        Err(format!(
+            "unknown fault '{text}'; use a kind ({}) followed by a number from 1",
+            names.join(", ")
+        ))
     }
 }
 
 /// Kinds of lasting faults.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LastingFault {
-    /// A node never receives anything from one other node.
+    /// One node can't hear another.
     OneWayCut,
     /// Two nodes cannot reach each other.
     Cut,
-    /// The leader, or else any node, receives nothing from clients, gateways and routers.
+    /// A node, preferably the leader, can't hear clients, gateways or routers.
     Deaf,
-    /// Each sync of a disk takes 200 ms. Nodes without disks have no such fault.
+    /// Every sync on one disk takes 200 ms. Only for durable nodes.
     SlowDisk,
-    /// Multicast between the nodes reaches none of them.
+    /// Multicast between nodes is dropped.
     NoMulticast,
 }

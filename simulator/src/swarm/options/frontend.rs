@@ -1,5 +1,3 @@
-//! Options of the gateway or router.
-
 use std::fmt;
 use std::time::Duration;
 
@@ -14,63 +12,64 @@ use super::cluster::is_routed;
 use super::random::Draw;
 use crate::WorldConfig;
 
-/// Time after which a client of a router gives up. Lost datagrams are not retransmitted there.
+/// Client timeout behind a router, where lost datagrams aren't retransmitted.
 const ROUTED_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The gateway or router to which clients send, and its faults.
+/// The gateway or router, and its faults.
 #[derive(Clone, PartialEq, Debug)]
 pub struct FrontendOptions {
-    /// Settings of the gateway, if there is one.
+    /// Gateway settings, if there is one.
     pub gateway: Option<GatewayConfig>,
-    /// Settings of the router, used only in mode `unreplicated`; see
-    /// [`Options::router`](super::Options::router).
+    /// Router settings. See [`Options::router`](super::Options::router).
     pub router: Option<RouterConfig>,
-    /// Whether the gateway or router crashes and restarts.
+    /// The frontend crashes and restarts.
     pub crashes: bool,
-    /// Whether the gateway or router is paused.
+    /// The frontend is paused.
     pub pauses: bool,
-    /// Whether the gateway or router is cut off from some nodes.
+    /// The frontend is cut off from some nodes.
     pub cuts: bool,
 }
 
 impl FrontendOptions {
-    pub(super) fn draw(draw: Draw) -> Self {
-        let has_gateway = draw.chance("gateway", 0.3);
-        let has_router = is_routed(draw) || draw.chance("router", 0.6);
+    pub(super) fn generate(sampler: Draw) -> Self {
+        let has_gateway = sampler.chance("gateway", 0.3);
+        let has_router = is_routed(sampler) || sampler.chance("router", 0.6);
+
         Self {
             gateway: has_gateway.then(|| GatewayConfig {
-                in_flight_max: *draw.pick("gateway in flight", &[1, 3, 10, 1024]),
+                in_flight_max: *sampler.pick("gateway in flight", &[1, 3, 10, 1024]),
                 credit_deadline: Duration::from_millis(
-                    *draw.pick("gateway credit", &[20, 100, 1_000]),
+                    *sampler.pick("gateway credit", &[20, 100, 1_000]),
                 ),
-                delay_target: draw
+                delay_target: sampler
                     .chance("gateway target", 0.3)
                     .then_some(Duration::from_millis(5)),
                 ..GatewayConfig::default()
             }),
             router: has_router.then(|| RouterConfig {
-                choice: *draw.pick("router choice", &CHOICES),
-                bound: draw.range("router bound", 1..=3),
+                choice: *sampler.pick("router choice", &CHOICES),
+                bound: sampler.range("router bound", 1..=3),
                 credit_deadline: Duration::from_millis(
-                    *draw.pick("router credit", &[20, 100, 1_000]),
+                    *sampler.pick("router credit", &[20, 100, 1_000]),
                 ),
-                in_flight_max: *draw.pick("router in flight", &[2, 65_536, 65_536]),
-                waiting_max: *draw.pick("router waiting", &[2, 16_384, 16_384]),
-                waiting_age_max: Duration::from_millis(*draw.pick("router age", &[5, 100])),
+                in_flight_max: *sampler.pick("router in flight", &[2, 65_536, 65_536]),
+                waiting_max: *sampler.pick("router waiting", &[2, 16_384, 16_384]),
+                waiting_age_max: Duration::from_millis(*sampler.pick("router age", &[5, 100])),
                 ..RouterConfig::default()
             }),
-            crashes: draw.chance("gateway crashes", 0.5),
-            pauses: draw.chance("gateway pauses", 0.3),
-            cuts: draw.chance("gateway cuts", 0.3),
+            crashes: sampler.chance("gateway crashes", 0.5),
+            pauses: sampler.chance("gateway pauses", 0.3),
+            cuts: sampler.chance("gateway cuts", 0.3),
         }
     }
 
-    /// Returns the router's settings, if a cluster in this mode has a router.
     pub(super) fn router_in(&self, mode: Mode) -> Option<&RouterConfig> {
-        self.router.as_ref().filter(|_| mode == Mode::Unreplicated)
+        match mode {
+            Mode::Unreplicated => self.router.as_ref(),
+            _ => None,
+        }
     }
 
-    /// Adds the router or gateway, if there is one, and makes the clients send to it.
     pub(super) fn configure(&self, config: &mut WorldConfig, mode: Mode) {
         if let Some(router) = self.router_in(mode) {
             config.router = Some(router.clone());
@@ -92,6 +91,7 @@ impl FrontendOptions {
             "crashes {}, pauses {}, cuts {}",
             self.crashes, self.pauses, self.cuts
         );
+
         if let Some(RouterConfig {
             choice,
             bound,
@@ -125,7 +125,7 @@ impl FrontendOptions {
     }
 }
 
-/// All strategies of routers, weighted by their probability. The default is the most frequent.
+/// Router strategies, weighted towards the default.
 const CHOICES: [Choice; 6] = {
     let mut choices = [Choice::Jbsq; 6];
     choices[3] = Choice::ShortestQueue;

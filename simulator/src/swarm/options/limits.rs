@@ -1,5 +1,3 @@
-//! Options for the limits of the nodes.
-
 use std::fmt;
 use std::time::Duration;
 
@@ -7,65 +5,63 @@ use super::clients::ClientOptions;
 use super::random::Draw;
 use crate::WorldConfig;
 
-/// A log length that exceeds the number of entries in any run.
+/// More entries than any run appends.
 const LONG_LOG: usize = 65_536;
 
-/// Maximum number of applied entries kept in memory, in runs that make followers fall behind. A
-/// follower needs a snapshot only for entries that have left the leader's memory.
+/// In-memory log limit for runs that make followers lag, since only entries evicted from the
+/// leader's memory require a snapshot.
 pub(crate) const RETAINED_MAX: usize = 3;
 
-/// The limits of the nodes: windows, queues, logs and snapshots.
+/// Node limits on windows, queues, logs and snapshots.
 #[derive(Clone, PartialEq, Debug)]
 pub struct LimitOptions {
-    /// Limit B: maximum number of unapplied entries that are assigned to one replier (the node
-    /// chosen to reply).
+    /// `B`: maximum unapplied entries assigned to one replier.
     pub replier_queue_max: usize,
-    /// Limit P: maximum number of entries that the leader has proposed but not applied.
+    /// `P`: maximum entries that the leader has proposed but not applied.
     pub window_entries_max: usize,
-    /// Maximum number of entries in one proposal.
+    /// Maximum entries per proposal.
     pub batch_entries_max: usize,
-    /// Number of applied entries that stay in the log, as drawn. The nodes may get a lower limit:
-    /// [`Options::log_entries_max`](super::Options::log_entries_max).
+    /// Applied entries kept in the log.
+    /// [`Options::log_entries_max`](super::Options::log_entries_max) may lower this.
     pub retained_entries_max: usize,
-    /// Number of entries after which a durable node takes a snapshot.
+    /// Entries between snapshots on a durable node.
     pub snapshot_after: u64,
-    /// Maximum number of snapshot chunks in flight.
+    /// Maximum snapshot chunks in flight.
     pub chunks_max: usize,
-    /// Maximum number of entries that a leader keeps for nodes that receive a snapshot.
+    /// Maximum entries that a leader keeps for snapshot receivers.
     pub held_entries_max: usize,
-    /// Age beyond which a request is not ordered any more. Bodies are kept for three times as long.
+    /// Older requests are no longer ordered. Bodies are kept three times as long.
     pub order_age_max: Duration,
-    /// Maximum number of request bodies that a node keeps before a log entry names them.
+    /// Capacity of the unordered set.
     pub unordered_max: usize,
-    /// Maximum number of missing bodies that a node fetches from other nodes at once.
+    /// Maximum concurrent body fetches.
     pub fetches_max: usize,
-    /// Maximum length of a request in bytes.
+    /// Maximum request size in bytes.
     pub request_max: usize,
-    /// Whether several buffer limits of the nodes are small, such as the bytes in the leader's
-    /// window and the number of Appends held back.
+    /// Shrinks several buffers, such as the window's bytes and the held Appends.
     pub small_buffers: bool,
-    /// Whether windows and queues are small, and counters begin just before they wrap.
+    /// Shrinks windows and queues, and starts counters just before they wrap.
     pub small_windows: bool,
 }
 
 impl LimitOptions {
-    pub(super) fn draw(draw: Draw, clients: &ClientOptions) -> Self {
+    pub(super) fn generate(sampler: Draw, clients: &ClientOptions) -> Self {
         Self {
-            replier_queue_max: *draw.pick("B", &[1, 2, 4, 32, 1024]),
-            window_entries_max: *draw.pick("P", &[1, 3, 16, 256, 4096, 4096]),
-            batch_entries_max: *draw.pick("batch", &[1, 2, 16, 512, 512]),
-            retained_entries_max: if draw.chance("short log", 0.3) {
-                draw.range("retained", 10..300)
+            replier_queue_max: *sampler.pick("B", &[1, 2, 4, 32, 1024]),
+            window_entries_max: *sampler.pick("P", &[1, 3, 16, 256, 4096, 4096]),
+            batch_entries_max: *sampler.pick("batch", &[1, 2, 16, 512, 512]),
+            retained_entries_max: if sampler.chance("short log", 0.3) {
+                sampler.range("retained", 10..300)
             } else {
                 LONG_LOG
             },
-            snapshot_after: *draw.pick("snapshot after", &[10, 40, 200, 8_000_000]),
-            chunks_max: *draw.pick("chunks", &[1, 3, 64]),
-            held_entries_max: *draw.pick("held", &[20, 1_000, 1 << 20]),
+            snapshot_after: *sampler.pick("snapshot after", &[10, 40, 200, 8_000_000]),
+            chunks_max: *sampler.pick("chunks", &[1, 3, 64]),
+            held_entries_max: *sampler.pick("held", &[20, 1_000, 1 << 20]),
             order_age_max: Duration::from_millis(
-                *draw.pick("order age", &[40, 200, 1_000, 1_000, 1_000]),
+                *sampler.pick("order age", &[40, 200, 1_000, 1_000, 1_000]),
             ),
-            unordered_max: *draw.pick(
+            unordered_max: *sampler.pick(
                 "unordered",
                 if clients.plain > 0 {
                     &[8, 8, 8, 65_536]
@@ -73,24 +69,23 @@ impl LimitOptions {
                     &[8, 64, 65_536, 65_536]
                 },
             ),
-            fetches_max: *draw.pick("fetches", &[1, 4, 256, 256]),
-            request_max: *draw.pick("request", &[3_000, 8_000, 65_536]),
-            small_buffers: draw.chance("small buffers", 0.2),
-            small_windows: draw.chance("small windows", 0.4),
+            fetches_max: *sampler.pick("fetches", &[1, 4, 256, 256]),
+            request_max: *sampler.pick("request", &[3_000, 8_000, 65_536]),
+            small_buffers: sampler.chance("small buffers", 0.2),
+            small_windows: sampler.chance("small windows", 0.4),
         }
     }
 
-    /// Returns whether the nodes may drop entries from their logs during a run.
+    /// Returns whether nodes may compact their logs during a run.
     pub(super) fn has_short_log(&self) -> bool {
         self.retained_entries_max < LONG_LOG
     }
 
-    /// Keeps at most `entries_max` applied entries in the log.
     pub(super) fn shorten_log(&mut self, entries_max: usize) {
         self.retained_entries_max = self.retained_entries_max.min(entries_max);
     }
 
-    /// `log_entries_max` takes the place of `retained_entries_max`.
+    /// `log_entries_max` overrides `retained_entries_max`.
     pub(super) fn configure(&self, config: &mut WorldConfig, log_entries_max: usize) {
         config.node.timing.order_age_max = self.order_age_max;
 
@@ -128,9 +123,6 @@ impl LimitOptions {
             replier_queue_max,
             window_entries_max,
             batch_entries_max,
-            ..
-        } = self;
-        let Self {
             unordered_max,
             order_age_max,
             fetches_max,

@@ -1,8 +1,8 @@
-//! The options of a run: everything that its seed determines.
+//! Everything about a run that its seed determines.
 //!
-//! [`Options`] has one part for each subject. A part generates its own fields, and applies them to
-//! the [`WorldConfig`]. Each field has its own random stream ([`Draw`]), so a new option does not
-//! change the others. Rules that connect several subjects are methods of `Options`.
+//! Each part of [`Options`] generates its own fields and applies them to the [`WorldConfig`]; rules
+//! that span parts are methods of `Options`. Every field has its own random stream ([`Draw`]), so
+//! adding an option doesn't change the others.
 
 mod aggregator;
 mod bundles;
@@ -60,7 +60,7 @@ pub use self::upgrade::UpgradeOptions;
 pub use self::workload::WorkloadOptions;
 
 pub(super) use self::limits::RETAINED_MAX;
-pub(super) use self::schedule::wait;
+pub(super) use self::schedule::random_delay;
 pub(super) use self::sessions::ENOUGH_FOR_ALL_REPLIES;
 
 use self::random::percent;
@@ -69,78 +69,78 @@ use super::terminal::{TERMINALS, TERMINALS_WITH_ARCHIVER};
 use crate::WorldConfig;
 use crate::streams::stream;
 
-/// Minimum number of voters with which a group survives the replacement of one.
+/// The smallest group that survives replacing a voter.
 pub(super) const REPLACEABLE_MIN: u16 = 3;
 
-/// Maximum number of faults that are listed one by one in the description.
+/// Longer schedules are only summarized in the description.
 const LISTED_MAX: usize = 12;
 
-/// All options that a seed determines.
+/// The options of a run.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Options {
     /// The seed.
     pub seed: u64,
-    /// The size, mode and timing of the cluster.
+    /// Cluster size, mode and timing.
     pub cluster: ClusterOptions,
-    /// The limits of the nodes: windows, queues, logs and snapshots.
+    /// Node limits.
     pub limits: LimitOptions,
-    /// The faults of the aggregators.
+    /// Aggregator faults.
     pub aggregator: AggregatorOptions,
-    /// The gateway or router to which clients send, and its faults.
+    /// The gateway or router.
     pub frontend: FrontendOptions,
-    /// The state of the service, and its faults.
+    /// Service state and faults.
     pub service: ServiceOptions,
-    /// The number of clients, and how they send their requests.
+    /// Client count and behavior.
     pub clients: ClientOptions,
-    /// The limits of sessions, and how clients end them.
+    /// Session limits and lifetimes.
     pub sessions: SessionOptions,
-    /// The number, pace and kinds of the clients' operations.
+    /// Client operations.
     pub workload: WorkloadOptions,
-    /// The network, and its faults other than partitions.
+    /// Network faults other than partitions.
     pub network: NetworkOptions,
-    /// The kinds of network partitions.
+    /// Network partitions.
     pub partitions: PartitionOptions,
-    /// How the processes of nodes start, hang and exit.
+    /// Process starts, hangs and exits.
     pub processes: ProcessOptions,
-    /// The disks of the nodes, and their faults.
+    /// Disks and their faults.
     pub disks: DiskOptions,
-    /// The faults of the clocks.
+    /// Clock faults.
     pub clocks: ClockOptions,
-    /// Keys and encryption, and the attacks on them.
+    /// Keys, encryption and attacks.
     pub security: SecurityOptions,
-    /// What the operator does during the faults.
+    /// Operator activity.
     pub operator: OperatorOptions,
     /// The rolling upgrade.
     pub upgrade: UpgradeOptions,
-    /// The duration and pace of the fault phase.
+    /// Duration and pace of the fault phase.
     pub schedule: ScheduleOptions,
-    /// The checks that follow the recovery.
+    /// Checks after recovery.
     pub ending: EndingOptions,
 }
 
 impl Options {
-    /// Draws the options of a seed.
+    /// Generates the options for `seed`.
     pub fn draw(seed: u64) -> Self {
-        let draw = Draw::new(seed);
-        let cluster = ClusterOptions::draw(draw);
-        let frontend = FrontendOptions::draw(draw);
-        let service = ServiceOptions::draw(draw);
-        let clients = ClientOptions::draw(draw);
-        let limits = LimitOptions::draw(draw, &clients);
-        let sessions = SessionOptions::draw(draw, &clients);
-        let disks = DiskOptions::draw(draw, &service);
+        let sampler = Draw::new(seed);
+        let cluster = ClusterOptions::generate(sampler);
+        let frontend = FrontendOptions::generate(sampler);
+        let service = ServiceOptions::generate(sampler);
+        let clients = ClientOptions::generate(sampler);
+        let limits = LimitOptions::generate(sampler, &clients);
+        let sessions = SessionOptions::generate(sampler, &clients);
+        let disks = DiskOptions::generate(sampler, &service);
         let mut options = Self {
             seed,
-            aggregator: AggregatorOptions::draw(draw),
-            workload: WorkloadOptions::draw(draw, &clients),
-            network: NetworkOptions::draw(draw, cluster.nodes),
-            partitions: PartitionOptions::draw(draw, &limits, &sessions),
-            processes: ProcessOptions::draw(draw, &cluster, &limits, &disks),
-            clocks: ClockOptions::draw(draw, &clients),
-            security: SecurityOptions::draw(draw, &cluster, &frontend),
-            operator: OperatorOptions::draw(draw),
-            upgrade: UpgradeOptions::draw(draw, &disks),
-            schedule: ScheduleOptions::draw(draw),
+            aggregator: AggregatorOptions::generate(sampler),
+            workload: WorkloadOptions::generate(sampler, &clients),
+            network: NetworkOptions::generate(sampler, cluster.nodes),
+            partitions: PartitionOptions::generate(sampler, &limits, &sessions),
+            processes: ProcessOptions::generate(sampler, &cluster, &limits, &disks),
+            clocks: ClockOptions::generate(sampler, &clients),
+            security: SecurityOptions::generate(sampler, &cluster, &frontend),
+            operator: OperatorOptions::generate(sampler),
+            upgrade: UpgradeOptions::generate(sampler, &disks),
+            schedule: ScheduleOptions::generate(sampler),
             ending: EndingOptions::default(),
             cluster,
             frontend,
@@ -151,25 +151,26 @@ impl Options {
             disks,
         };
 
-        // Most mistakes show during faults, so as many faults in less time find more for the same
-        // work.
-        if draw.chance("dense", 0.8) {
+        // Most bugs surface during faults, so packing them more densely finds more for the same CPU
+        // time.
+        if sampler.chance("dense", 0.8) {
             options.condense();
         }
         // Gateways and routers must keep the packets of a request together.
-        if options.has_frontend() && draw.chance("large at the front", 0.5) {
+        if options.has_frontend() && sampler.chance("large at the front", 0.5) {
             options.workload.large = 0.3;
         }
+
         let has_disks = options.disks.is_durable();
         options.set_mode(options.cluster.mode);
-        options.prepare_restarts_and_upgrade(draw);
-        options.favour_service_faults();
-        options.favour_snapshots(draw, has_disks);
-        options.prepare_repairs(draw);
+        options.prepare_restarts_and_upgrade(sampler);
+        options.favor_service_faults();
+        options.favor_snapshots(sampler, has_disks);
+        options.prepare_repairs(sampler);
         options
     }
 
-    /// Shortens the run, but keeps about as many faults.
+    /// Shortens the run, keeping about as many faults.
     fn condense(&mut self) {
         self.schedule.fault_time = self.schedule.fault_time / 4 + self.cluster.tick * 30;
         self.schedule.fault_every /= 3;
@@ -179,88 +180,88 @@ impl Options {
         }
     }
 
-    fn prepare_restarts_and_upgrade(&mut self, draw: Draw) {
+    fn prepare_restarts_and_upgrade(&mut self, sampler: Draw) {
         // A rolling restart waits for each node in turn.
         if self.restarts_nodes() {
             self.schedule.fault_time += Duration::from_millis(150);
         }
-        // Clients must still have operations when the version changes, or the last node restarts.
+        // Clients must still be busy when the version changes or the last node restarts.
         if self.upgrades() || self.restarts_nodes() {
             let think_min = self.schedule.fault_time / (2 * self.workload.operations as u32);
             self.workload.think = self.workload.think.max(think_min);
         }
-        if draw.chance("schemas", if self.upgrades() { 0.6 } else { 0.08 }) {
+
+        if sampler.chance("schemas", if self.upgrades() { 0.6 } else { 0.08 }) {
             self.service.schemas =
-                Some(*draw.pick("successor", &[Schemas::Extended, Schemas::Migrated]));
+                Some(*sampler.pick("successor", &[Schemas::Extended, Schemas::Migrated]));
         }
     }
 
-    /// Leaves out the lasting fault and cancellations, if only they rule out a panic or a damaged
-    /// state. Few runs would meet all conditions for these faults by chance.
-    fn favour_service_faults(&mut self) {
-        let mut helped = self.clone();
-        helped.schedule.lasting = None;
-        helped.workload.cancels = 0.0;
+    /// Drops the lasting fault and cancellations if nothing else rules out a panic or damaged
+    /// state. Few runs would qualify by chance.
+    fn favor_service_faults(&mut self) {
+        let mut relaxed = self.clone();
+        relaxed.schedule.lasting = None;
+        relaxed.workload.cancels = 0.0;
 
-        if helped.panics() {
-            *self = helped;
-        } else if helped.damages_state() {
+        if relaxed.panics() {
+            *self = relaxed;
+        } else if relaxed.damages_state() {
             self.schedule.lasting = None;
         }
     }
 
-    /// Shortens the log in runs whose faults should meet snapshot transfers. `has_disks` is what
-    /// the seed has generated, so that the result does not depend on the mode.
-    fn favour_snapshots(&mut self, draw: Draw, has_disks: bool) {
+    /// Shortens the log so that faults overlap snapshot transfers. `has_disks` is the generated
+    /// value, before the mode overrides it.
+    fn favor_snapshots(&mut self, sampler: Draw, has_disks: bool) {
         let has_service_faults = self.panics() || self.damages_state();
-        if self.network.stragglers && !has_service_faults && draw.chance("late snapshots", 0.4) {
-            // A follower then needs a snapshot while its Appends are held back.
+        if self.network.stragglers && !has_service_faults && sampler.chance("late snapshots", 0.4) {
+            // Makes a follower need a snapshot while its Appends are held back.
             self.limits.shorten_log(RETAINED_MAX);
         }
 
-        let at_snapshots = draw.chance("tails at snapshots", if has_disks { 0.8 } else { 0.5 });
+        let at_snapshots = sampler.chance("tails at snapshots", if has_disks { 0.8 } else { 0.5 });
         if self.partitions.tails && !has_service_faults && at_snapshots {
-            // The former leader then receives a snapshot that ends within its divergent tail.
+            // Makes the old leader receive a snapshot that ends within its divergent tail.
             self.limits.shorten_log(RETAINED_MAX);
             self.limits.snapshot_after = 10;
-            if has_disks && draw.chance("tail alone", 0.5) {
+            if has_disks && sampler.chance("tail alone", 0.5) {
                 self.partitions.tail_alone = self.cluster.tick * 70;
                 self.schedule.fault_time += self.partitions.tail_alone;
             }
         }
 
-        // Laggards must miss more than the log keeps, and their transfers must last.
+        // Laggards must fall behind the log, and their transfers must take a while.
         if self.partitions.laggards {
             self.limits.shorten_log(12);
             self.service.large_states = true;
         }
     }
 
-    /// Keeps the cluster busy while it repairs a panic, a damaged state or laggards.
-    fn prepare_repairs(&mut self, draw: Draw) {
-        // Timers must be due with an entry that panics, and later entries must wait behind it.
+    /// Keeps the cluster busy while it recovers from a panic, a damaged state or laggards.
+    fn prepare_repairs(&mut self, sampler: Draw) {
+        // Timers must be due at the panicking entry, with more entries queued behind it.
         if self.panics() {
             self.workload.reminders = 0.3;
-            self.service.time = self
-                .service
-                .time
-                .max(draw.micros("time before a panic", 0..=600));
+            let time_min = sampler.micros("time before a panic", 0..=600);
+            self.service.time = self.service.time.max(time_min);
         }
-        // Clients must still have operations while these faults are repaired.
+
+        // Clients must still be busy during the repair.
         if self.partitions.laggards || self.damages_state() {
             let think_min = self.schedule.fault_time / self.workload.operations as u32;
             self.workload.think = self.workload.think.max(think_min);
         }
     }
 
-    /// Sets the number of nodes, and adapts options that refer to nodes.
+    /// Sets the number of nodes, and adjusts dependent options.
     pub fn set_nodes(&mut self, nodes: u16) {
         self.cluster.nodes = nodes;
         self.network.set_nodes(nodes);
         self.processes.kills = self.processes.kills.min(self.cluster.minority());
     }
 
-    /// Sets the mode, and adapts options that the mode excludes.
+    /// Sets the mode, and disables options that it doesn't support.
     pub fn set_mode(&mut self, mode: Mode) {
         self.cluster.mode = mode;
         if self.cluster.is_replicated() {
@@ -274,13 +275,13 @@ impl Options {
         self.cluster.cluster_ids = false;
         self.disks.speed = None;
         self.operator.leave_out_changes();
-        // Each copy of a request opens a session here (docs/internals/protocol/sessions.md). A
-        // client sends one, and a gateway up to two. The later sessions must not evict the one that
-        // the client uses.
+        // Without a log, every copy of a request opens a session
+        // (docs/internals/protocol/sessions.md). A client sends one and a gateway up to two, and
+        // the extras must not evict the one in use.
         self.sessions.count_max = self.sessions.count_max.max(3);
     }
 
-    /// Returns the configuration of this run's world.
+    /// Returns the world configuration for this run.
     pub fn world(&self) -> WorldConfig {
         let mut config = WorldConfig::new(self.seed, self.cluster.nodes);
         config.collect = true;
@@ -294,20 +295,21 @@ impl Options {
         config.plain_clients = self.without_sessions();
         config.node.sessionless_clients = !self.names_cluster();
         config.client.needs_cluster = self.names_cluster();
-        // With the policy `Fixed`, every copy of a read is a direct one. But only an entry can
-        // refuse a read that the version in force does not know
-        // (docs/internals/protocol/sessions.md).
+
+        // With `Fixed`, every copy of a read is direct, but only a log entry can reject a read that
+        // the active version doesn't support.
         let hides_refusals = self.clients.policy == Some(Policy::Fixed) && self.upgrades();
-        // With `LoadBalanced`, durable followers ignore every copy of a read, even if their leader
-        // is deaf.
+        // With `LoadBalanced`, durable followers ignore all reads, even if their leader is deaf.
         let needs_leader =
             self.clients.policy == Some(Policy::LoadBalanced) && self.disks.is_durable();
-        config.client.policy = self
-            .clients
-            .policy
-            .filter(|_| !self.has_frontend() && !hides_refusals && !needs_leader);
+        let allows_policy = !self.has_frontend() && !hides_refusals && !needs_leader;
+        config.client.policy = if allows_policy {
+            self.clients.policy
+        } else {
+            None
+        };
 
-        // The order matters, because later parts adjust what earlier ones have set.
+        // Order matters: later parts adjust what earlier ones set.
         self.cluster.configure(&mut config);
         self.limits.configure(&mut config, self.log_entries_max());
         self.service.configure(&mut config);
@@ -324,7 +326,8 @@ impl Options {
         self.clients.configure(&mut config);
         self.sessions.configure(&mut config);
         self.frontend.configure(&mut config, self.cluster.mode);
-        self.partitions.make_room_for_tails(&mut config);
+        self.partitions.allow_long_tails(&mut config);
+
         if self.limits.small_windows {
             windows::shrink(&mut config, Draw::new(self.seed), self.schedule.fault_time);
         }
@@ -334,7 +337,7 @@ impl Options {
         config
     }
 
-    /// Returns the temporary faults of the run, in the order in which they start.
+    /// Returns the temporary faults in start order.
     pub fn faults(&self) -> Vec<Fault> {
         let mut faults: Vec<Fault> = FaultKind::ALL
             .iter()
@@ -365,7 +368,7 @@ impl Options {
             Duration::ZERO
         };
         for number in 1..=self.faults_max(kind) {
-            at += wait(&mut rng, fault_every * pace.every);
+            at += random_delay(&mut rng, fault_every * pace.every);
             if kind == FaultKind::Tail && number == 1 && !tail_alone.is_zero() {
                 at = at.min(tick * 5);
             }
@@ -376,7 +379,7 @@ impl Options {
             let lasts = if pace.lasts == 0 {
                 Duration::ZERO
             } else {
-                wait(&mut rng, fault_every * pace.lasts)
+                random_delay(&mut rng, fault_every * pace.lasts)
             };
             let lasts = match kind {
                 FaultKind::Isolation => lasts + tick * 20,
@@ -395,7 +398,6 @@ impl Options {
         faults
     }
 
-    /// Returns the maximum number of faults of this kind in the run.
     fn faults_max(&self, kind: FaultKind) -> u32 {
         let up_to = |count: u32, is_wanted: bool| if is_wanted { count } else { 0 };
         let any = |is_wanted: bool| up_to(FAULTS_MAX, is_wanted);
@@ -415,7 +417,7 @@ impl Options {
                 any(self.operator.late_commands && self.cluster.is_replicated())
             }
             FaultKind::Stall => any(!self.clocks.stall_max.is_zero()),
-            // A router's workers have no disks, but they restart all the same.
+            // A router's workers restart even though they have no disks.
             FaultKind::Crash => {
                 any(self.processes.crashes && (self.disks.is_durable() || self.router().is_some()))
             }
@@ -433,7 +435,7 @@ impl Options {
             FaultKind::Restart => any(self.restarts_nodes()),
             FaultKind::Backup => any(self.backs_up()),
             FaultKind::ArchiverDown => any(self.archives()),
-            // Only a log spreads new addresses, and only clients with a session ask for them.
+            // New addresses spread through the log, and only clients with a session ask for them.
             FaultKind::Move => {
                 any(self.network.moves && self.cluster.is_replicated() && self.clients.plain == 0)
             }
@@ -478,7 +480,7 @@ impl Options {
         }
     }
 
-    /// Returns the router's settings, if the run has a router. Its workers are independent nodes.
+    /// Returns the router's settings, if there is one. Its workers are independent nodes.
     pub fn router(&self) -> Option<&RouterConfig> {
         self.frontend.router_in(self.cluster.mode)
     }
@@ -488,17 +490,15 @@ impl Options {
         self.frontend.gateway.is_some() || self.router().is_some()
     }
 
-    /// Returns the number of clients without sessions. Behind a router, that is all clients.
+    /// Returns the number of sessionless clients. Behind a router, that's all of them.
     pub fn without_sessions(&self) -> usize {
-        self.clients.plain
-            + if self.router().is_some() {
-                self.clients.with_sessions
-            } else {
-                0
-            }
+        match self.router() {
+            Some(_) => self.clients.count(),
+            None => self.clients.plain,
+        }
     }
 
-    /// Returns the time that the services need for each request during the fault phase.
+    /// Returns the service time per request during the fault phase.
     pub fn time_of_service(&self) -> Duration {
         let time_max = self
             .clients
@@ -518,36 +518,34 @@ impl Options {
             || self.restarts_nodes()
     }
 
-    /// Returns whether the run has rolling restarts. An upgrade has restarts of its own.
+    /// Returns whether the run has rolling restarts, other than those of an upgrade.
     pub fn restarts_nodes(&self) -> bool {
         self.operator.restarts && self.cluster.is_replicated() && !self.upgrades()
     }
 
-    /// Returns whether the operator takes backups. That needs a log.
+    /// Returns whether the operator takes backups.
     pub fn backs_up(&self) -> bool {
         self.operator.backups && self.cluster.is_replicated()
     }
 
-    /// Returns whether the operator runs an archiver. That needs a log.
+    /// Returns whether the operator runs an archiver.
     pub fn archives(&self) -> bool {
         self.operator.archives && self.cluster.is_replicated()
     }
 
-    /// Returns whether the run has a rolling upgrade. That needs a log, and disks or enough nodes
-    /// to replace one. A service without an old program ignores it.
+    /// Returns whether the run has a rolling upgrade. Ignored for a service without an old binary.
     pub fn upgrades(&self) -> bool {
         self.upgrade.is_wanted
             && self.cluster.is_replicated()
             && (self.disks.is_durable() || self.cluster.nodes >= REPLACEABLE_MIN)
     }
 
-    /// Returns whether some writes to the register service panic, and an operator skips them.
+    /// Returns whether some writes panic the register service and have to be skipped.
     ///
-    /// A skip needs a report from each member, and each member needs a state from before the entry.
-    /// The run must also cancel no writes: an abandoned write could be ordered after the operator
-    /// has left.
+    /// A skip needs every member to report in and to have a state from before the entry. Writes
+    /// must not be canceled, or one could be ordered after the operator has left.
     pub fn panics(&self) -> bool {
-        // Without a disk, a node does not keep the snapshot that has repaired its state.
+        // A diskless node doesn't keep the snapshot that repaired its state.
         let may_lose_states = if self.disks.is_durable() {
             self.disks.failures || self.disks.vote_rot
         } else {
@@ -561,14 +559,13 @@ impl Options {
             && self.workload.cancels == 0.0
     }
 
-    /// Returns whether the run damages the state of one replica. That needs at least three nodes,
-    /// because only a majority of the others can tell which state is wrong.
+    /// Returns whether one replica's state gets damaged. It takes at least three nodes to tell
+    /// which state is wrong.
     pub fn damages_state(&self) -> bool {
         self.service.damaged_state && self.keeps_members() && self.cluster.nodes >= 3
     }
 
-    /// Returns whether the group is replicated, and all its initial members are still working at
-    /// the end of the run.
+    /// Returns whether the group is replicated and all initial members work until the end.
     fn keeps_members(&self) -> bool {
         self.cluster.is_replicated()
             && self.processes.kills == 0
@@ -581,8 +578,8 @@ impl Options {
         self.disks.rollbacks && self.disks.is_durable()
     }
 
-    /// Returns whether machines with durability `os` lose their power. The other members replace
-    /// such a node, so they must be a majority.
+    /// Returns whether machines with durability `os` lose power. The other members must be a
+    /// majority in order to replace them.
     pub fn loses_power(&self) -> bool {
         self.disks.power_losses
             && self.disks.is_durable()
@@ -590,30 +587,31 @@ impl Options {
             && self.cluster.nodes >= REPLACEABLE_MIN
     }
 
-    /// Returns the minimum duration of the outage, if the run has one. The leader has resigned
-    /// after 120 ticks. The outage lasts long enough beyond that for short sessions to expire, if
-    /// all time without a leader counted as log time.
+    /// Returns the minimum duration of the outage, if there is one.
+    ///
+    /// The leader resigns within 120 ticks. The remainder is long enough to expire short sessions
+    /// if all leaderless time counted as log time.
     pub fn outage_min(&self) -> Option<Duration> {
-        let counted = self
-            .partitions
-            .outage
-            .filter(|_| self.cluster.is_replicated() && self.cluster.nodes > 1)?;
+        let counted = self.partitions.outage?;
+        if !self.cluster.is_replicated() || self.cluster.nodes <= 1 {
+            return None;
+        }
         Some(self.cluster.tick * 120 + counted + self.sessions.short_expiry().unwrap_or_default())
     }
 
-    /// Returns whether all clocks leap ahead during the faults. A leap would make the nodes forget
-    /// sessionless requests whose copies are still in flight.
+    /// Returns whether clocks leap during the faults. Never with sessionless clients, because nodes
+    /// would forget requests that still have copies in flight.
     pub fn has_leaps(&self) -> bool {
         self.clocks.leaps && self.without_sessions() == 0
     }
 
-    /// Returns whether requests must name their cluster. Sessionless clients cannot.
+    /// Returns whether requests must carry the cluster id, which sessionless clients can't.
     pub fn names_cluster(&self) -> bool {
         self.cluster.cluster_ids && self.without_sessions() == 0
     }
 
-    /// Returns the number of entries that the nodes keep in memory. A run that crashes nodes while
-    /// they install a snapshot keeps few, so that followers need snapshots.
+    /// Returns how many entries nodes keep in memory. Runs with install crashes keep few, so that
+    /// followers need snapshots.
     pub fn log_entries_max(&self) -> usize {
         if self.disks.install_crashes && self.disks.is_durable() && !self.panics() {
             self.limits.retained_entries_max.min(RETAINED_MAX)
@@ -657,7 +655,7 @@ impl Options {
         )
     }
 
-    /// Returns the names of the run's features that no line of its description mentions.
+    /// Returns the enabled features that the rest of the description doesn't mention.
     fn other_features(&self) -> Vec<&'static str> {
         let features = [
             ("isolations", self.partitions.isolations),
@@ -721,7 +719,8 @@ impl Options {
         ];
         features
             .into_iter()
-            .filter_map(|(name, is_drawn)| is_drawn.then_some(name))
+            .filter(|(_, is_enabled)| *is_enabled)
+            .map(|(name, _)| name)
             .collect()
     }
 
@@ -730,16 +729,12 @@ impl Options {
         if faults.len() > LISTED_MAX {
             return writeln!(f, "schedule   {} faults", faults.len());
         }
+        if faults.is_empty() {
+            return writeln!(f, "schedule   nothing");
+        }
+
         let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
-        writeln!(
-            f,
-            "schedule   {}",
-            if faults.is_empty() {
-                "nothing".to_owned()
-            } else {
-                faults.join(", ")
-            }
-        )
+        writeln!(f, "schedule   {}", faults.join(", "))
     }
 }
 
@@ -866,16 +861,17 @@ mod tests {
     }
 
     fn options_with_faults() -> Options {
-        let has_all = |Options {
-                           partitions,
-                           processes,
-                           ..
-                       }: &Options| {
+        let has_all = |options: &Options| {
+            let Options {
+                partitions,
+                processes,
+                ..
+            } = options;
             partitions.splits && partitions.partial && processes.pauses && processes.kills > 0
         };
         (0..)
             .map(Options::draw)
             .find(|options| has_all(options) && options.faults().len() > 8)
-            .expect("some seed draws these faults")
+            .expect("some seed generates these faults")
     }
 }

@@ -1,83 +1,80 @@
-//! Options of the network during the fault phase.
-
 use std::fmt;
 use std::time::Duration;
 
 use super::random::{Draw, percent};
 use crate::{Latency, NetworkConfig, WorldConfig};
 
-/// The network, and its faults other than partitions.
+/// The network during the fault phase, apart from partitions.
 #[derive(Clone, PartialEq, Debug)]
 pub struct NetworkOptions {
-    /// The network during the fault phase.
+    /// Link behavior.
     pub links: NetworkConfig,
-    /// Whether senders make one copy for each node, instead of the network.
+    /// Senders unicast to each node instead of multicasting.
     pub unicast: bool,
-    /// Whether nodes receive their own multicast.
+    /// Nodes receive their own multicasts.
     pub loopback: bool,
-    /// If set, nodes read datagrams in batches during the fault phase, and this is the time between
-    /// two batches.
+    /// If set, nodes read datagrams in batches at this interval.
     pub turn: Option<Duration>,
-    /// Additional loss of datagrams at each node, as a share.
+    /// Additional loss rate for each receiving node.
     pub receiver_loss: Vec<f64>,
-    /// A slow node and its processing time for each datagram, during the fault phase.
+    /// A slow node and its processing time per datagram.
     pub slow: Option<(u16, Duration)>,
-    /// A distant node and its one-way delay to all other hosts, during the fault phase.
+    /// A distant node and its one-way delay to all other hosts.
     pub distant: Option<(u16, Duration)>,
-    /// A node that receives nothing from clients during the fault phase.
+    /// A node that can't hear clients.
     pub deaf: Option<u16>,
-    /// Whether some kinds of messages at times arrive much later, or are all lost.
+    /// Some message kinds are delayed or filtered at times.
     pub stragglers: bool,
-    /// Whether nodes get other addresses.
+    /// Nodes change their addresses.
     pub moves: bool,
-    /// Whether multicast fails at times.
+    /// Multicast fails at times.
     pub multicast_failures: bool,
-    /// Whether clients move behind NATs.
+    /// Clients move behind NATs.
     pub nats: bool,
 }
 
 impl NetworkOptions {
-    pub(super) fn draw(draw: Draw, nodes: u16) -> Self {
-        let lossy_receivers = draw.chance("lossy receivers", 0.3);
+    pub(super) fn generate(sampler: Draw, nodes: u16) -> Self {
+        let lossy_receivers = sampler.chance("lossy receivers", 0.3);
         let loss_of = |id: u16| {
             if lossy_receivers {
-                draw.share_of("receiver loss", id.into(), 0.5)
+                sampler.share_of("receiver loss", id.into(), 0.5)
             } else {
                 0.0
             }
         };
+
         Self {
-            links: links(draw),
-            unicast: draw.chance("unicast", 0.3),
-            // Rare, because a node ignores its own multicast, and each datagram still costs a step.
-            loopback: draw.chance("loopback", 0.2),
-            turn: draw
+            links: links(sampler),
+            unicast: sampler.chance("unicast", 0.3),
+            // Rare, because each looped-back datagram costs a step only to be ignored.
+            loopback: sampler.chance("loopback", 0.2),
+            turn: sampler
                 .chance("batches", 0.4)
-                .then(|| draw.micros("turn", 20..=500)),
+                .then(|| sampler.micros("turn", 20..=500)),
             receiver_loss: (1..=nodes).map(loss_of).collect(),
-            slow: draw.chance("slow", 0.2).then(|| {
+            slow: sampler.chance("slow", 0.2).then(|| {
                 (
-                    draw.range("slow node", 1..=nodes),
-                    draw.micros("slowness", 10..=500),
+                    sampler.range("slow node", 1..=nodes),
+                    sampler.micros("slowness", 10..=500),
                 )
             }),
-            distant: draw.chance("distant", 0.1).then(|| {
+            distant: sampler.chance("distant", 0.1).then(|| {
                 (
-                    draw.range("distant node", 1..=nodes),
-                    draw.micros("distance", 1_000..=30_000),
+                    sampler.range("distant node", 1..=nodes),
+                    sampler.micros("distance", 1_000..=30_000),
                 )
             }),
-            deaf: draw
+            deaf: sampler
                 .chance("deaf", 0.2)
-                .then(|| draw.range("deaf node", 1..=nodes)),
-            stragglers: draw.chance("stragglers", 0.35),
-            moves: draw.chance("moves", 0.2),
-            multicast_failures: draw.chance("multicast failures", 0.15),
-            nats: draw.chance("nats", 0.15),
+                .then(|| sampler.range("deaf node", 1..=nodes)),
+            stragglers: sampler.chance("stragglers", 0.35),
+            moves: sampler.chance("moves", 0.2),
+            multicast_failures: sampler.chance("multicast failures", 0.15),
+            nats: sampler.chance("nats", 0.15),
         }
     }
 
-    /// Adapts the options that refer to nodes to a cluster of this size.
     pub(super) fn set_nodes(&mut self, nodes: u16) {
         self.receiver_loss.resize(nodes.into(), 0.0);
         self.deaf = self.deaf.filter(|id| *id <= nodes);
@@ -120,51 +117,52 @@ impl NetworkOptions {
     }
 }
 
-/// Draws a network. Most have only a few kinds of faults, or none.
-fn links(draw: Draw) -> NetworkConfig {
+/// Most networks have few kinds of faults, or none.
+fn links(sampler: Draw) -> NetworkConfig {
     let mut network = NetworkConfig {
-        latency: latency(draw),
-        in_order: draw.chance("in order", 0.3),
-        loss: draw.share("loss", 0.2),
-        duplicate: draw.share("duplicate", 0.2),
-        corrupt: draw.share("corrupt", 0.05),
+        latency: latency(sampler),
+        in_order: sampler.chance("in order", 0.3),
+        loss: sampler.share("loss", 0.2),
+        duplicate: sampler.share("duplicate", 0.2),
+        corrupt: sampler.share("corrupt", 0.05),
         ..NetworkConfig::default()
     };
-    if draw.chance("has spikes", 0.2) {
-        network.spikes = draw.range("spikes", 0.0..0.02);
-        network.spike = draw.micros("spike", 500..=100_000);
+
+    if sampler.chance("has spikes", 0.2) {
+        network.spikes = sampler.range("spikes", 0.0..0.02);
+        network.spike = sampler.micros("spike", 500..=100_000);
     }
-    if draw.chance("reorders", 0.3) {
-        network.reorder = draw.range("reorder", 0.0..0.3);
-        network.reorder_by = draw.micros("reorder by", 10..=5_000);
+    if sampler.chance("reorders", 0.3) {
+        network.reorder = sampler.range("reorder", 0.0..0.3);
+        network.reorder_by = sampler.micros("reorder by", 10..=5_000);
     }
-    if draw.chance("has bandwidth", 0.25) {
-        network.bandwidth = Some(*draw.pick("Mbit/s", &[10, 100, 1_000, 10_000]) * 1_000_000);
-        network.queue_max = *draw.pick("queue", &[8 << 10, 64 << 10, 1 << 20]);
+    if sampler.chance("has bandwidth", 0.25) {
+        network.bandwidth = Some(*sampler.pick("Mbit/s", &[10, 100, 1_000, 10_000]) * 1_000_000);
+        network.queue_max = *sampler.pick("queue", &[8 << 10, 64 << 10, 1 << 20]);
     }
-    if draw.chance("has processing", 0.25) {
-        network.processing = draw.micros("processing", 1..=60);
+    if sampler.chance("has processing", 0.25) {
+        network.processing = sampler.micros("processing", 1..=60);
     }
-    if draw.chance("has sockets", 0.25) {
-        network.socket_max = *draw.pick("socket", &[8 << 10, 64 << 10, 512 << 10]);
+    if sampler.chance("has sockets", 0.25) {
+        network.socket_max = *sampler.pick("socket", &[8 << 10, 64 << 10, 512 << 10]);
     }
     network
 }
 
-fn latency(draw: Draw) -> Latency {
-    let min = draw.micros("latency", 1..=50);
-    match draw.range("latency's shape", 0..10) {
+fn latency(sampler: Draw) -> Latency {
+    let min = sampler.micros("latency", 1..=50);
+    match sampler.range("latency's shape", 0..10) {
         0 => Latency::Constant(min),
-        1..6 => Latency::jittered(min, draw.micros("jitter", 0..=50)),
-        6 | 7 => Latency::jittered(min, draw.micros("jitter", 50..=5_000)),
+        1..6 => Latency::jittered(min, sampler.micros("jitter", 0..=50)),
+        6 | 7 => Latency::jittered(min, sampler.micros("jitter", 50..=5_000)),
         8 => Latency::LogNormal {
             median: min,
-            sigma: draw.range("sigma", 0.2..1.5),
+            sigma: sampler.range("sigma", 0.2..1.5),
             max: Duration::from_millis(50),
         },
         _ => Latency::HeavyTail {
             min,
-            max: draw.micros("tail", 1_000..=50_000),
+            max: sampler.micros("tail", 1_000..=50_000),
         },
     }
 }

@@ -1,57 +1,54 @@
-//! Options for the commands of operators.
-
 use std::fmt;
 
 use super::cluster::has_changing_members;
 use super::random::Draw;
 use super::schedule::has_lasting_fault;
 
-/// What the operator does during the faults.
+/// Operator activity during the faults.
 #[derive(Clone, PartialEq, Debug)]
 pub struct OperatorOptions {
-    /// Whether nodes are added.
+    /// Nodes are added.
     pub joins: bool,
-    /// Whether members are removed.
+    /// Members are removed.
     pub leaves: bool,
-    /// Whether members lose their state and return as another incarnation.
+    /// Members lose their state and return as a new incarnation.
     pub replaces: bool,
-    /// Whether leadership is transferred without a reason.
+    /// Leadership is transferred at random.
     pub transfers: bool,
-    /// Whether the operator restarts all members one by one; see
-    /// [`Options::restarts_nodes`](super::Options::restarts_nodes).
+    /// Rolling restarts. See [`Options::restarts_nodes`](super::Options::restarts_nodes).
     pub restarts: bool,
-    /// Whether the operator takes backups; see [`Options::backs_up`](super::Options::backs_up).
+    /// Backups are taken. Requires a log.
     pub backups: bool,
-    /// Whether the operator runs an archiver; see [`Options::archives`](super::Options::archives).
+    /// An archiver runs. Requires a log.
     pub archives: bool,
-    /// Whether the settings of the cluster change, and the configurations of nodes differ.
+    /// Cluster settings change, and node configurations differ.
     pub settings: bool,
-    /// Whether an operator asks nodes for snapshots.
+    /// Nodes are asked for snapshots.
     pub snapshot_commands: bool,
-    /// Whether commands of an operator arrive after the cluster has moved on.
+    /// Admin commands arrive after the cluster has moved on.
     pub late_commands: bool,
 }
 
 impl OperatorOptions {
-    pub(super) fn draw(draw: Draw) -> Self {
-        let members = has_changing_members(draw);
-        let changes = |what: &str| members && draw.chance(what, 0.7);
+    pub(super) fn generate(sampler: Draw) -> Self {
+        let members = has_changing_members(sampler);
+        let changes = |what: &str| members && sampler.chance(what, 0.7);
         Self {
             joins: changes("joins"),
             leaves: changes("leaves"),
             replaces: changes("replaces"),
             transfers: changes("transfers"),
-            // A run in which members change has no lasting fault.
-            restarts: (members || !has_lasting_fault(draw)) && draw.chance("restarts", 0.2),
-            backups: draw.chance("backups", 0.2),
-            archives: draw.chance("operator archive", 0.15),
-            settings: draw.chance("settings", 0.25),
-            snapshot_commands: draw.chance("snapshot commands", 0.3),
-            late_commands: draw.chance("late commands", 0.3),
+            // Membership changes would rule out the lasting fault.
+            restarts: (members || !has_lasting_fault(sampler)) && sampler.chance("restarts", 0.2),
+            backups: sampler.chance("backups", 0.2),
+            archives: sampler.chance("operator archive", 0.15),
+            settings: sampler.chance("settings", 0.25),
+            snapshot_commands: sampler.chance("snapshot commands", 0.3),
+            late_commands: sampler.chance("late commands", 0.3),
         }
     }
 
-    /// Leaves out the changes of members, leaders and settings, which need a log.
+    /// Disables the commands that need a log.
     pub(super) fn leave_out_changes(&mut self) {
         self.joins = false;
         self.leaves = false;

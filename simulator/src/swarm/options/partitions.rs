@@ -1,5 +1,3 @@
-//! Options for network partitions.
-
 use std::time::Duration;
 
 use super::limits::LimitOptions;
@@ -7,63 +5,65 @@ use super::random::Draw;
 use super::sessions::SessionOptions;
 use crate::WorldConfig;
 
-/// Minimum value of the window and queue limits in runs with `tails`. It lets a leader that is cut
-/// off build a divergent log tail of this many entries.
+/// Lower bound on the window and queue limits with `tails`, so that an isolated leader can build a
+/// tail this long.
 const TAIL_MAX: usize = 64;
 
-/// The kinds of network partitions.
+/// Enabled kinds of network partitions.
 #[derive(Clone, PartialEq, Debug)]
 pub struct PartitionOptions {
-    /// Whether there are partitions into two sides.
+    /// Partitions into two sides.
     pub splits: bool,
-    /// Whether there are one-way partitions.
+    /// One-way partitions.
     pub one_way: bool,
-    /// Whether some pairs of nodes cannot reach each other.
+    /// Partitions between some pairs of nodes.
     pub partial: bool,
-    /// Whether leaders are cut off from the other nodes, for at least the shortest election
-    /// timeout, while clients still reach them.
+    /// Leaders are cut off from other nodes, but not from clients.
     pub isolations: bool,
-    /// Whether a minority is cut off at times, until it needs snapshots.
+    /// A minority is cut off until it needs snapshots.
     pub laggards: bool,
-    /// If set, the run has a long outage, and this is the maximum time without a leader that counts
-    /// as log time; see [`Options::outage_min`](super::Options::outage_min).
+    /// Enables a long outage, with this limit on the leaderless time that counts as log time. See
+    /// [`Options::outage_min`](super::Options::outage_min).
     pub outage: Option<Duration>,
-    /// Whether leaders are cut off together with all clients, which then send a burst.
+    /// Leaders are isolated together with all clients, which then send a burst.
     pub tails: bool,
-    /// Time for which the first of those faults has the cluster to itself. Other faults would
-    /// interrupt most of the elections and transfers that replace its tail.
+    /// How long the first `Tail` fault runs alone. Other faults would interrupt most of the
+    /// elections and transfers that replace the tail.
     pub tail_alone: Duration,
 }
 
 impl PartitionOptions {
-    pub(super) fn draw(draw: Draw, limits: &LimitOptions, sessions: &SessionOptions) -> Self {
-        let has_outage = draw.chance(
-            "outage",
-            if sessions.short_expiry().is_some() {
-                0.2
-            } else {
-                0.03
-            },
-        );
+    pub(super) fn generate(
+        sampler: Draw,
+        limits: &LimitOptions,
+        sessions: &SessionOptions,
+    ) -> Self {
+        let outage_share = if sessions.short_expiry().is_some() {
+            0.2
+        } else {
+            0.03
+        };
+        let has_outage = sampler.chance("outage", outage_share);
         Self {
-            splits: draw.chance("splits", 0.3),
-            one_way: draw.chance("one-way", 0.3),
-            partial: draw.chance("partial", 0.3),
-            isolations: draw.chance("isolations", 0.35),
-            laggards: limits.has_short_log() && draw.chance("laggards", 0.4),
+            splits: sampler.chance("splits", 0.3),
+            one_way: sampler.chance("one-way", 0.3),
+            partial: sampler.chance("partial", 0.3),
+            isolations: sampler.chance("isolations", 0.35),
+            laggards: limits.has_short_log() && sampler.chance("laggards", 0.4),
             outage: has_outage.then(|| {
-                Duration::from_millis(*draw.pick("leaderless time", &[10, 10, 10, 1_000]))
+                Duration::from_millis(*sampler.pick("leaderless time", &[10, 10, 10, 1_000]))
             }),
-            tails: draw.chance("tails", 0.25),
+            tails: sampler.chance("tails", 0.25),
             tail_alone: Duration::ZERO,
         }
     }
 
-    /// Raises the limits that would keep a divergent tail short, if the run has `tails`.
-    pub(super) fn make_room_for_tails(&self, config: &mut WorldConfig) {
+    /// Raises the limits that would keep a divergent tail short.
+    pub(super) fn allow_long_tails(&self, config: &mut WorldConfig) {
         if !self.tails {
             return;
         }
+
         let limits = &mut config.node.limits;
         limits.window_entries_max = limits.window_entries_max.max(TAIL_MAX);
         limits.replier_queue_max = limits.replier_queue_max.max(TAIL_MAX);

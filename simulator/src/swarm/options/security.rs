@@ -1,52 +1,49 @@
-//! Options for keys, encryption and attackers.
-
 use super::cluster::ClusterOptions;
 use super::frontend::FrontendOptions;
 use super::random::Draw;
 use crate::WorldConfig;
 
-/// Keys and encryption, and the attacks on them.
+/// Keys, encryption and attacks.
 #[derive(Clone, PartialEq, Debug)]
 pub struct SecurityOptions {
-    /// Whether the nodes have secret keys. The forger then also sends from the aggregator's
-    /// address, as if it had compromised the aggregator.
+    /// Nodes have secret keys. The forger then also impersonates a compromised aggregator.
     pub keys: bool,
-    /// Whether all processes seal (encrypt and authenticate) their datagrams with real packet
-    /// protectors.
+    /// All processes seal their datagrams with real packet protectors.
     pub seals: bool,
-    /// Whether a process outside the group sends forged messages.
+    /// An outsider sends forged messages.
     pub forgeries: bool,
-    /// Share of the messages between nodes that are preceded by a forged invalid message from the
-    /// same address.
+    /// Fraction of node-to-node messages preceded by an invalid forgery from the same address.
     pub imposters: f64,
-    /// Whether a client attempts operations that its key does not permit.
+    /// A client tries to exceed its key's permissions.
     pub intruder: bool,
-    /// Whether an attacker replays recorded datagrams. Applies only if `seals` is set.
+    /// An attacker replays recorded datagrams. Requires `seals`.
     pub replays: bool,
-    /// Whether the clocks of packet protectors (the encryption layer) jump. Applies only if `seals`
-    /// is set.
+    /// Packet protectors' clocks jump. Requires `seals`.
     pub protector_clocks: bool,
-    /// Whether clients, gateways, routers and aggregators reload their key files. Applies only if
-    /// `seals` is set.
+    /// Clients and network roles reload their key files. Requires `seals`.
     pub key_reloads: bool,
 }
 
 impl SecurityOptions {
-    pub(super) fn draw(draw: Draw, cluster: &ClusterOptions, frontend: &FrontendOptions) -> Self {
+    pub(super) fn generate(
+        sampler: Draw,
+        cluster: &ClusterOptions,
+        frontend: &FrontendOptions,
+    ) -> Self {
         let may_have_frontend = !cluster.is_replicated() || frontend.gateway.is_some();
         Self {
-            keys: draw.chance("keys", 0.3),
-            seals: draw.chance("seals", 0.15),
-            forgeries: draw.chance("forgeries", if may_have_frontend { 0.7 } else { 0.2 }),
-            imposters: if draw.chance("imposters", 0.4) {
+            keys: sampler.chance("keys", 0.3),
+            seals: sampler.chance("seals", 0.15),
+            forgeries: sampler.chance("forgeries", if may_have_frontend { 0.7 } else { 0.2 }),
+            imposters: if sampler.chance("imposters", 0.4) {
                 0.03
             } else {
                 0.0
             },
-            intruder: draw.chance("intruder", 0.15),
-            replays: draw.chance("replays", 0.8),
-            protector_clocks: draw.chance("guard clocks", 0.7),
-            key_reloads: draw.chance("key reloads", 0.4),
+            intruder: sampler.chance("intruder", 0.15),
+            replays: sampler.chance("replays", 0.8),
+            protector_clocks: sampler.chance("guard clocks", 0.7),
+            key_reloads: sampler.chance("key reloads", 0.4),
         }
     }
 

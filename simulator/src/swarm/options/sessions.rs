@@ -1,5 +1,3 @@
-//! Options of the sessions.
-
 use std::fmt;
 use std::time::Duration;
 
@@ -9,69 +7,68 @@ use super::clients::ClientOptions;
 use super::random::Draw;
 use crate::WorldConfig;
 
-/// A cache of this size never evicts the replies of a run.
+/// A reply cache this large never evicts during a run.
 pub(crate) const ENOUGH_FOR_ALL_REPLIES: usize = 64 << 20;
 
-/// A duration that is longer than any run.
+/// Longer than any run.
 const LONG: Duration = Duration::from_secs(600);
 
-/// The limits of sessions, and how clients end them.
+/// Session limits and lifetimes.
 #[derive(Clone, PartialEq, Debug)]
 pub struct SessionOptions {
-    /// Time after which an unused session expires.
+    /// Idle time after which a session expires.
     pub expiry: Duration,
     /// Maximum number of sessions.
     pub count_max: usize,
-    /// Maximum size of the cached replies, in bytes.
+    /// Reply cache capacity in bytes.
     pub reply_cache_bytes_max: usize,
-    /// Number of sequence numbers that a session accepts, starting at its first unacknowledged one.
+    /// Sequence numbers that a session accepts, counted from its first unacknowledged one.
     pub seq_window: u64,
-    /// Expiry time that clients choose for their sessions, which they then keep alive.
+    /// Expiry that clients request for their sessions, which they then keep alive.
     pub own_expiry: Option<Duration>,
-    /// Whether the sessions of the clients are anonymous.
+    /// Sessions are anonymous.
     pub anonymous: bool,
-    /// Share of operations after which a client stays idle until its session expires.
+    /// Fraction of operations after which a client idles until its session expires.
     pub rests: f64,
-    /// Share of operations after which a client ends its session.
+    /// Fraction of operations after which a client ends its session.
     pub closes: f64,
-    /// Whether clients abandon their sessions instead of closing them.
+    /// Clients abandon their sessions instead of closing them.
     pub abandons: bool,
 }
 
 impl SessionOptions {
-    pub(super) fn draw(draw: Draw, clients: &ClientOptions) -> Self {
-        let are_short = draw.chance("short sessions", 0.2);
+    pub(super) fn generate(sampler: Draw, clients: &ClientOptions) -> Self {
+        let are_short = sampler.chance("short sessions", 0.2);
         Self {
             expiry: if are_short {
-                draw.micros("expiry", 20_000..=300_000)
+                sampler.micros("expiry", 20_000..=300_000)
             } else {
                 LONG
             },
-            // With fewer sessions than clients, the clients would evict each other's sessions for
-            // ever.
-            count_max: if draw.chance("few sessions", 0.1) {
+            // With fewer sessions than clients, they would evict each other forever.
+            count_max: if sampler.chance("few sessions", 0.1) {
                 clients.count()
             } else {
                 65_536
             },
-            reply_cache_bytes_max: *draw
+            reply_cache_bytes_max: *sampler
                 .pick("reply cache", &[300, 3_000, 64 << 20, 64 << 20, 64 << 20]),
-            seq_window: *draw.pick("seq window", &[1, 2, 5, 1024, 1024, 1024]),
-            own_expiry: draw
+            seq_window: *sampler.pick("seq window", &[1, 2, 5, 1024, 1024, 1024]),
+            own_expiry: sampler
                 .chance("keep-alives", 0.2)
-                .then(|| draw.micros("own expiry", 100_000..=300_000)),
-            anonymous: draw.chance("anonymous", 0.05),
+                .then(|| sampler.micros("own expiry", 100_000..=300_000)),
+            anonymous: sampler.chance("anonymous", 0.05),
             rests: if are_short { 0.02 } else { 0.0 },
-            closes: if draw.chance("closes", 0.2) {
+            closes: if sampler.chance("closes", 0.2) {
                 0.05
             } else {
                 0.0
             },
-            abandons: draw.chance("abandons", 0.3),
+            abandons: sampler.chance("abandons", 0.3),
         }
     }
 
-    /// Returns the time after which sessions expire, if it is short enough to pass during a run.
+    /// Returns the session expiry, if it's short enough to elapse during a run.
     pub(super) fn short_expiry(&self) -> Option<Duration> {
         let expiry = self.own_expiry.unwrap_or(LONG).min(self.expiry);
         (expiry < LONG).then_some(expiry)

@@ -1,6 +1,6 @@
-//! The options of the runs whose service has a table (docs/internals/protocol/snapshots.md#tables).
+//! Options for services with a table. See docs/internals/protocol/snapshots.md#tables.
 //!
-//! The reference for each durable replica is a copy with its table in memory
+//! Each durable replica is compared with an in-memory copy
 //! ([`Restored`](crate::checkers::restored::Restored)).
 
 use std::fmt;
@@ -9,26 +9,27 @@ use hovercraft_core::config::SnapshotLimits;
 
 use super::random::Draw;
 
-/// Share of the runs with a table.
+/// Fraction of runs with a table.
 const SHARE: f64 = 0.25;
 
-/// When the durable nodes of a run take checkpoints of their tables. No other option of the run
-/// depends on these values.
+/// When durable nodes checkpoint their tables. No other option depends on these.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Tables {
-    /// Number of entries after which a checkpoint is due.
+    /// Entries between checkpoints.
     pub after_entries: u64,
-    /// Bytes of journal or of table changes after which a checkpoint is due. With a small value,
-    /// execution has to wait for checkpoints.
+    /// Bytes of WAL or table changes between checkpoints. Small values make execution wait.
     pub after_bytes: usize,
 }
 
 impl Tables {
-    /// Draws the options, if the run has a table.
-    pub(super) fn draw(draw: Draw) -> Option<Self> {
-        draw.chance("tables", SHARE).then(|| Self {
-            after_entries: *draw.pick("checkpoint entries", &[1, 3, 10, 25, 50]),
-            after_bytes: *draw.pick("checkpoint bytes", &[500, 8_000, 1 << 24, 1 << 24]),
+    pub(super) fn generate(sampler: Draw) -> Option<Self> {
+        if !sampler.chance("tables", SHARE) {
+            return None;
+        }
+
+        Some(Self {
+            after_entries: *sampler.pick("checkpoint entries", &[1, 3, 10, 25, 50]),
+            after_bytes: *sampler.pick("checkpoint bytes", &[500, 8_000, 1 << 24, 1 << 24]),
         })
     }
 

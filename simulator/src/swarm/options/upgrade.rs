@@ -1,30 +1,26 @@
-//! Options of a rolling upgrade.
-
 use super::disks::DiskOptions;
 use super::random::Draw;
 
 /// The rolling upgrade.
 #[derive(Clone, PartialEq, Debug)]
 pub struct UpgradeOptions {
-    /// Whether the nodes begin with an old program and get the new one; see
-    /// [`Options::upgrades`](super::Options::upgrades).
+    /// Nodes start with an old binary. See [`Options::upgrades`](super::Options::upgrades).
     pub is_wanted: bool,
-    /// Whether nodes go back to the old program during an upgrade.
+    /// Some nodes are downgraded again.
     pub downgrades: bool,
-    /// Whether the operator holds back the switch to the new service version, and releases it
-    /// later.
+    /// The operator holds the version change and releases it later.
     pub holds: bool,
-    /// Whether durable nodes may get the new program all at once.
+    /// Durable nodes may all be upgraded together.
     pub at_once: bool,
 }
 
 impl UpgradeOptions {
-    pub(super) fn draw(draw: Draw, disks: &DiskOptions) -> Self {
+    pub(super) fn generate(sampler: Draw, disks: &DiskOptions) -> Self {
         Self {
-            is_wanted: draw.chance("upgrade", if disks.is_durable() { 0.3 } else { 0.15 }),
-            downgrades: draw.chance("downgrades", 0.6),
-            holds: draw.chance("holds", 0.3),
-            at_once: draw.chance("upgrade at once", 0.25),
+            is_wanted: sampler.chance("upgrade", if disks.is_durable() { 0.3 } else { 0.15 }),
+            downgrades: sampler.chance("downgrades", 0.6),
+            holds: sampler.chance("holds", 0.3),
+            at_once: sampler.chance("upgrade at once", 0.25),
         }
     }
 }

@@ -1,6 +1,4 @@
-//! Small windows, and counters that wrap within a run.
-//!
-//! With their usual sizes, no run fills these windows or reaches the end of these counters.
+//! Small windows and nearly wrapped counters, since no run would exhaust the default ones.
 
 use std::time::Duration;
 
@@ -9,17 +7,15 @@ use r2p2::wire::Session;
 use super::random::Draw;
 use crate::WorldConfig;
 
-/// Time after which the microseconds in the extension *timing* wrap.
+/// When the microsecond counter in the *timing* extension wraps.
 const TIMING_WRAPS_AT: Duration = Duration::from_micros(1 << 32);
-/// The highest round number in the retransmission of a client's messages before the round labels
-/// wrap around.
+/// The last event retransmission round before round labels wrap.
 const LAST_ROUND: u64 = 0x7fff;
 
-/// Reduces the windows and queues of a run, and starts counters just before they wrap. Each change
-/// applies in half of the runs that call this, so that one full window does not keep the others
+/// Each change applies only half of the time, so that one full window doesn't keep the others
 /// empty.
-pub(super) fn shrink(config: &mut WorldConfig, draw: Draw, fault_time: Duration) {
-    let is_small = |name| draw.chance(name, 0.5);
+pub(super) fn shrink(config: &mut WorldConfig, sampler: Draw, fault_time: Duration) {
+    let is_small = |name| sampler.chance(name, 0.5);
     let limits = &mut config.node.limits;
     let indexed = limits.window_entries_max.max(16);
     for (name, limit, small) in [
@@ -31,7 +27,7 @@ pub(super) fn shrink(config: &mut WorldConfig, draw: Draw, fault_time: Duration)
             &mut limits.snapshots.reads_in_flight_max,
             2,
         ),
-        // A follower takes only Appends whose bodies may all be missing.
+        // A follower only accepts an Append if it could track all of its bodies as missing.
         ("few missing bodies", &mut limits.fetch.wanted_max, 64),
         (
             "few indexed requests",
@@ -43,6 +39,7 @@ pub(super) fn shrink(config: &mut WorldConfig, draw: Draw, fault_time: Duration)
             *limit = small;
         }
     }
+
     if is_small("short leaderless time") {
         config.node.timing.leaderless_max = Duration::from_millis(5);
     }
@@ -53,20 +50,18 @@ pub(super) fn shrink(config: &mut WorldConfig, draw: Draw, fault_time: Duration)
         config.salt_packets_max = Some(500);
     }
     if is_small("small feedback windows") {
-        config
-            .gateway
-            .iter_mut()
-            .for_each(|gateway| gateway.feedback_window = 64);
-        config
-            .router
-            .iter_mut()
-            .for_each(|router| router.feedback_window = 64);
+        if let Some(gateway) = &mut config.gateway {
+            gateway.feedback_window = 64;
+        }
+        if let Some(router) = &mut config.router {
+            router.feedback_window = 64;
+        }
     }
     if is_small("counters before their wrap") {
         config.client.updates_after =
-            Session::UPDATE_NUMBER_MAX - draw.range("updates before the wrap", 0..8);
-        config.rounds_after = Some(LAST_ROUND - draw.range("rounds before the wrap", 0..3));
-        (config.clocks.start_min, config.clocks.start_max) =
-            (TIMING_WRAPS_AT - fault_time, TIMING_WRAPS_AT);
+            Session::UPDATE_NUMBER_MAX - sampler.range("updates before the wrap", 0..8);
+        config.rounds_after = Some(LAST_ROUND - sampler.range("rounds before the wrap", 0..3));
+        config.clocks.start_min = TIMING_WRAPS_AT - fault_time;
+        config.clocks.start_max = TIMING_WRAPS_AT;
     }
 }

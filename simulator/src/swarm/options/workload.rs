@@ -1,5 +1,3 @@
-//! Options of the operations that clients submit.
-
 use std::fmt;
 use std::time::Duration;
 
@@ -7,39 +5,40 @@ use super::clients::ClientOptions;
 use super::random::{Draw, percent};
 use super::sessions::SessionOptions;
 
-/// The number, pace and kinds of the clients' operations.
+/// The number, pace and mix of client operations.
 #[derive(Clone, PartialEq, Debug)]
 pub struct WorkloadOptions {
-    /// Number of operations of each client.
+    /// Operations per client.
     pub operations: usize,
-    /// Maximum number of a client's operations in flight.
+    /// Maximum operations in flight per client.
     pub pipeline: usize,
-    /// Mean time between a reply and the client's next operation.
+    /// Mean think time between a reply and the next operation.
     pub think: Duration,
     /// Number of registers.
     pub registers: u64,
-    /// Weights of the operations get, set, cas and add.
+    /// Weights of get, set, cas and add.
     pub mix: [u32; 4],
-    /// Share of requests with several packets.
+    /// Fraction of requests that span several packets.
     pub large: f64,
-    /// Share of requests that are longer than the nodes accept.
+    /// Fraction of requests over the size limit.
     pub oversized: f64,
-    /// Share of operations whose reply is longer than 8 bytes.
+    /// Fraction of replies larger than 8 bytes.
     pub long_replies: f64,
-    /// Share of operations that the client labels wrongly: a write as a read, or a read as a write.
+    /// Fraction of reads labeled as writes, and vice versa.
     pub wrong_kinds: f64,
-    /// Share of operations that are cancelled.
+    /// Fraction of operations that are canceled.
     pub cancels: f64,
-    /// Share of writes that set timers or send messages to clients.
+    /// Fraction of writes that set timers or send events.
     pub reminders: f64,
 }
 
 impl WorkloadOptions {
-    pub(super) fn draw(draw: Draw, clients: &ClientOptions) -> Self {
+    pub(super) fn generate(sampler: Draw, clients: &ClientOptions) -> Self {
         Self {
-            operations: draw.range("operations", 20..=200),
-            // A lone read goes through the log, so direct reads need several operations in flight.
-            pipeline: *draw.pick(
+            operations: sampler.range("operations", 20..=200),
+            // A single read goes through the log, so direct reads need several operations in
+            // flight.
+            pipeline: *sampler.pick(
                 "pipeline",
                 if clients.direct_reads {
                     &[2, 2, 4, 4, 16]
@@ -47,20 +46,20 @@ impl WorkloadOptions {
                     &[1, 1, 2, 4, 16]
                 },
             ),
-            think: draw.micros("think", 0..=5_000),
-            registers: draw.range("registers", 1..=5),
+            think: sampler.micros("think", 0..=5_000),
+            registers: sampler.range("registers", 1..=5),
             mix: [
-                draw.range("get", 0..=4),
-                draw.range("set", 0..=3),
-                draw.range("cas", 0..=2),
-                draw.range("add", 1..=4),
+                sampler.range("get", 0..=4),
+                sampler.range("set", 0..=3),
+                sampler.range("cas", 0..=2),
+                sampler.range("add", 1..=4),
             ],
-            large: draw.share("large", 0.2),
-            oversized: draw.share("oversized", 0.05),
-            long_replies: draw.share("long replies", 0.2),
-            wrong_kinds: draw.share("wrong kinds", 0.3),
-            cancels: draw.share("cancels", 0.1),
-            reminders: if draw.chance("reminders", 0.3) {
+            large: sampler.share("large", 0.2),
+            oversized: sampler.share("oversized", 0.05),
+            long_replies: sampler.share("long replies", 0.2),
+            wrong_kinds: sampler.share("wrong kinds", 0.3),
+            cancels: sampler.share("cancels", 0.1),
+            reminders: if sampler.chance("reminders", 0.3) {
                 0.3
             } else {
                 0.0
@@ -68,7 +67,7 @@ impl WorkloadOptions {
         }
     }
 
-    /// Writes the last line of the description, without a line break.
+    /// Writes the last line of the description, without a newline.
     pub(super) fn describe(
         &self,
         f: &mut fmt::Formatter<'_>,
@@ -90,9 +89,6 @@ impl WorkloadOptions {
             think,
             registers,
             mix,
-            ..
-        } = self;
-        let Self {
             cancels,
             large,
             oversized,
@@ -102,6 +98,7 @@ impl WorkloadOptions {
         } = *self;
         let [cancels, large, oversized, long_replies, wrong_kinds, rests] =
             [cancels, large, oversized, long_replies, wrong_kinds, rests].map(percent);
+
         write!(
             f,
             "workload   {with_sessions} clients with sessions, {plain} without, {operations} \

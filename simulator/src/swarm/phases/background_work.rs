@@ -1,6 +1,5 @@
-//! Work that a recovered cluster must do without any request: it fires timers, and delivers
-//! messages (docs/internals/protocol/services.md#timers,
-//! docs/internals/protocol/services.md#events).
+//! Checks that an idle cluster fires timers and delivers events. See
+//! docs/internals/protocol/services.md#timers.
 
 use std::time::Duration;
 
@@ -9,18 +8,26 @@ use crate::swarm::options::Options;
 use crate::swarm::timing::{HEAL_BOUND, LOOK_EVERY};
 use crate::swarm::workload::Workload;
 
-/// A run does not wait for timers that are due later than this.
+/// Timers further out than this aren't awaited.
 const TIMER_WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// Runs the world until the next timer has fired, if it is due soon, and the clients have received
-/// all messages that the service has sent them so far. The error says what is missing.
+/// The events that the service has sent to an open session.
+struct SentEvents {
+    client: usize,
+    session: u64,
+    count: usize,
+}
+
+/// Runs until the next timer has fired, if it's due soon, and clients have received all events sent
+/// so far.
 pub(super) fn finish(
     options: &Options,
     world: &mut World,
     workload: &mut Workload,
 ) -> Result<(), String> {
-    // The last writes may have sent messages that the record of the sessions lacks so far.
+    // The last writes may have sent events that aren't recorded yet.
     workload.check_sessions(options, world);
+
     let node = world.leader().unwrap_or(1);
     let timer = world.applier(node).and_then(|applier| {
         applier
@@ -28,38 +35,44 @@ pub(super) fn finish(
             .next()
             .filter(|at| *at <= applier.sessions().time() + TIMER_WAIT_MAX)
     });
-    let open = world
-        .clients()
-        .iter()
-        .enumerate()
-        .filter_map(|(number, client)| Some((number, client.core().session()?)));
-    let owed: Vec<_> = open
-        .map(|(number, id)| (number, id, workload.sessions.sent(id)))
-        .collect();
-    let mut end = world.now();
-    let mut left = usize::MAX;
-    while world.observer().violation().is_none() {
-        // Nodes retransmit few messages at a time, so the bound is for the next one.
-        let lacked = owed
-            .iter()
-            .map(|&(_, id, count)| workload.sessions.lacks(id, count))
-            .sum();
-        if lacked < left {
-            (end, left) = (world.now() + HEAL_BOUND, lacked);
+    let mut sent = Vec::new();
+    for (number, client) in world.clients().iter().enumerate() {
+        if let Some(session) = client.core().session() {
+            sent.push(SentEvents {
+                client: number,
+                session,
+                count: workload.sessions.sent(session),
+            });
         }
+    }
+
+    let mut end = world.now();
+    let mut fewest_missing = usize::MAX;
+    while world.observer().violation().is_none() {
+        // Nodes retransmit only a few events at a time, so any progress resets the deadline.
+        let missing = sent
+            .iter()
+            .map(|events| workload.sessions.undelivered(events.session, events.count))
+            .sum();
+        if missing < fewest_missing {
+            end = world.now() + HEAL_BOUND;
+            fewest_missing = missing;
+        }
+
         let mut appliers = (1..=world.hosts()).filter_map(|id| world.applier(id));
-        // An earlier timer or the end of a session may cancel the timer. No entry then reaches its
+        // An earlier timer or a closing session may cancel the timer, and then no entry reaches its
         // time.
         let next = world
             .applier(world.leader().unwrap_or(node))
             .map(|applier| applier.timers().next());
         let timer = timer.filter(|at| next.is_none_or(|next| next.is_some_and(|next| next <= *at)));
         let timer = timer.filter(|at| appliers.all(|applier| applier.sessions().time() < *at));
-        let lacking = owed.iter().find(|&&(number, id, count)| {
-            world.client(number).core().session() == Some(id)
-                && workload.sessions.lacks(id, count) > 0
+        let undelivered = sent.iter().find(|events| {
+            world.client(events.client).core().session() == Some(events.session)
+                && workload.sessions.undelivered(events.session, events.count) > 0
         });
-        match (timer, lacking) {
+
+        match (timer, undelivered) {
             (None, None) => break,
             _ if world.now() < end => world.run_for(LOOK_EVERY),
             (Some(at), _) => {
@@ -67,8 +80,8 @@ pub(super) fn finish(
                     "the timer for {at:?} does not fire in an idle cluster"
                 ));
             }
-            (_, Some((number, _, count))) => {
-                return Err(format!("client {number} never receives message {count}"));
+            (_, Some(SentEvents { client, count, .. })) => {
+                return Err(format!("client {client} never receives message {count}"));
             }
         }
         workload.check_sessions(options, world);

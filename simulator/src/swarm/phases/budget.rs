@@ -1,9 +1,7 @@
-//! The traffic that a cluster without faults may cause.
+//! Traffic budgets for a fault-free cluster.
 //!
-//! A [`Meter`] counts what all processes send, and compares it with a budget. The budget follows
-//! from the normal case of the protocol (docs/internals/protocol/normal-case.md): so much for each
-//! heartbeat, for each log entry and for each operation. A multicast counts once, as on the link of
-//! its sender.
+//! A [`Meter`] compares what all processes send with a budget per heartbeat, log entry and
+//! operation, derived from docs/internals/protocol/normal-case.md. A multicast counts once.
 
 use std::ops::{Add, Mul};
 use std::time::Duration;
@@ -18,37 +16,29 @@ use crate::World;
 use crate::checkers::{self, Violation};
 use crate::world::{Sent, Traffic};
 
-/// Factor by which the traffic may exceed that of the normal case. Timers are not exact, and a
-/// timeout may end just before the reply arrives.
+/// Allowance for imprecise timers, and for timeouts that fire just before the reply arrives.
 const SLACK: f64 = 1.25;
-/// Interval at which nodes send their state hashes, and announce themselves to a gateway or router.
+/// Interval of state hashes, and of announcements to a gateway or router.
 pub(super) const ANNOUNCED_EVERY: Duration = Duration::from_millis(250);
-/// Shortest interval at which a node asks another node for the membership, or introduces its
-/// process.
+/// Minimum interval between a node's membership queries or hellos.
 const ASKED_EVERY: Duration = Duration::from_millis(100);
-/// Shortest interval at which a client probes its paths to the nodes.
+/// Minimum interval between a client's path probes.
 const PROBED_EVERY: Duration = Duration::from_millis(400);
-/// Number of keep-alives within the expiry time of a session.
+/// Keep-alives per session expiry period.
 const KEEP_ALIVES: u32 = 4;
-/// Length of a message without entries and bodies: header, envelope, and a dozen numbers.
+/// Size of a message without payload: header, envelope and a dozen numbers.
 const SHORT_LEN: usize = HEADER_LEN + ENVELOPE_LEN + 12 * 8;
-/// Bytes that a list of the members, or of their acknowledgements, has for each of them.
+/// Bytes per member in a membership or acknowledgement list.
 const MEMBER_LEN: usize = 64;
 
-/// Duration of one measurement of an idle cluster, in ticks.
+/// Length of one idle measurement.
 const IDLE_TICKS: u32 = 50;
-/// Time within which a cluster's traffic must fall to the idle level. A follower may wait 7 s for a
-/// snapshot.
-const REST_WITHIN: Duration = Duration::from_secs(8);
+/// Deadline for traffic to fall to the idle level. A follower may wait 7 s for a snapshot.
+const IDLE_WITHIN: Duration = Duration::from_secs(8);
 
-/// Runs a world without any operation, until its traffic is that of an idle cluster.
-///
-/// `is_impaired` says that a fault lasts, so that any follower may need copies.
-///
-/// # Errors
-/// The traffic stays higher.
-pub(super) fn come_to_rest(world: &mut World, is_impaired: bool) -> checkers::Result {
-    let end = world.now() + REST_WITHIN;
+/// Waits for traffic to fall to the idle level. `is_impaired` is as in [`Meter::check`].
+pub(super) fn await_idle(world: &mut World, is_impaired: bool) -> checkers::Result {
+    let end = world.now() + IDLE_WITHIN;
     loop {
         let meter = Meter::start(world);
         world.run_for(world.config().node.timing.tick * IDLE_TICKS);
@@ -59,49 +49,42 @@ pub(super) fn come_to_rest(world: &mut World, is_impaired: bool) -> checkers::Re
     }
 }
 
-/// The lengths of the request and the reply of an operation, in bytes.
+/// An operation's request and reply sizes, in bytes.
 pub type Lengths = (usize, usize);
 
-/// Measures the traffic of a simulated cluster against a budget. It holds the counts from the start
-/// of the measurement.
+/// Checks a cluster's traffic against a budget.
 pub struct Meter {
+    // Counter values at the start of the measurement.
     since: Instant,
     sent: Sent,
     traffic: Traffic,
     last: LogIndex,
     messages: u64,
-    /// Number of probes that each client has sent.
     probes: Vec<u64>,
-    /// Request and reply lengths of the operations that were passed to [`Self::allow_forward_ids`].
+    /// Operations passed to [`Self::allow_forward_ids`].
     by_forward_ids: Vec<Lengths>,
 }
 
 impl Meter {
-    /// Begins to measure the traffic of a world.
+    /// Starts measuring.
     pub fn start(world: &World) -> Self {
-        let sent = world.network().sent();
-        let traffic = world.network().traffic().clone();
-        let last = last_index(world);
-        let messages = messages(world);
-        let probes = probes(world).collect();
         Self {
             since: world.now(),
-            sent,
-            traffic,
-            last,
-            messages,
-            probes,
+            sent: world.network().sent(),
+            traffic: world.network().traffic().clone(),
+            last: last_index(world),
+            messages: messages(world),
+            probes: probes(world).collect(),
             by_forward_ids: Vec::new(),
         }
     }
 
-    /// Extends the budget for an operation that must be ordered in the log, but that its client
-    /// sends to one node only. The other nodes must then fetch its body.
+    /// Budgets for a logged operation that was sent to only one node, so that the others fetch its
+    /// body.
     pub(super) fn allow_forward_ids(&mut self, lengths: Lengths) {
         self.by_forward_ids.push(lengths);
     }
 
-    /// Returns what all processes have sent since the start.
     pub(super) fn sent(&self, world: &World) -> Sent {
         let now = world.network().sent();
         Sent {
@@ -110,12 +93,13 @@ impl Meter {
         }
     }
 
-    /// Checks the traffic since the start, during which clients have executed these `operations`.
-    /// `what` names the cluster in a violation. `is_impaired` says that a fault lasts, so that any
-    /// follower may need unicast copies.
+    /// Checks the traffic since the start, during which clients ran `operations`.
+    ///
+    /// `what` describes the cluster in a violation. Set `is_impaired` under a lasting fault, when
+    /// any follower may need unicast copies.
     ///
     /// # Errors
-    /// The processes have sent more datagrams or more bytes than the budget allows.
+    /// Fails if the datagrams or bytes sent exceed the budget.
     pub fn check(
         &self,
         world: &World,
@@ -130,27 +114,27 @@ impl Meter {
             self.probing_clients(world)
         };
         let prices = Prices::of(world, is_impaired, probing);
-        let mut work = operations.iter().fold(Cost::default(), |sum, lengths| {
-            sum + prices.operation(*lengths)
-        });
-        work = self
-            .by_forward_ids
-            .iter()
-            .fold(work, |sum, lengths| sum + prices.forward_ids(*lengths));
+
+        let mut work = Cost::default();
+        for &lengths in operations {
+            work = work + prices.operation(lengths);
+        }
+        for &lengths in &self.by_forward_ids {
+            work = work + prices.forward_ids(lengths);
+        }
         if prices.mode == Mode::Unreplicated || prices.members <= 1.0 {
-            // Without followers, the price of an entry does not cover the request for a session.
+            // Without followers, an entry's price doesn't cover the request that opens a session.
             let others = last_index(world).saturating_sub(self.last + operations.len() as u64);
             work = work + prices.update() * others as f64;
         }
         self.compare(world, what, work, &prices)
     }
 
-    /// Checks the traffic since the start, during which one node has received `count` pieces of
-    /// `len` bytes each from another node. For each piece, the receiver may report that it has
-    /// arrived, is stored, and is applied.
+    /// Checks the traffic since the start, during which one node sent another `count` pieces of
+    /// `len` bytes. The receiver may report each piece as received, stored and applied.
     ///
     /// # Errors
-    /// The processes have sent more datagrams or more bytes than the budget allows.
+    /// Fails if the datagrams or bytes sent exceed the budget.
     pub fn check_transfer(
         &self,
         world: &World,
@@ -159,15 +143,10 @@ impl Meter {
         len: usize,
     ) -> checkers::Result {
         let prices = Prices::of(world, true, self.probing_clients(world));
-        self.compare(
-            world,
-            what,
-            (prices.message(len) + prices.message(0) * 3.0) * count as f64,
-            &prices,
-        )
+        let per_piece = prices.message(len) + prices.message(0) * 3.0;
+        self.compare(world, what, per_piece * count as f64, &prices)
     }
 
-    /// Returns the number of clients that have sent a probe since the start.
     fn probing_clients(&self, world: &World) -> usize {
         probes(world)
             .zip(&self.probes)
@@ -175,8 +154,7 @@ impl Meter {
             .count()
     }
 
-    /// Returns the number of datagrams of each kind since the start. A multicast counts once for
-    /// each receiver.
+    /// Returns the datagrams sent per kind, counting a multicast once per receiver.
     fn kinds(&self, world: &World) -> impl Iterator<Item = (&'static str, u64)> {
         let kinds = world.network().traffic().iter().zip(self.traffic.iter());
         kinds.map(|((kind, now), (_, before))| (kind, now.sent - before.sent))
@@ -187,23 +165,21 @@ impl Meter {
         let sent = self.sent(world);
         let entries = last_index(world).saturating_sub(self.last);
         let messages = messages(world).saturating_sub(self.messages);
-        // Most measurements see few of the possible hashes. Their price must not hide other
-        // traffic.
+
+        // Most measurements see few of the possible hashes, and the unused budget must not hide
+        // other traffic.
         let (_, hashes) = self
             .kinds(world)
             .find(|(kind, _)| *kind == "state_hash")
             .expect("`Traffic` has this kind");
         let hashes = prices.message(0) * prices.hashes_max(time, entries).min(hashes as f64);
         let log = prices.entry() * entries as f64 + hashes;
-        let budget = (prices.idle(time)
-            + prices.probes(time)
-            + log
-            + prices.event() * messages as f64
-            + work)
-            * SLACK;
+        let events = prices.event() * messages as f64;
+        let budget = (prices.idle(time) + prices.probes(time) + log + events + work) * SLACK;
         if sent.datagrams as f64 <= budget.datagrams && sent.bytes as f64 <= budget.bytes {
             return Ok(());
         }
+
         let kinds = self.kinds(world).filter(|(_, count)| *count > 0);
         let kinds: Vec<String> = kinds
             .map(|(kind, count)| format!("{count} {kind}"))
@@ -222,7 +198,6 @@ impl Meter {
     }
 }
 
-/// Returns the highest index in the log of any running node.
 fn last_index(world: &World) -> LogIndex {
     let nodes = (1..=world.hosts()).filter_map(|id| world.node(id));
     nodes
@@ -231,7 +206,6 @@ fn last_index(world: &World) -> LogIndex {
         .unwrap_or(0)
 }
 
-/// Returns the number of messages that the services of the running nodes have sent to clients.
 fn messages(world: &World) -> u64 {
     (1..=world.hosts())
         .filter_map(|id| world.applier(id))
@@ -239,7 +213,6 @@ fn messages(world: &World) -> u64 {
         .sum()
 }
 
-/// Returns the number of probes that each client has sent.
 fn probes(world: &World) -> impl Iterator<Item = u64> {
     world
         .clients()
@@ -247,13 +220,12 @@ fn probes(world: &World) -> impl Iterator<Item = u64> {
         .map(|client| client.counters().probes_sent)
 }
 
-/// Returns how often a timer with the interval `every` can fire within `time`. Clocks are up to a
-/// tenth too fast, and a timer may fire at the very start.
+/// Returns how often a periodic timer can fire within `time`, given that clocks run up to 10% fast
+/// and it may fire at the very start.
 fn firings(time: Duration, every: Duration) -> f64 {
     (1.1 * time.div_duration_f64(every)).ceil()
 }
 
-/// An amount of traffic.
 #[derive(Clone, Copy, Debug, Default)]
 struct Cost {
     datagrams: f64,
@@ -282,34 +254,33 @@ impl Mul<f64> for Cost {
     }
 }
 
-/// The cost of each part of the normal case in one cluster.
+/// The cost of each part of the protocol's normal case, for one cluster.
 struct Prices {
     mode: Mode,
     timing: Timing,
-    /// Maximum length of a packet in bytes, without the overhead of its encryption.
+    /// Maximum packet size in bytes, before sealing.
     packet_max: usize,
-    /// Bytes that encryption and authentication add to each packet; 0 if packets are not protected.
+    /// Sealing overhead per packet in bytes, or 0.
     seal_len: usize,
-    /// Number of members, including dead ones.
+    /// Includes dead members.
     members: f64,
-    /// Number of running nodes, including those that are no longer members.
+    /// Includes nodes that are no longer members.
     running: f64,
-    /// Number of running nodes that may be out of contact with a leader.
+    /// Running nodes that may be out of contact with a leader.
     strays: f64,
-    /// Number of datagrams needed to send one message from a node to all others.
+    /// Datagrams to get one message from a node to all others.
     to_group: f64,
-    /// Number of datagrams needed to send one packet from a client to all nodes that need it.
+    /// Datagrams to get one packet from a client to all nodes that need it.
     to_nodes: f64,
-    /// 1 if there is a gateway or router, else 0.
+    /// 1 with a gateway or router, otherwise 0.
     frontends: f64,
-    /// Number of replies to one request. It can be 2, because a copy sent directly to the nodes may
-    /// be executed before the gateway's copy arrives.
+    /// Replies per request: 2 if a direct copy may execute before the gateway's copy arrives.
     answers: f64,
-    /// Number of clients with sessions.
+    /// Clients with sessions.
     clients: f64,
-    /// Number of clients that probe their paths to the nodes.
+    /// Clients that are probing their paths.
     probing: f64,
-    /// Expiry time of the sessions, if clients keep them alive.
+    /// Session expiry, if clients send keep-alives.
     own_expiry: Option<Duration>,
 }
 
@@ -333,7 +304,8 @@ impl Prices {
         let members = all as f64;
         let living = living as f64;
         let running = running.len() as f64;
-        // A leader sends copies to each follower that does not answer its multicast
+
+        // The leader unicasts to each follower that doesn't answer its multicast
         // (docs/internals/protocol/networks.md#networks-without-multicast).
         let copies = if is_impaired {
             members - 1.0
@@ -341,8 +313,9 @@ impl Prices {
             members - living
         };
         let frontends = count(config.gateway.is_some() || config.router.is_some());
-        // A client adds copies until each node has answered its probe, if it is remote or has lost
-        // requests before. An idle client sends no probe, so its doubt outlasts the faults.
+
+        // A client that is remote or has lost requests sends copies until every node has answered
+        // its probe. Idle clients don't probe, so this outlasts the faults.
         let has_doubt = probing > 0
             || world
                 .clients()
@@ -355,6 +328,12 @@ impl Prices {
         } else {
             f64::from(config.hosts())
         };
+
+        let per_multicast = if config.unicast {
+            members - 1.0 + count(config.aggregators > 0)
+        } else {
+            1.0
+        };
         Self {
             mode: config.node.mode,
             timing: config.node.timing,
@@ -363,12 +342,7 @@ impl Prices {
             members,
             running,
             strays: running - living + 2.0 * count(is_impaired),
-            to_group: copies
-                + if config.unicast {
-                    members - 1.0 + count(config.aggregators > 0)
-                } else {
-                    1.0
-                },
+            to_group: copies + per_multicast,
             to_nodes: frontends + 1.0 + if has_copies { receivers } else { 0.0 },
             frontends,
             answers: 1.0 + count(has_copies && config.gateway.is_some()),
@@ -378,7 +352,7 @@ impl Prices {
         }
     }
 
-    /// Returns the traffic of one message with `len` bytes of entries and bodies.
+    /// One message with `len` bytes of entries and bodies.
     fn message(&self, len: usize) -> Cost {
         let datagrams = len.div_ceil(self.packet_max - SHORT_LEN).max(1);
         Cost {
@@ -387,16 +361,16 @@ impl Prices {
         }
     }
 
-    /// Returns the traffic of one message that lists all members.
+    /// One message that lists all members.
     fn list(&self) -> Cost {
         self.message(MEMBER_LEN * self.members as usize)
     }
 
-    /// Returns the traffic of one message with `len` bytes of entries from the leader to all
-    /// followers, including their replies.
+    /// One message with `len` bytes of entries from the leader to all followers, plus their
+    /// replies.
     fn round(&self, len: usize) -> Cost {
         let direct = self.message(len) * self.to_group + self.message(0) * (self.running - 1.0);
-        // The aggregator passes an Append on, and announces its commit.
+        // The aggregator forwards an Append and announces its commit.
         let aggregated = self.message(len) + self.list() * self.to_group;
         match self.mode {
             Mode::Unreplicated => Cost::default(),
@@ -406,89 +380,81 @@ impl Prices {
         }
     }
 
-    /// Returns the traffic that timers cause within `time`: heartbeats, announcements, elections
-    /// and keep-alives.
+    /// Heartbeats, announcements, elections and keep-alives within `time`.
     fn idle(&self, time: Duration) -> Cost {
         let times = |every| firings(time, every);
         let others = self.members - 1.0;
         let announcements = self.message(0) * others + self.list() * self.frontends;
-        // A node without a leader asks for votes and for the members, and each member answers.
-        let questions = (self.message(0) * 2.0 * others) * times(self.timing.election_min())
+        // A leaderless node asks for votes and the membership, and every member answers.
+        let queries = (self.message(0) * 2.0 * others) * times(self.timing.election_min())
             + (self.message(0) + self.list()) * others * times(ASKED_EVERY);
         let has_log = f64::from(u8::from(self.mode != Mode::Unreplicated));
+        let keep_alives = self
+            .own_expiry
+            .map_or(0.0, |expiry| times(expiry / KEEP_ALIVES));
+
         self.round(0) * times(self.timing.tick * Timing::HEARTBEAT_TICKS as u32)
             + announcements * self.running * times(ANNOUNCED_EVERY)
-            + questions * self.strays * has_log
-            + self.update()
-                * self.clients
-                * self
-                    .own_expiry
-                    .map_or(0.0, |expiry| times(expiry / KEEP_ALIVES))
+            + queries * self.strays * has_log
+            + self.update() * self.clients * keep_alives
     }
 
-    /// Returns the traffic of the clients' path probes within `time`. A client probes the group and
-    /// each node, and each node replies with the membership.
+    /// Path probes within `time`. A client probes the group and each node, and each node replies
+    /// with the membership.
     fn probes(&self, time: Duration) -> Cost {
         let probes = self.message(0) * (1.0 + self.running) + self.list() * 2.0 * self.running;
         probes * self.probing * firings(time, PROBED_EVERY)
     }
 
-    /// Returns the maximum number of state hash datagrams that `entries` new entries cause within
-    /// `time`. They are in addition to the periodic hashes in [`Self::idle`].
+    /// Upper bound on the state hash datagrams that new entries add to the periodic ones in
+    /// [`Self::idle`].
     fn hashes_max(&self, time: Duration, entries: u64) -> f64 {
         if entries == 0 {
             return 0.0;
         }
-        // A node sends each new hash at once. It hashes after the first entry of each period of log
-        // time, and after the last entry before a pause
-        // (docs/internals/protocol/divergence.md#replicas-that-differ). That one may precede the
-        // start.
+
+        // A node hashes after the first entry of each log time period and after the last one before
+        // a pause, which may predate the measurement, and sends each hash immediately
+        // (docs/internals/protocol/divergence.md#replicas-that-differ).
         let new = (2.0 * firings(time, ANNOUNCED_EVERY) + 1.0).min(entries as f64 + 1.0);
-        // With an empty hash, a follower tells the group that it has stored more
-        // (docs/internals/protocol/restart.md).
+        // A follower sends an empty hash to report that it has stored more.
         let stored = firings(time, self.timing.election_min());
         self.running * (new * (self.members - 1.0) + stored * self.to_group)
     }
 
-    /// Returns the traffic of one log entry: its Append and commit notice, and the acknowledgements
-    /// that it is stored and applied.
+    /// One log entry: its Append, commit notice, and stored and applied acknowledgements.
     fn entry(&self) -> Cost {
         self.round(ENTRY_LEN) + self.round(0)
     }
 
-    /// Returns the traffic of one operation: its request, its reply, and the FEEDBACK to a gateway
-    /// or router.
+    /// One operation: its request, reply and FEEDBACK.
     fn operation(&self, (request, reply): Lengths) -> Cost {
-        // In mode `raft` the body travels with its entry.
+        // In `raft` mode, the body travels with its entry.
         let replicas = if self.mode == Mode::Raft {
             self.members - 1.0
         } else {
             0.0
         };
-        // A client pulls a long reply, and a direct read asks the leader for its place.
-        let questions = self.message(0) * (self.message(reply).datagrams + 1.0 + self.frontends);
+        // A client pulls a large reply, and a direct read asks the leader for its index.
+        let queries = self.message(0) * (self.message(reply).datagrams + 1.0 + self.frontends);
         self.message(request) * (self.to_nodes + replicas)
-            + (self.message(reply) + questions) * self.answers
+            + (self.message(reply) + queries) * self.answers
     }
 
-    /// Returns the extra traffic of an operation whose request only one node has received
-    /// (docs/internals/protocol/loss.md#missing-body). It covers the ForwardIds message, and a
-    /// search for the body in which each other node may ask all its peers. The client may
-    /// retransmit the request meanwhile.
+    /// Extra cost when only one node received a request: the ForwardIds message, a search for the
+    /// body in which every other node may ask all its peers, and a client retransmission.
     fn forward_ids(&self, lengths: Lengths) -> Cost {
         let others = self.members - 1.0;
         let search = self.message(0) * 2.0 * others + self.message(lengths.0);
         self.message(0) + search * others + self.operation(lengths)
     }
 
-    /// Returns the traffic of one message from the service to a client, including its selective
-    /// acknowledgement (SACK).
+    /// One event, including its SACK.
     fn event(&self) -> Cost {
         self.message(self.packet_max - SHORT_LEN) + self.update()
     }
 
-    /// Returns the traffic of one keep-alive or selective acknowledgement (SACK) of a client,
-    /// including its reply and the FEEDBACK about it.
+    /// One keep-alive or SACK, including its reply and FEEDBACK.
     fn update(&self) -> Cost {
         self.message(0) * (self.to_nodes + (1.0 + self.frontends) * self.answers)
     }

@@ -1,5 +1,4 @@
-//! Detection of logged errors. An error in the log of a run means that the system itself has found
-//! a bug.
+//! Fails a run that logs an error, since that means the system has detected a bug itself.
 
 use std::fmt::{self, Write};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,17 +10,15 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 use crate::swarm::options::Options;
 
-/// A subscriber that keeps the first `error!` event of the current thread.
+/// A subscriber that keeps the current thread's first `error!` event.
 #[derive(Clone, Debug, Default)]
 pub struct ErrorWatch {
     first: Arc<Mutex<Option<String>>>,
-    /// Whether the run damages the state of a replica on purpose. Errors about divergence are then
-    /// expected, and ignored.
+    /// Ignore divergence errors, because the run damages a replica on purpose.
     expects_divergence: bool,
 }
 
 impl ErrorWatch {
-    /// Creates the watch for a run with these options.
     pub(super) fn of(options: &Options) -> Self {
         Self {
             expects_divergence: options.damages_state(),
@@ -29,7 +26,7 @@ impl ErrorWatch {
         }
     }
 
-    /// Runs `f` and watches what this thread logs. Other subscribers do not receive these events.
+    /// Runs `f`, capturing this thread's events. Other subscribers don't see them.
     pub fn over<T>(&self, f: impl FnOnce() -> T) -> T {
         tracing::subscriber::with_default(self.clone(), f)
     }
@@ -56,6 +53,7 @@ impl Subscriber for ErrorWatch {
         if self.expects_divergence && event.metadata().target().ends_with("::divergence") {
             return;
         }
+
         let mut first = self.first.lock().unwrap_or_else(PoisonError::into_inner);
         first.get_or_insert_with(|| {
             let mut text = Text(event.metadata().target().to_owned());
@@ -83,7 +81,7 @@ struct Text(String);
 
 impl Visit for Text {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        // Writing to a string does not fail.
+        // Writing to a `String` can't fail.
         _ = match field.name() {
             "message" => write!(self.0, ": {value:?}"),
             name => write!(self.0, " {name}={value:?}"),

@@ -1,4 +1,4 @@
-//! The phases of one run, and its verdict.
+//! Drives a run through its phases to a verdict.
 
 mod background_work;
 pub mod budget;
@@ -36,25 +36,25 @@ use crate::recording::{Recording, RecordingConfig};
 use crate::world::Program;
 use crate::{World, WorldConfig, panics};
 
-/// Time after the last fault within which all datagrams that the network has delayed have arrived.
+/// All delayed datagrams arrive within this time after the last fault.
 const STRAGGLERS_ARRIVED: Duration = Duration::from_millis(200);
 
-/// Extra test phases that follow each clean run of a simulation, on clusters of their own.
+/// Extra phases that follow each clean run, on clusters of their own.
 ///
-/// They test the protocol and not the service, so only this project's own simulation has any. Their
-/// options follow from the seed of the case and from the features that it leaves out.
+/// They test the protocol rather than the service, so only the built-in simulation has any. Their
+/// options derive from the case's seed and disabled features.
 pub trait FurtherPhases: Sync {
-    /// Returns the names of the features that a case can leave out of these phases.
+    /// Returns the names of the features that a case can disable in these phases.
     fn features(&self) -> Vec<&'static str>;
 
     /// Returns whether two cases have the same phases with the same options.
     fn are_equal(&self, one: &Case, other: &Case) -> bool;
 
-    /// Describes the phases of a case, with a line break before each.
+    /// Describes the phases of `case`, with a newline before each.
     fn describe(&self, case: &Case) -> String;
 
-    /// Executes the extra phases of `case`, whose main run had these `options`, and adds their
-    /// results to `report`. If a phase fails, returns its recording.
+    /// Runs the phases of `case`, whose main run used `options`, and adds the results to `report`.
+    /// Returns the recording of a failed phase.
     fn run(
         &self,
         case: &Case,
@@ -64,24 +64,24 @@ pub trait FurtherPhases: Sync {
     ) -> Option<Recording>;
 }
 
-/// Number of operations that each client submits after the faults have ended.
+/// Operations per client after the faults.
 const OPERATIONS_AFTER: usize = 3;
 
-/// Number of operations that each client submits after an upgrade is finished.
+/// Operations per client after an upgrade.
 const OPERATIONS_AFTER_UPGRADE: usize = 8;
 
-/// Executes a run with any service.
 pub(crate) fn run_plan(
     options: &Options,
     recording: Option<RecordingConfig>,
     plan: &Plan,
 ) -> (Report, Option<Recording>) {
     let (options, plan) = &reconcile(options, plan);
-    // Without a log, each process executes requests of its own.
+    // Without a log, each process executes different requests.
     let logs = Logs::new(options.cluster.mode != Mode::Unreplicated);
-    let mut slot = None;
+    let mut world = None;
     let mut workload = None;
     let watch = ErrorWatch::of(options);
+
     let verdict = panics::catch(|| {
         let restores = plan.is_deterministic;
         let config = WorldConfig {
@@ -92,19 +92,21 @@ pub(crate) fn run_plan(
             ..options.world()
         };
         let workload = workload.insert(Workload::new(options, plan.clone(), logs.clone()));
-        let world = slot.insert(observed_world(options, config, plan, &logs));
+        let world = world.insert(observed_world(options, config, plan, &logs));
         let waits_for = watch.over(|| run_phases(options, world, workload, &watch));
         judge_run(options, world, workload, plan, &watch, waits_for)
     });
-    // The service's own mistake explains everything else, also a panic.
+
+    // A bug in the service explains any other failure, even a panic.
     let found = panics::catch(|| judge::found_in_logs(plan, &logs))
         .ok()
         .flatten();
-    let verdict = found
-        .map(Verdict::Safety)
-        .unwrap_or_else(|| verdict.unwrap_or_else(Verdict::Panic));
+    let verdict = match found {
+        Some(violation) => Verdict::Safety(violation),
+        None => verdict.unwrap_or_else(Verdict::Panic),
+    };
     let has_failed = !matches!(verdict, Verdict::Clean | Verdict::Undecided(_));
-    let mut world: Option<World> = slot;
+
     let recorded = world.as_mut().and_then(World::take_recording);
     let world = world.as_ref();
     let workload = workload.as_ref();
@@ -141,16 +143,18 @@ pub(crate) fn run_plan(
 /// Returns options and a plan that agree on whether the run has an upgrade.
 fn reconcile(options: &Options, plan: &Plan) -> (Options, Arc<Plan>) {
     let plan = plan.of_run(options);
-    let old = plan.old.clone().filter(|_| options.upgrades());
+    let old = if options.upgrades() {
+        plan.old.clone()
+    } else {
+        None
+    };
     let mut options = options.clone();
     options.upgrade.is_wanted = old.is_some();
-    (
-        options,
-        Arc::new(Plan {
-            old,
-            ..plan.clone()
-        }),
-    )
+    let plan = Plan {
+        old,
+        ..plan.clone()
+    };
+    (options, Arc::new(plan))
 }
 
 /// Creates a world whose replicas record their calls in `logs`.
@@ -170,14 +174,15 @@ fn observed_world(
         };
         config.client_hellos = (0..config.clients).map(client_hello).collect();
     }
-    // In half of the upgrades to a new version, the new program also has a new release of
-    // HovercRaft.
+
+    // Half of the version upgrades also move to a new HovercRaft release.
     let is_raised = plan
         .old
         .as_ref()
         .is_some_and(|old| old.version() < plan.new.version());
     let has_next_format =
         is_raised && rand::Rng::random(&mut crate::streams::stream(options.seed, "format", 0));
+
     let program = |age: Age| {
         let build = plan.build(age);
         let plan = plan.clone();
@@ -198,7 +203,7 @@ fn observed_world(
     World::with_programs(config, plan.ages().iter().copied().map(program).collect())
 }
 
-/// Executes all phases. Returns a description of what did not recover, if anything.
+/// Returns a description of whatever failed to recover.
 fn run_phases(
     options: &Options,
     world: &mut World,
@@ -206,11 +211,64 @@ fn run_phases(
     watch: &ErrorWatch,
 ) -> Option<String> {
     let mut injector = Injector::new(options, world);
+    run_faults(options, world, workload, &mut injector, watch);
+    injector.heal(options, world);
+
+    workload.finish(world, OPERATIONS_AFTER);
+    if let Some(what) = recover(options, world, workload, &mut injector, watch) {
+        return Some(what);
+    }
+    // The upgrade may complete after the last operation, so exercise the new version again.
+    if options.upgrades() {
+        workload.finish(world, OPERATIONS_AFTER_UPGRADE);
+        if let Some(what) = recover(options, world, workload, &mut injector, watch) {
+            return Some(what);
+        }
+    }
+    if !is_clean(world, workload, watch) {
+        return None;
+    }
+
+    injector.finish_archive(world);
+    end_slow_steps(options, world);
+    for id in 1..=world.hosts() {
+        world.host_mut(id).volume_mut().free_space();
+    }
+
+    let mut result = steady_state::relearn_addresses(options, world, workload)
+        .and_then(|()| background_work::finish(options, world, workload));
+    if options.ending.steady_state {
+        result =
+            result.and_then(|()| steady_state::run(options, world, workload, injector.affected()));
+    }
+    if options.ending.idle
+        && result.is_ok()
+        && let Err(violation) = budget::await_idle(world, !injector.affected().is_empty())
+    {
+        world.report(violation);
+    }
+    if options.ending.final_leaps && result.is_ok() && is_clean(world, workload, watch) {
+        workload.check_sessions(options, world);
+        leaps::fire_remaining_timers(world);
+    }
+
+    workload.check_sessions(options, world);
+    world.cluster_mut().finish_workers();
+    result.err()
+}
+
+fn run_faults(
+    options: &Options,
+    world: &mut World,
+    workload: &mut Workload,
+    injector: &mut Injector,
+    watch: &ErrorWatch,
+) {
     let mut neighbour = Neighbour::start(options);
     let mut quota = QuotaOperator::start(options);
     let end = injector.end();
-    let goes_on = |world: &World, workload: &Workload| goes_on(world, workload, watch);
-    while world.now() < end && goes_on(world, workload) {
+
+    while world.now() < end && is_clean(world, workload, watch) {
         if let Some(neighbour) = &mut neighbour {
             neighbour.act(world);
         }
@@ -223,53 +281,17 @@ fn run_phases(
         }
         workload.act(options, world);
         workload.read_locally(world);
+
         let next = end
             .min(injector.next())
             .min(workload.next())
             .min(world.now() + LOOK_EVERY);
         advance(world, next);
     }
-    injector.heal(options, world);
-    // The upgrade may end after the last operation, so clients then use the new version once more.
-    let rounds = [
-        Some(OPERATIONS_AFTER),
-        options.upgrades().then_some(OPERATIONS_AFTER_UPGRADE),
-    ];
-    for operations in rounds.into_iter().flatten() {
-        workload.finish(world, operations);
-        if let Some(what) = recover(options, world, workload, &mut injector, watch) {
-            return Some(what);
-        }
-    }
-    if !goes_on(world, workload) {
-        return None;
-    }
-    injector.finish_archive(world);
-    end_slow_steps(options, world);
-    (1..=world.hosts()).for_each(|id| world.host_mut(id).volume_mut().free_space());
-    let mut result = steady_state::meet_again(options, world, workload)
-        .and_then(|()| background_work::finish(options, world, workload));
-    if options.ending.steady_state {
-        result =
-            result.and_then(|()| steady_state::run(options, world, workload, injector.affected()));
-    }
-    if options.ending.idle
-        && result.is_ok()
-        && let Err(violation) = budget::come_to_rest(world, !injector.affected().is_empty())
-    {
-        world.report(violation);
-    }
-    if options.ending.final_leaps && result.is_ok() && goes_on(world, workload) {
-        workload.check_sessions(options, world);
-        leaps::fire_remaining_timers(world);
-    }
-    workload.check_sessions(options, world);
-    world.cluster_mut().finish_workers();
-    result.err()
 }
 
-/// Runs until the cluster has recovered and has answered all clients. Returns a description of what
-/// is missing after [`HEAL_BOUND`], if anything.
+/// Runs until the cluster has recovered and answered all clients. Returns whatever is still missing
+/// after [`HEAL_BOUND`].
 fn recover(
     options: &Options,
     world: &mut World,
@@ -277,24 +299,23 @@ fn recover(
     injector: &mut Injector,
     watch: &ErrorWatch,
 ) -> Option<String> {
-    // A deaf leader needs a ForwardIds message for each request. A gateway may admit only one at a
-    // time, and so too few for the leader to notice its deafness, while the refused clients back
-    // off.
+    // A deaf leader needs a ForwardIds message per request. A gateway may admit just one at a time,
+    // too few for the leader to notice that it's deaf, while the rejected clients back off.
     let is_slow =
         options.schedule.lasting == Some(LastingFault::Deaf) && world.config().gateway.is_some();
     let bound = if is_slow { HEAL_BOUND * 3 } else { HEAL_BOUND };
     let end = world.now() + bound;
     let helps_from = world.now() + damage::HELP_AFTER;
-    // A router may list a worker only because of a dead process, whose farewell is still on its
-    // way.
-    let looks_from = if options.router().is_some() {
+    // A router may still list a dead worker whose goodbye is in flight.
+    let earliest_end = if options.router().is_some() {
         world.now() + STRAGGLERS_ARRIVED
     } else {
         world.now()
     };
+
     let mut waits_for = None;
     let mut steady = StableLeader::default();
-    while goes_on(world, workload, watch) {
+    while is_clean(world, workload, watch) {
         injector.act(options, world);
         workload.act(options, world);
         if world.now() >= helps_from {
@@ -303,16 +324,18 @@ fn recover(
         let are_clients_served =
             workload.outstanding(options) == 0 && workload.next() == Instant::FAR_FUTURE;
         disk_space::apply_remedy(world, injector.affected(), are_clients_served);
+
         if let Some(what) = steady.overdue_request(world, options.cluster.tick) {
             return Some(what);
         }
         waits_for = unfinished(options, world, workload, injector);
-        if waits_for.is_none() && world.now() >= looks_from || world.now() >= end {
+        if (waits_for.is_none() && world.now() >= earliest_end) || world.now() >= end {
             break;
         }
         let next = end.min(workload.next()).min(world.now() + LOOK_EVERY);
         advance(world, next);
     }
+
     waits_for.map(|what| {
         format!(
             "{bound:?} after the last fault, {what}{}",
@@ -321,7 +344,6 @@ fn recover(
     })
 }
 
-/// Describes each running node that is not ready, for the report of a stall.
 fn reasons_not_ready(world: &World) -> String {
     let describe = |id| {
         let status = world.node(id)?.status(world.now());
@@ -335,14 +357,13 @@ fn reasons_not_ready(world: &World) -> String {
     world.running().into_iter().filter_map(describe).collect()
 }
 
-/// Returns whether the run has not failed so far.
-fn goes_on(world: &World, workload: &Workload, watch: &ErrorWatch) -> bool {
+fn is_clean(world: &World, workload: &Workload, watch: &ErrorWatch) -> bool {
     world.observer().violation().is_none()
         && watch.first().is_none()
         && !workload.logs.have_failed()
 }
 
-/// Advances the time to `at`, or until a client has a completion.
+/// Advances to `at`, or until a client operation completes.
 fn advance(world: &mut World, at: Instant) {
     let at = at.max(world.now() + Duration::from_nanos(1));
     while world.step(at) && !world.clients().has_completions() {}
@@ -367,11 +388,13 @@ fn judge_run(
             what: invalid_reply.clone(),
         });
     }
+
     let verdict = judge::judge(options, plan, &workload.logs, &workload.operations);
     if matches!(verdict, Verdict::Safety(_)) {
         return verdict;
     }
-    // A node that is not a member is right to stop.
+
+    // Non-members are expected to stop.
     let is_member = |id: &u16| match (world.nodes().members(), world.host(*id).member()) {
         (Some(members), Some(me)) => members.get(me).is_some(),
         _ => true,
@@ -392,6 +415,7 @@ fn judge_run(
             "nodes {stopped:?} have stopped by themselves: {reason}"
         ));
     }
+
     if let Some(what) = waits_for {
         return Verdict::Liveness(what);
     }

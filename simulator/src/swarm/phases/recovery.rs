@@ -1,9 +1,9 @@
-//! Conditions that a cluster must meet after the faults have ended.
+//! What it means for a cluster to have recovered from the faults.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use hovercraft_core::{Mode, Term};
+use hovercraft_core::{Membership, Mode, Node, Term};
 use hovercraft_multicast::gateway::Gateway;
 use r2p2::Instant;
 
@@ -12,15 +12,14 @@ use crate::swarm::options::Options;
 use crate::swarm::workload::Workload;
 use crate::{Party, World};
 
-/// Maximum time that a request may wait at a stable, idle leader.
+/// How long a request may wait at a stable, idle leader.
 const WAIT_MAX: Duration = Duration::from_millis(400);
 
-/// Maximum number of ticks that a request may wait at a stable leader, if that is longer than
-/// `WAIT_MAX`. A leader that has lost its quorum orders nothing and sends no heartbeats. It resigns
-/// after at most 120 ticks (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss).
+/// Replaces `WAIT_MAX` if longer. A leader that lost its quorum orders nothing, and takes up to 120
+/// ticks to resign (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss).
 const WAIT_TICKS_MAX: u32 = 125;
 
-/// The current leader, and the time since which it has been stable and has executed its whole log.
+/// Tracks how long the leader has been unchanged with its whole log applied.
 #[derive(Debug, Default)]
 pub(super) struct StableLeader {
     leader: Option<(u16, Term)>,
@@ -28,35 +27,34 @@ pub(super) struct StableLeader {
 }
 
 impl StableLeader {
-    /// Returns a description of a request that waits too long at a stable leader.
+    /// Describes a request that has waited too long at a stable leader.
     ///
-    /// A leader must order all waiting requests, including those from before its election
-    /// (docs/internals/protocol/elections.md#leader-dies), unless it waits for a majority or a
-    /// replier. The clients' retransmissions would hide a failure to do so.
+    /// Unless it's waiting for a majority or a replier, a leader must order all pending requests,
+    /// even those from before its election. Client retransmissions would hide a failure to do so.
     pub(super) fn overdue_request(&mut self, world: &World, tick: Duration) -> Option<String> {
         let leader = world.leader()?;
         let node = world.node(leader)?;
-        let now = Some((leader, node.consensus().term()));
-        // Requests have arrival times of the leader's own clock.
-        let time = world.local_now(Party::Node(leader));
-        if self.leader != now || node.applied() < node.consensus().log().last() {
-            *self = Self {
-                leader: now,
-                since: time,
-            };
+        let current = Some((leader, node.consensus().term()));
+        // Arrival times are on the leader's clock.
+        let now = world.local_now(Party::Node(leader));
+        if self.leader != current || node.applied() < node.consensus().log().last() {
+            self.leader = current;
+            self.since = now;
         }
+
         let oldest = node.unordered().in_arrival_order().next()?;
-        let waits = time.since(oldest.at.max(self.since));
-        (waits >= WAIT_MAX.max(tick * WAIT_TICKS_MAX)).then(|| {
-            format!(
-                "{:?} leads, but has not ordered {oldest:?} for {waits:?}",
-                node.me()
-            )
-        })
+        let waited = now.since(oldest.at.max(self.since));
+        if waited < WAIT_MAX.max(tick * WAIT_TICKS_MAX) {
+            return None;
+        }
+        Some(format!(
+            "{:?} leads, but has not ordered {oldest:?} for {waited:?}",
+            node.me()
+        ))
     }
 }
 
-/// Describes the first thing that has not recovered after the faults, if any.
+/// Describes the first thing that hasn't recovered yet.
 pub(super) fn unfinished(
     options: &Options,
     world: &World,
@@ -67,49 +65,30 @@ pub(super) fn unfinished(
     if outstanding > 0 || workload.next() < Instant::FAR_FUTURE {
         return Some(format!("{outstanding} operations have not ended"));
     }
-    if let Some(router) = world.router() {
-        let out = router.in_flight();
-        let waiting = router.waiting();
-        let workers: BTreeSet<_> = router.workers().map(|(worker, _)| worker).collect();
-        let running: BTreeSet<_> = world
-            .running()
-            .into_iter()
-            .map(crate::world::request_address)
-            .collect();
-        if out + waiting > 0 || workers != running {
-            return Some(format!(
-                "the router holds {out} credits and {waiting} requests, and knows the workers \
-                 {workers:?} while {running:?} run"
-            ));
-        }
-    }
-    if let Some(out) = world
-        .gateway()
-        .map(Gateway::in_flight)
-        .filter(|out| *out > 0)
-    {
-        return Some(format!("the gateway still holds {out} credits"));
+    if let Some(what) = unfinished_frontend(world) {
+        return Some(what);
     }
     if options.cluster.mode == Mode::Unreplicated {
         return None;
     }
+
     let Some(leader) = world.leader().and_then(|id| world.node(id)) else {
         return Some("there is no leader".to_owned());
     };
     if let Some(what) = injector.unfinished(world) {
         return Some(what);
     }
+
     let members = leader.committed_membership();
-    if let Some(epoch) = world
-        .gateway()
-        .map(Gateway::epoch)
-        .filter(|epoch| *epoch != members.epoch)
+    if let Some(epoch) = world.gateway().map(Gateway::epoch)
+        && epoch != members.epoch
     {
         return Some(format!(
             "the gateway knows the nodes of epoch {epoch}, but the current epoch is {}",
             members.epoch
         ));
     }
+
     let last = leader.consensus().log().last();
     if leader.consensus().commit() != last {
         return Some(format!(
@@ -119,88 +98,129 @@ pub(super) fn unfinished(
         ));
     }
 
-    let first = leader.consensus().log().first();
-    let mut together = BTreeSet::new();
+    let mut recovered = BTreeSet::new();
     for id in world.running() {
         let Some(node) = world.node(id) else { continue };
         if members.get(node.me()).is_none() {
-            // If none of the members that the node knows is left, it cannot learn of its removal.
-            // It can only if messages of the group still reach its known addresses.
-            let places: BTreeSet<_> = members
-                .members
-                .values()
-                .map(|member| member.addresses.peers)
-                .collect();
-            if !node
-                .membership()
-                .members
-                .values()
-                .any(|member| places.contains(&member.addresses.peers))
-            {
-                continue;
-            }
-            // A node that has never learned its cluster believes no stranger that it was removed
-            // (docs/internals/protocol/clusters.md#cluster-id).
-            let mut known = node.membership().members.iter();
-            if !node.cluster().is_complete()
-                && !known.any(|(id, was)| {
-                    members
-                        .get(*id)
-                        .is_some_and(|is| is.addresses == was.addresses)
-                        && world.node(id.node().0).is_some()
-                })
-            {
+            if !can_learn_of_removal(world, node, members) {
                 continue;
             }
             return Some(format!(
-                "{:?} is not a member any longer, but has not stopped",
+                "{:?} is no longer a member, but has not stopped",
                 node.me()
             ));
         }
-        if node.applied() != last && injector.affected().contains(&id) {
-            continue;
+
+        if injector.affected().contains(&id) {
+            if node.applied() != last {
+                continue;
+            }
+        } else if let Some(what) = unfinished_member(options, world, leader, id) {
+            return Some(what);
         }
-        if node.applied() != last {
-            let log = node.consensus().log();
-            let status = leader.status(world.local_now(Party::Node(leader.me().node().0)));
-            let peer = status.peers.iter().find(|peer| peer.node == u32::from(id));
-            return Some(format!(
-                "{:?} has applied only {} of {last} entries (committed {}, log {}..={}; its \
-                 leader {:?}, log from {}, sees {peer:?})",
-                node.me(),
-                node.applied(),
-                node.consensus().commit(),
-                log.first(),
-                log.last(),
-                leader.me(),
-                first
-            ));
-        }
-        if world.host(id).volume().is_damaged() && !injector.affected().contains(&id) {
-            return Some(format!(
-                "{:?} has not replaced the damaged data on its disk",
-                node.me()
-            ));
-        }
-        // Without that snapshot, a restart needs a program that can execute the previous version.
-        let changed_at = node.consensus().log().settings().version_since;
-        let mut saved = node
-            .snapshots()
-            .map(|info| info.index)
-            .chain(world.host(id).volume().checkpoint());
-        let has_snapshot = changed_at == 0 || saved.any(|index| index >= changed_at);
-        if options.disks.is_durable() && !has_snapshot && !injector.affected().contains(&id) {
-            return Some(format!(
-                "{:?} has taken no snapshot since the version has changed",
-                node.me()
-            ));
-        }
-        together.insert(node.me());
+        recovered.insert(node.me());
     }
-    (!members.is_quorum(|id| together.contains(&id))).then(|| {
-        format!(
-            "only {together:?} of {:?} have recovered",
-            members.members.keys()
-        )
-    })
+
+    if members.is_quorum(|id| recovered.contains(&id)) {
+        return None;
+    }
+    Some(format!(
+        "only {recovered:?} of {:?} have recovered",
+        members.members.keys()
+    ))
+}
+
+fn unfinished_frontend(world: &World) -> Option<String> {
+    if let Some(router) = world.router() {
+        let credits = router.in_flight();
+        let waiting = router.waiting();
+        let workers: BTreeSet<_> = router.workers().map(|(worker, _)| worker).collect();
+        let running: BTreeSet<_> = world
+            .running()
+            .into_iter()
+            .map(crate::world::request_address)
+            .collect();
+        if credits + waiting > 0 || workers != running {
+            return Some(format!(
+                "the router holds {credits} credits and {waiting} requests, and knows the workers \
+         {workers:?} while {running:?} run"
+            ));
+        }
+    }
+
+    let credits = world.gateway()?.in_flight();
+    if credits == 0 {
+        return None;
+    }
+    Some(format!("the gateway still holds {credits} credits"))
+}
+
+fn can_learn_of_removal(world: &World, node: &Node, members: &Membership) -> bool {
+    // The node has to be able to reach the group at one of the addresses that it knows.
+    let known = &node.membership().members;
+    let addresses: BTreeSet<_> = members
+        .members
+        .values()
+        .map(|member| member.addresses.peers)
+        .collect();
+    if !known
+        .values()
+        .any(|member| addresses.contains(&member.addresses.peers))
+    {
+        return false;
+    }
+
+    // Without a cluster id, it only believes members that it knows
+    // (docs/internals/protocol/clusters.md#cluster-id).
+    node.cluster().is_complete()
+        || known.iter().any(|(id, old)| {
+            let is_unmoved = members
+                .get(*id)
+                .is_some_and(|new| new.addresses == old.addresses);
+            is_unmoved && world.node(id.node().0).is_some()
+        })
+}
+
+fn unfinished_member(options: &Options, world: &World, leader: &Node, id: u16) -> Option<String> {
+    let node = world.node(id)?;
+    let log = node.consensus().log();
+    let last = leader.consensus().log().last();
+    if node.applied() != last {
+        let status = leader.status(world.local_now(Party::Node(leader.me().node().0)));
+        let peer = status.peers.iter().find(|peer| peer.node == u32::from(id));
+        return Some(format!(
+            "{:?} has applied only {} of {last} entries (committed {}, log {}..={}; its leader \
+         {:?}, log from {}, sees {peer:?})",
+            node.me(),
+            node.applied(),
+            node.consensus().commit(),
+            log.first(),
+            log.last(),
+            leader.me(),
+            leader.consensus().log().first()
+        ));
+    }
+
+    let volume = world.host(id).volume();
+    if volume.is_damaged() {
+        return Some(format!(
+            "{:?} has not replaced the damaged data on its disk",
+            node.me()
+        ));
+    }
+
+    // Without such a snapshot, a restart would need a binary that supports the previous version.
+    let changed_at = log.settings().version_since;
+    let mut saved = node
+        .snapshots()
+        .map(|info| info.index)
+        .chain(volume.checkpoint());
+    let has_snapshot = changed_at == 0 || saved.any(|index| index >= changed_at);
+    if options.disks.is_durable() && !has_snapshot {
+        return Some(format!(
+            "{:?} has taken no snapshot since the version changed",
+            node.me()
+        ));
+    }
+    None
 }

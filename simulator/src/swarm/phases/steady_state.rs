@@ -1,11 +1,9 @@
-//! The last phase of a run: a steady-state check. The cluster has recovered, and no fault disturbs
-//! it any more. From now on it must work as well as a new one, whatever has happened before.
+//! The final phase, which checks that the recovered cluster works as well as a new one.
 //!
-//! Clients hide many mistakes, because they send their requests again. So the network loses all
-//! retransmissions now: each operation must be answered because of its first copy. Then the leader
-//! dies in the middle of some operations, and the others must finish them too
-//! (docs/internals/protocol/elections.md#leader-dies). Only after one of the [`setbacks`] may an
-//! operation need retransmissions.
+//! Retransmissions hide many bugs, so the network now drops them all and every operation must
+//! succeed on its first copy, unless one of the [`setbacks`] occurs. The leader is then killed with
+//! operations in flight, which the others must finish. See
+//! docs/internals/protocol/elections.md#leader-dies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,48 +23,49 @@ use crate::swarm::workload::Workload;
 use crate::world::ExitDetectionConfig;
 use crate::{Party, World};
 
-/// Time without any operation before the check, and after the leader has died.
-const REST: Duration = Duration::from_millis(60);
+/// Idle time before the check, and after the leader's death.
+const IDLE_TIME: Duration = Duration::from_millis(60);
 
-/// Maximum difference between the cluster's replicated time of day and the median of the voters'
-/// clocks.
+/// Tolerance between the replicated wall clock and the median of the voters' clocks.
 const DATE_ERROR_MAX: Duration = Duration::from_millis(200);
 
-/// Maximum time for an operation. It is long because a client may first send a read to a node that
-/// is no longer there.
+/// Deadline for an operation. Generous, because a read may first go to a node that's gone.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(500);
 
-/// Maximum time for an operation during which the leader dies.
+/// Deadline for an operation during which the leader dies.
 const SURVIVED_WITHIN: Duration = Duration::from_secs(1);
 
-/// Maximum time for the first operation after nodes have moved, and for a snapshot.
+/// Deadline for the first operation after nodes have moved, and for a snapshot.
 const FOUND_WITHIN: Duration = Duration::from_secs(5);
 
-/// Maximum number of clients that submit an operation just before the leader dies.
+/// How many clients submit an operation just before the leader dies.
 const AT_DEATH: usize = 3;
 
-/// Runs the steady-state check. `affected` are the nodes with a fault that never ends. The error
-/// describes the first failure.
+/// `affected` are the nodes with a lasting fault.
 pub(super) fn run(
     options: &Options,
     world: &mut World,
     workload: &mut Workload,
     affected: &BTreeSet<u16>,
 ) -> Result {
-    // A slow disk delays replies for longer than the check waits.
+    // A slow disk delays replies past the deadlines.
     if !affected.is_empty() && options.schedule.lasting == Some(LastingFault::SlowDisk) {
         return Ok(());
     }
-    SteadyStateCheck::new(options, world, workload, affected.is_empty()).all(world)
+    SteadyStateCheck::new(options, world, workload, affected.is_empty()).run(world)
 }
 
-/// Lets each client write once, with retransmissions, so that clients and nodes learn each other's
-/// new addresses. An idle client does not notice that nodes have moved, and nodes cannot send
-/// messages to an idle client that has moved.
-pub(super) fn meet_again(options: &Options, world: &mut World, workload: &mut Workload) -> Result {
+/// Has each client write once, with retransmissions, because idle clients and nodes don't learn
+/// each other's new addresses.
+pub(super) fn relearn_addresses(
+    options: &Options,
+    world: &mut World,
+    workload: &mut Workload,
+) -> Result {
     if !options.network.moves && !options.network.nats {
         return Ok(());
     }
+
     let mut steady_state = SteadyStateCheck::new(options, world, workload, false);
     world.run_for(ANSWERED_WITHIN);
     for client in options.without_sessions()..world.clients().count() {
@@ -75,7 +74,7 @@ pub(super) fn meet_again(options: &Options, world: &mut World, workload: &mut Wo
             .probe(world, client, Class::Write)
             .map_err(|error| error.to_string())?;
         if is_sent && options.network.nats && options.frontend.gateway.is_some() {
-            // Only after a timeout does a client open its new NAT to all nodes
+            // A client only opens its new NAT to all nodes after a timeout
             // (docs/internals/protocol/networks.md#clients-behind-nat).
             let rule = world
                 .network_mut()
@@ -97,18 +96,31 @@ pub(super) fn meet_again(options: &Options, world: &mut World, workload: &mut Wo
 
 struct SteadyStateCheck<'a> {
     options: &'a Options,
-    /// Draws the requests, and keeps the replies. They are checked at the end of the run.
+    /// Generates the requests, and keeps the replies for the end of the run.
     workload: &'a mut Workload,
-    /// Whether no fault is left.
+    /// Whether there is no lasting fault.
     is_healthy: bool,
-    /// While retransmissions are dropped: the id of that loss rule, and the [`setbacks`] counts
-    /// from when it was installed.
-    losing: Option<(u64, Vec<u64>)>,
-    /// The count of [`refused_feedback`] when the check began.
+    /// Set while retransmissions are being dropped.
+    losing: Option<RetransmissionLoss>,
+    /// [`refused_feedback`] at the start of the check.
     refused_before: u64,
 }
 
-/// Number of FEEDBACK packets that the gateway or router has refused, for example as too old.
+struct RetransmissionLoss {
+    /// Id of the network's loss rule.
+    rule: u64,
+    /// [`setbacks`] when the rule was installed.
+    setbacks: Vec<u64>,
+}
+
+/// The state at the start of a traffic measurement.
+struct TrafficBaseline {
+    meter: Meter,
+    operations: usize,
+    setbacks: Vec<u64>,
+}
+
+/// Counts the FEEDBACK packets that the frontend has rejected, for example as stale.
 fn refused_feedback(world: &World) -> u64 {
     world.tally().counted("feedback_refused")
 }
@@ -131,15 +143,16 @@ impl<'a> SteadyStateCheck<'a> {
         }
     }
 
-    fn all(&mut self, world: &mut World) -> Result {
-        world.run_for(world.last_arrival().since(world.now()) + REST);
+    /// Waits until nothing is left over from the earlier phases.
+    fn quiesce(&self, world: &mut World) -> Result {
+        world.run_for(world.last_arrival().since(world.now()) + IDLE_TIME);
         if let Some(gateway) = &self.options.frontend.gateway {
-            // A new gateway refuses the FEEDBACK of a node with a wrong clock until that node has
-            // announced itself (docs/internals/protocol/keys.md).
+            // A new gateway rejects FEEDBACK from a node with a wrong clock until that node
+            // announces itself (docs/internals/protocol/keys.md).
             if self.options.security.seals && self.options.security.protector_clocks {
                 world.run_for(ANNOUNCED_EVERY);
             }
-            // A late packet of a long request takes a credit, which only its deadline returns.
+            // A late packet of a large request holds a credit until its deadline.
             let is_free = |world: &mut World| {
                 world
                     .gateway()
@@ -147,36 +160,44 @@ impl<'a> SteadyStateCheck<'a> {
             };
             world.run_until(gateway.credit_deadline, is_free);
         }
-        // A node that was behind keeps old requests until they expire. As the next leader it would
-        // order them again, before those of the check.
+
+        // A node that lagged keeps old requests until they expire, and as the next leader would
+        // order them ahead of ours.
         let end = world.now() + self.options.limits.order_age_max * 4 + ANSWERED_WITHIN;
         while let Some(id) = holds_requests(world)
             && self.is_healthy
             && world.observer().violation().is_none()
         {
             if world.now() > end {
-                return Err(format!("n{id} never forgets its unordered requests"));
+                return Err(format!("n{id} never drops its unordered requests"));
             }
-            world.run_for(REST);
+            world.run_for(IDLE_TIME);
         }
-        // A follower may have yet to fetch a request that a ForwardIds message has just brought to
-        // the leader. That traffic, and the reply, do not belong to the check.
+
+        // A follower may still have to fetch a request that reached the leader through ForwardIds.
+        // Keep that traffic out of the check.
         let has_followers = self.is_healthy && self.options.cluster.mode != Mode::Unreplicated;
         if has_followers && lagging(world, |leader| leader.consensus().log().last()).is_some() {
-            world.run_for(REST);
+            world.run_for(IDLE_TIME);
             await_followers(world)?;
-            world.run_for(REST);
+            world.run_for(IDLE_TIME);
         }
+        Ok(())
+    }
+
+    fn run(&mut self, world: &mut World) -> Result {
+        self.quiesce(world)?;
+
         let before = elections(world);
-        let start = (
-            Meter::start(world),
-            self.workload.operations.len(),
-            setbacks(world, self.is_healthy),
-        );
-        // The check's reads release any that still wait for a read index.
+        let baseline = TrafficBaseline {
+            meter: Meter::start(world),
+            operations: self.workload.operations.len(),
+            setbacks: setbacks(world, self.is_healthy),
+        };
+        // Our reads will release any that are still waiting for a read index.
         let has_earlier_work = holds_direct_reads(world);
-        // In mode `raft` a sessionless client does not find the leader, because it never sends
-        // again.
+
+        // In `raft` mode a sessionless client can't find the leader, because it never retries.
         let first = if self.options.cluster.mode == Mode::Raft {
             self.options.clients.plain
         } else {
@@ -186,26 +207,31 @@ impl<'a> SteadyStateCheck<'a> {
             self.call(world, client, Class::Write)?;
             self.call(world, client, Class::Read)?;
         }
-        let more: u64 = elections(world)
+
+        let new_elections: u64 = elections(world)
             .iter()
             .zip(before)
             .map(|(now, before)| now.saturating_sub(before))
             .sum();
-        if more > 0 && self.is_healthy {
-            return Err(format!("{more} elections took place without any fault"));
+        if new_elections > 0 && self.is_healthy {
+            return Err(format!(
+                "{new_elections} elections took place without any fault"
+            ));
         }
         if !has_earlier_work {
-            self.check_traffic(world, start);
+            self.check_traffic(world, baseline);
         }
+
         if self.options.cluster.mode == Mode::Unreplicated || !self.is_healthy {
             return Ok(());
         }
         self.check_date(world)?;
-        // Timers and keep-alives cause new work now and then.
+        // Timers and keep-alives create new work now and then.
         if !world.run_until(ANSWERED_WITHIN, |world| no_leaks(world).is_ok()) {
             return no_leaks(world);
         }
-        // The quorum may need each follower.
+
+        // The quorum may need every follower.
         await_followers(world)?;
         if self.can_lose_leader(world) {
             await_permission(world)?;
@@ -214,32 +240,28 @@ impl<'a> SteadyStateCheck<'a> {
         Ok(())
     }
 
-    /// Checks the traffic since `meter` was started, unless a fault or one of the [`setbacks`]
-    /// explains extra traffic. `first` is the number of operations at that start, and `before` has
-    /// the setback counts from then.
-    fn check_traffic(
-        &self,
-        world: &mut World,
-        (mut meter, first, before): (Meter, usize, Vec<u64>),
-    ) {
-        if !self.is_healthy || setbacks(world, true) != before {
+    /// Checks the traffic since `baseline`, unless a fault or setback explains an excess.
+    fn check_traffic(&self, world: &mut World, baseline: TrafficBaseline) {
+        if !self.is_healthy || setbacks(world, true) != baseline.setbacks {
             return;
         }
+
         let lengths = |operation: &Operation| match &operation.end {
             Some((_, Outcome::Ok(reply) | Outcome::ServiceError(reply))) => {
                 (operation.request.len(), reply.len())
             }
             _ => (operation.request.len(), 0),
         };
-        let operations = &self.workload.operations[first..];
-        for operation in operations
-            .iter()
-            .filter(|operation| self.needs_forward_ids(operation))
-        {
-            meter.allow_forward_ids(lengths(operation));
+        let mut meter = baseline.meter;
+        let operations = &self.workload.operations[baseline.operations..];
+        for operation in operations {
+            if self.needs_forward_ids(operation) {
+                meter.allow_forward_ids(lengths(operation));
+            }
         }
+
         let mut operations: Vec<_> = operations.iter().map(lengths).collect();
-        // Each node answers a read that a client sends to all of them with this policy.
+        // With this policy, every node answers each read.
         if world.config().client.policy == Some(Policy::Fixed) {
             operations = operations.repeat(self.options.cluster.nodes.into());
         }
@@ -248,48 +270,50 @@ impl<'a> SteadyStateCheck<'a> {
         }
     }
 
-    /// Whether the client sends an operation to one node as a direct read, although the nodes
-    /// classify it as a write. The leader then learns of it only by a ForwardIds message.
+    /// Whether the client sent a direct read that the nodes classify as a write, so that the leader
+    /// only learns of it through ForwardIds.
     fn needs_forward_ids(&self, operation: &Operation) -> bool {
         self.options.clients.direct_reads && self.workload.is_ordered_read(operation)
     }
 
-    /// Makes the network drop all retransmitted requests from now on.
-    fn lose_copies(&mut self, world: &mut World) {
-        self.pass_copies(world);
-        self.losing = Some((
-            lose_retransmissions(world),
-            setbacks(world, self.is_healthy),
-        ));
+    fn drop_retransmissions(&mut self, world: &mut World) {
+        self.allow_retransmissions(world);
+        self.losing = Some(RetransmissionLoss {
+            rule: lose_retransmissions(world),
+            setbacks: setbacks(world, self.is_healthy),
+        });
     }
 
-    fn pass_copies(&mut self, world: &mut World) {
-        if let Some((rule, _)) = self.losing.take() {
-            world.network_mut().remove_rule(rule);
+    fn allow_retransmissions(&mut self, world: &mut World) {
+        if let Some(loss) = self.losing.take() {
+            world.network_mut().remove_rule(loss.rule);
         }
     }
 
-    /// Checks the time of day that a write sees.
+    /// Checks the wall-clock time that a write observes.
     fn check_date(&mut self, world: &mut World) -> Result {
         self.workload.check_sessions(self.options, world);
         let earlier = self.workload.sessions.last_context();
         let before = self.workload.operations.len();
         self.call(world, world.clients().count() - 1, Class::Write)?;
         self.workload.check_sessions(self.options, world);
-        // The service never sees the write of a client with another interface, or one that its
-        // idempotency key answers above the quota.
+
+        // The service never sees a write from a client with another interface, or one answered by
+        // its idempotency key while over quota.
         let is_executed = self.workload.operations[before..]
             .last()
             .is_some_and(|write| !write.is_refused());
-        let context = self
-            .workload
-            .sessions
-            .last_context()
-            .filter(|context| is_executed && Some(*context) != earlier);
-        let (Some(context), Some(members)) = (context, world.nodes().members()) else {
+        let Some(context) = self.workload.sessions.last_context() else {
             return Ok(());
         };
-        // The leader may still count the clock of a dead voter, as it was long ago.
+        if !is_executed || Some(context) == earlier {
+            return Ok(());
+        }
+        let Some(members) = world.nodes().members() else {
+            return Ok(());
+        };
+
+        // The leader may still count a dead voter's stale clock reading.
         let clocks = members.voters().map(|id| {
             world
                 .node(id.node().0)
@@ -299,17 +323,19 @@ impl<'a> SteadyStateCheck<'a> {
             return Ok(());
         };
         clocks.sort_unstable();
-        // A long jump of log time takes the agreed time along, and only an operator takes it back.
+
+        // A large jump in log time drags the agreed time along, and only an operator can undo that.
         let ahead = context.wall_clock().since(clocks[0]) + ANSWERED_WITHIN;
         if self.options.clocks.jump_max > CLOCK_JUMP_MAX && ahead > CLOCK_JUMP_MAX {
             return Ok(());
         }
-        // This leaves out that the agreed time stands still after it was set back.
+
+        // Ignores that the agreed time stalls after being set back.
         let agreed = context.clock().zero + context.now().since(r2p2::Instant::ZERO);
         let waited = world.now().since(self.workload.operations[before].call);
-        let error = clocks[(clocks.len() - 1) / 2]
-            .since(agreed + waited)
-            .max(agreed.since(clocks[clocks.len() / 2]));
+        let behind_median = clocks[(clocks.len() - 1) / 2].since(agreed + waited);
+        let ahead_of_median = agreed.since(clocks[clocks.len() / 2]);
+        let error = behind_median.max(ahead_of_median);
         if error > DATE_ERROR_MAX {
             return Err(format!(
                 "the time of day differs from the median of the clocks by {error:?}"
@@ -318,12 +344,11 @@ impl<'a> SteadyStateCheck<'a> {
         Ok(())
     }
 
-    /// Executes one operation.
     fn call(&mut self, world: &mut World, client: usize, class: Class) -> Result {
         let mut has_waited_for_dead_node = false;
-        // The first reply may be that the session has expired.
+        // Retry, because the session may have expired.
         for _ in 0..3 {
-            self.lose_copies(world);
+            self.drop_retransmissions(world);
             let lists_dead_node = lists_dead_node(world, client);
             let timeouts = world.client(client).counters().timeouts;
             let what = || format!("without any fault, client {client} sent a {}", name(class));
@@ -334,8 +359,9 @@ impl<'a> SteadyStateCheck<'a> {
             if !submitted {
                 return Ok(());
             }
+
             match self.outcome(world, client, ANSWERED_WITHIN) {
-                // After a setback only a retransmission is answered, and that needs a session.
+                // After a setback only a retransmission gets a reply, and that needs a session.
                 None | Some(Outcome::Unknown)
                     if self.losing.is_none() && client < self.options.without_sessions() =>
                 {
@@ -358,9 +384,8 @@ impl<'a> SteadyStateCheck<'a> {
                     has_waited_for_dead_node =
                         lists_dead_node && world.client(client).counters().timeouts > timeouts;
                 }
-                // After several jumps of the clocks, FEEDBACK may count only from the node's next
-                // salt on. Until then its credits return at their deadline
-                // (docs/internals/protocol/keys.md).
+                // After several clock jumps, FEEDBACK may be rejected until the node's next salt,
+                // so credits only return at their deadline.
                 Some(Outcome::NotExecuted(NotExecuted::Dropped))
                     if self.options.security.protector_clocks
                         && refused_feedback(world) > self.refused_before =>
@@ -370,55 +395,58 @@ impl<'a> SteadyStateCheck<'a> {
                 Some(other) => return Err(format!("{} and received {other:?}", what())),
             }
         }
-        // A ForwardIds message takes longer than the shortest sessions last. A deaf leader learns
-        // of each request that way, and any leader of a direct read that is a write for the nodes.
+
+        // ForwardIds takes longer than the shortest sessions last. A deaf leader needs it for every
+        // request, and any leader for a direct read that is really a write.
         let is_by_forward_ids = !self.is_healthy
             || self
                 .workload
                 .operations
                 .last()
                 .is_some_and(|last| self.needs_forward_ids(last));
-        // The timeout of a direct read is longer too, and a client tries each dead member once.
+        // So does the timeout of a direct read, and a client tries each dead member once.
         let is_retransmitted =
             self.options.clients.direct_reads && class == Class::Read && has_waited_for_dead_node;
-        if (is_by_forward_ids || is_retransmitted) && self.options.sessions.expiry < REST * 2 {
+        if (is_by_forward_ids || is_retransmitted) && self.options.sessions.expiry < IDLE_TIME * 2 {
             return Ok(());
         }
-        Err(format!(
-            "the session of client {client} expires again and again"
-        ))
+        Err(format!("the session of client {client} keeps expiring"))
     }
 
-    /// Waits for the outcome of a client's operation.
     fn outcome(&mut self, world: &mut World, client: usize, limit: Duration) -> Option<Outcome> {
         world.run_until(limit, |world| world.clients().has_completions_of(client));
-        let is_set_back = |(_, before): &(u64, Vec<u64>)| {
+
+        let is_set_back = |loss: &RetransmissionLoss| {
             setbacks(world, self.is_healthy)
                 .iter()
-                .zip(before)
-                .any(|(now, was)| now > was)
+                .zip(&loss.setbacks)
+                .any(|(now, before)| now > before)
         };
         if !world.clients().has_completions_of(client)
             && self.losing.as_ref().is_some_and(is_set_back)
         {
-            self.pass_copies(world);
+            self.allow_retransmissions(world);
             world.run_until(FOUND_WITHIN, |world| {
                 world.clients().has_completions_of(client)
             });
         }
+
         let (at, completion) = world.client_mut(client).take_completions().pop()?;
         let outcome = completion.outcome.clone();
         self.workload
-            .ended(self.options, world, client, at, completion);
+            .complete(self.options, world, client, at, completion);
         Some(outcome)
     }
 
-    /// Whether the other running members form a quorum without the leader, and no joint membership
-    /// is in force.
+    /// Whether the membership isn't joint and has a running quorum without the leader.
     fn can_lose_leader(&self, world: &World) -> bool {
-        let (Some(leader), Some(members)) = (world.leader(), world.nodes().members()) else {
+        let Some(leader) = world.leader() else {
             return false;
         };
+        let Some(members) = world.nodes().members() else {
+            return false;
+        };
+
         let lives = |id: MemberId| {
             let node = id.node().0;
             node != leader && world.host(node).member() == Some(id) && world.node(node).is_some()
@@ -426,23 +454,24 @@ impl<'a> SteadyStateCheck<'a> {
         members.is_quorum(lives) && !members.is_joint()
     }
 
-    /// Kills the leader in the middle of some operations.
+    /// Kills the leader with operations in flight.
     fn lose_leader(&mut self, world: &mut World) -> Result {
         let Some(leader) = world.leader() else {
             return Err("there is no leader any more".to_owned());
         };
-        // The request of a client in mode `raft` dies with its leader. A request that may only wait
-        // for a short time does not always survive an election. A log that keeps fewer entries than
-        // these requests and their tick entries no longer says which answers the dead leader has
-        // owed.
-        let survive = self.options.cluster.mode.is_spread()
+
+        // Requests need retransmissions in `raft` mode, where they die with the leader; if they may
+        // expire during an election; or if the log is too short to tell which replies the dead
+        // leader owed.
+        let requests_survive = self.options.cluster.mode.is_spread()
             && self.options.limits.order_age_max >= Duration::from_secs(1)
             && self.options.log_entries_max() > 2 * AT_DEATH;
-        if survive {
-            self.lose_copies(world);
+        if requests_survive {
+            self.drop_retransmissions(world);
         } else {
-            self.pass_copies(world);
+            self.allow_retransmissions(world);
         }
+
         world
             .cluster_mut()
             .set_exit_detection(ExitDetectionConfig::default());
@@ -454,6 +483,7 @@ impl<'a> SteadyStateCheck<'a> {
                 waiting.push(client);
             }
         }
+
         let after = stream(self.options.seed, "death", 0).random_range(0..400);
         world.run_for(Duration::from_micros(after));
         world.node_mut(leader).kill();
@@ -474,7 +504,8 @@ impl<'a> SteadyStateCheck<'a> {
                 }
             }
         }
-        world.run_for(REST);
+
+        world.run_for(IDLE_TIME);
         let last = world.clients().count() - 1;
         self.call(world, last, Class::Read)?;
         self.call(world, last, Class::Write)
@@ -488,8 +519,7 @@ fn name(class: Class) -> &'static str {
     }
 }
 
-/// Makes the network drop all copies of a request except the first one for each receiver. Returns
-/// the id of that loss rule.
+/// Drops all but the first copy of each request to each receiver. Returns the loss rule's id.
 fn lose_retransmissions(world: &mut World) -> u64 {
     let mut seen = BTreeMap::<_, BTreeSet<_>>::new();
     world.network_mut().lose_when(move |flight| {
@@ -499,41 +529,41 @@ fn lose_retransmissions(world: &mut World) -> u64 {
         ) {
             return false;
         }
+
         let header =
             Packet::new_checked(&flight.packet[..]).and_then(|packet| Header::parse(&packet));
         let Ok(header) = header else { return false };
-        // No node has a request that the gateway has refused. A checker asks whether it had to.
+
+        // No node has a request that the gateway rejected. A checker verifies that it had to.
         if flight.from == Party::Gateway {
             seen.remove(&(flight.to, header.rid));
             return false;
         }
-        // Questions for the members and session updates are retransmitted until they are answered.
+
+        // Membership queries and session updates are retransmitted until answered.
         let is_update = header
             .extensions
             .session
             .is_some_and(|session| session.client != 0 && session.seq == 0);
-        // A direct read that gets no reply becomes an ordered one, which has a first copy of its
-        // own.
+        // An unanswered direct read becomes an ordered one, with its own first copy.
         let is_direct = matches!(header.policy, Policy::Fixed | Policy::LoadBalanced);
         let copy = (flight.to, is_direct, header.first, header.order);
-        !header.extensions.admin
-            && !is_update
-            && !seen
-                .entry((flight.from, header.rid))
-                .or_default()
-                .insert(copy)
+        if header.extensions.admin || is_update {
+            return false;
+        }
+        !seen
+            .entry((flight.from, header.rid))
+            .or_default()
+            .insert(copy)
     })
 }
 
-/// Returns counters of the events after which a client may have to retransmit, even without a
-/// fault:
+/// Counts the events that can force a retransmission even without a fault:
 ///
-/// - A replier (the node chosen to reply) needs a snapshot, and so never executes its entries.
+/// - A replier needs a snapshot, and so never executes its entries.
 /// - A lasting fault causes a leader transfer, which drops old requests.
-/// - A packet protector refuses a sender that has not proved itself yet, and the sender's protector
-///   does not always retransmit the packet (docs/internals/protocol/keys.md).
-/// - A client's packet protector with a small window mistakes a reply for a replay, because a burst
-///   of service messages has overtaken it.
+/// - A packet protector rejects an unproved sender, which doesn't always resend the packet.
+/// - A client's small replay window rejects a reply that a burst of events has overtaken.
 fn setbacks(world: &World, is_healthy: bool) -> Vec<u64> {
     let count = |node: &Node| {
         let counters = node.counters();
@@ -544,9 +574,11 @@ fn setbacks(world: &World, is_healthy: bool) -> Vec<u64> {
         };
         counters.snapshots_offered + counters.snapshots_received + transfers
     };
+
     let unproved = |party| Some(world.seals()?.counters(party)?.packets_refused_unproved);
     let protected = (1..=world.hosts()).map(Party::Node).chain([Party::Gateway]);
     let refused = protected.map(|party| unproved(party).unwrap_or(0));
+
     let copies = |client| {
         Some(
             world
@@ -560,6 +592,7 @@ fn setbacks(world: &World, is_healthy: bool) -> Vec<u64> {
         .seal_window_max
         .map_or(0, |_| world.clients().count());
     let overtaken = clients.map(|client| copies(client).unwrap_or(0));
+
     (1..=world.hosts())
         .map(|id| world.node(id).map_or(0, count))
         .chain(refused)
@@ -567,7 +600,7 @@ fn setbacks(world: &World, is_healthy: bool) -> Vec<u64> {
         .collect()
 }
 
-/// Returns whether a client may send a direct read to a member that does not run.
+/// Returns whether a client might send a direct read to a dead member.
 fn lists_dead_node(world: &World, client: usize) -> bool {
     let is_listed = |id| {
         world
@@ -579,7 +612,6 @@ fn lists_dead_node(world: &World, client: usize) -> bool {
     (1..=world.hosts()).any(|id| is_listed(id) && world.node(id).is_none())
 }
 
-/// Returns a node that has unordered requests.
 fn holds_requests(world: &World) -> Option<u16> {
     (1..=world.hosts()).find(|id| {
         world
@@ -588,17 +620,13 @@ fn holds_requests(world: &World) -> Option<u16> {
     })
 }
 
-/// Returns whether a running node has direct reads that it has not executed.
 fn holds_direct_reads(world: &World) -> bool {
     (1..=world.hosts())
         .filter_map(|id| world.node(id))
         .any(|node| queue_len(node, "direct reads") > 0)
 }
 
-/// Returns the length of a queue that every node has.
-///
-/// # Panics
-/// If no queue has that name. Otherwise a new name would silently end the check of the queue.
+/// Panics on an unknown queue, so that renaming one can't silently disable its check.
 fn queue_len(node: &Node, what: &str) -> usize {
     node.queues()
         .find(|queue| queue.what == what)
@@ -606,14 +634,15 @@ fn queue_len(node: &Node, what: &str) -> usize {
         .len
 }
 
-/// Waits until each running member has all committed entries.
+/// Waits until every running member has all committed entries.
 fn await_followers(world: &mut World) -> Result {
-    // A follower that has had to fetch a body may be behind a short log.
+    // A follower that had to fetch a body may have fallen behind a short log.
     let is_compacted = |id| {
         world
             .node(id)
             .is_some_and(|node| node.consensus().log().first() > 1)
     };
+
     let within = if world.leader().is_some_and(is_compacted) {
         FOUND_WITHIN
     } else {
@@ -621,12 +650,13 @@ fn await_followers(world: &mut World) -> Result {
     };
     let behind = |world: &World| lagging(world, |leader| leader.consensus().commit());
     world.run_until(within, |world| behind(world).is_none());
-    behind(world).map_or(Ok(()), |id| {
-        Err(format!("without any fault, n{id} does not catch up"))
-    })
+    match behind(world) {
+        Some(id) => Err(format!("without any fault, n{id} does not catch up")),
+        None => Ok(()),
+    }
 }
 
-/// Returns a running member whose log ends before the index that `goal` returns for the leader.
+/// Returns a running member whose log ends before `goal(leader)`.
 fn lagging(world: &World, goal: fn(&Node) -> LogIndex) -> Option<u16> {
     let leader = world.node(world.leader()?)?;
     let is_behind = |node: &Node| {
@@ -635,7 +665,7 @@ fn lagging(world: &World, goal: fn(&Node) -> LogIndex) -> Option<u16> {
     (1..=world.hosts()).find(|id| world.node(*id).is_some_and(is_behind))
 }
 
-/// Checks that no node has queued work left, and that the gateway counts no request as in flight.
+/// Checks that no node has work queued, and the gateway has nothing in flight.
 fn no_leaks(world: &World) -> Result {
     const EMPTY: [&str; 4] = [
         "messages that wait for the disk",
@@ -643,6 +673,7 @@ fn no_leaks(world: &World) -> Result {
         "replies owed",
         "snapshot chunks read for others",
     ];
+
     for id in world.running() {
         let Some(node) = world.node(id) else { continue };
         if let Some((what, len)) = EMPTY
@@ -655,6 +686,7 @@ fn no_leaks(world: &World) -> Result {
             ));
         }
     }
+
     match world
         .gateway()
         .map(hovercraft_multicast::gateway::Gateway::in_flight)
@@ -666,8 +698,7 @@ fn no_leaks(world: &World) -> Result {
     }
 }
 
-/// Returns for each host the number of elections that it has started, except for leader transfers.
-/// A leader that missed client requests or was slow may still transfer leadership.
+/// Counts each host's elections, excluding transfers, which a deaf or slow leader may still make.
 fn elections(world: &World) -> Vec<u64> {
     let count = |node: &Node| {
         node.counters()
@@ -679,8 +710,7 @@ fn elections(world: &World) -> Vec<u64> {
         .collect()
 }
 
-/// Waits until `cluster can-stop` would let the leader stop. It must, because the others are
-/// healthy.
+/// Waits until `cluster can-stop` allows stopping the leader, as it must with healthy followers.
 fn await_permission(world: &mut World) -> Result {
     let end = world.now() + FOUND_WITHIN;
     while let Some(leader) = world.leader().and_then(|id| world.node(id)) {
@@ -692,13 +722,14 @@ fn await_permission(world: &mut World) -> Result {
         let reasons = overview.without(leader.me().node()).reasons;
         if reasons.is_empty() {
             break;
-        } else if world.now() >= end {
+        }
+        if world.now() >= end {
             return Err(format!(
                 "`cluster can-stop` objects in a healthy cluster: {}",
                 reasons.join("; ")
             ));
         }
-        world.run_for(REST);
+        world.run_for(IDLE_TIME);
     }
     Ok(())
 }

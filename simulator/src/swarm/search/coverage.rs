@@ -1,8 +1,6 @@
-//! Situations that the runs of a swarm should reach now and then. A swarm that never reaches one of
-//! them proves nothing about it.
+//! Situations that a swarm should reach, since it proves nothing about those it doesn't.
 
-/// Names of the situations. Each comes with the counter of
-/// [`Report::tally`](crate::swarm::Report::tally) that says how often a run reached it.
+/// Each situation's name, and its counter in [`Report::tally`](crate::swarm::Report::tally).
 pub const STATES: &[(&str, &str)] = &[
     ("elections won", "elections_won"),
     ("role or term changes", "role_changes"),
@@ -30,7 +28,7 @@ pub const STATES: &[(&str, &str)] = &[
     ("bases archived", "archive_bases"),
     ("gaps in archives", "archive_gaps"),
     (
-        "archivers that crashed between two changes of files",
+        "archiver crashes between two file operations",
         "archiver_crashes",
     ),
     ("replays of archives checked", "archive_replays"),
@@ -60,9 +58,9 @@ pub const STATES: &[(&str, &str)] = &[
         "restarts for damage that a node needed",
         "restarts_for_damage",
     ),
-    ("clusters begun by init", "clusters_founded"),
-    ("programs replaced by another one", "programs_replaced"),
-    ("programs refused: too old", "programs_refused"),
+    ("clusters created by init", "clusters_founded"),
+    ("binaries replaced", "programs_replaced"),
+    ("binaries refused: too old", "programs_refused"),
     ("log entries replaced by a new leader", "entries_replaced"),
     (
         "leaders with a shorter log than another node",
@@ -137,20 +135,20 @@ pub const STATES: &[(&str, &str)] = &[
     ),
     ("snapshots taken", "snapshots_taken"),
     ("snapshots failed: no space", "snapshots_out_of_space"),
-    ("holds given up: no space", "holds_given_up"),
+    ("holds abandoned: no space", "holds_given_up"),
     ("restarts: no space", "restarts_for_space"),
     ("disks freed by the operator", "disks_freed_by_operator"),
     ("snapshots received", "snapshots_received"),
     (
-        "starts with a journal behind the snapshot",
+        "starts with a WAL behind the snapshot",
         "starts_behind_snapshot",
     ),
     (
-        "crashes between two changes of files",
+        "crashes between two file operations",
         "crashes_between_file_changes",
     ),
     ("crashes during a start", "starts_crashed"),
-    ("slow steps with snapshots or the journal", "slow_steps"),
+    ("slow snapshot or WAL steps", "slow_steps"),
     ("slow starts", "slow_starts"),
     ("power losses with durability os", "power_losses"),
     ("votes damaged in a copy of the disk", "votes_audited"),
@@ -186,7 +184,7 @@ pub const STATES: &[(&str, &str)] = &[
         "requests_refused_waited_too_long",
     ),
     (
-        "requests dropped: given up by their client",
+        "requests dropped: abandoned by their client",
         "requests_refused_given_up",
     ),
     ("requests marked: standing queue", "requests_marked"),

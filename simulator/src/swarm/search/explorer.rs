@@ -1,12 +1,10 @@
-//! Choice of the seeds of a swarm, guided by coverage.
+//! Coverage-guided seed selection.
 //!
-//! A *situation* is a coverage target: one of the event counters of a run has counted a few times,
-//! or often. The explorer keeps a seed for each situation that a run has reached. Up to every
-//! second run is a variation of such a seed, and rare situations and short runs are preferred. All
-//! other runs have new seeds.
+//! The explorer keeps a seed for each situation reached so far. Up to half of all runs are
+//! variations of these, favoring rare situations and short runs; the rest use fresh seeds.
 //!
-//! A seed depends only on the reports of runs well before it, which are evaluated in the order of
-//! their numbers. So a swarm has the same runs on any number of threads.
+//! A seed depends only on the reports of much earlier runs, which are evaluated in run order, so a
+//! swarm is the same on any number of threads.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,50 +14,48 @@ use crate::streams::stream;
 use crate::swarm::report::Report;
 use crate::swarm::seeds::{PARENT, VARIATIONS, seed_of, variation};
 
-/// Initial limit on the runs that may be in progress at once. The limit grows with the number of
-/// finished runs, to use many processors.
+/// Bounds on the number of runs in flight. The limit grows as runs finish, to use more CPUs.
 const AHEAD_MIN: u64 = 24;
-/// Upper bound on the number of runs that may be in progress at once.
 const AHEAD_MAX: u64 = 1024;
 
-/// A coverage target: the name of a counter that is not 0, and whether it has reached [`OFTEN`].
+/// A coverage target: a nonzero counter, and whether it reached [`OFTEN`].
 type Situation = (&'static str, bool);
-/// Count from which a counter is a separate coverage target ("often" instead of "a few times").
-/// More thresholds would only favour long runs.
+/// A single threshold, because more would only favor long runs.
 const OFTEN: u64 = 16;
 
-/// Chooses the seeds of a swarm: new ones, and variations of those that have reached rare
-/// situations.
+/// Picks the seeds of a swarm: fresh ones, and variations of those that reached rare situations.
 #[derive(Debug)]
 pub struct Explorer {
     swarm: u64,
     first: u64,
-    /// Runs that may begin, with number and seed.
+    /// Number and seed of the runs that may start.
     ready: VecDeque<(u64, u64)>,
-    /// Number of the first run that has no seed yet.
+    /// The first run without a seed.
     planned: u64,
-    /// Number of the first run whose report has not been evaluated yet. Reports are evaluated in
-    /// the order of their numbers.
+    /// The first run whose report hasn't been evaluated.
     counted: u64,
-    /// Finished runs that wait until the reports of all earlier runs are evaluated, by number, with
-    /// the situations that each has reached.
-    ended: BTreeMap<u64, (Kept, Vec<Situation>)>,
+    /// Runs that finished out of order, by number.
+    ended: BTreeMap<u64, Finished>,
     reached: BTreeMap<Situation, Reached>,
-    /// Number of variations of each kept seed so far.
+    /// Variations so far, per kept seed.
     varied: BTreeMap<u64, u64>,
 }
 
 #[derive(Debug)]
+struct Finished {
+    kept: Kept,
+    situations: Vec<Situation>,
+}
+
+#[derive(Debug)]
 struct Reached {
-    /// Number of runs that have reached this situation, plus the variations that were planned to
-    /// reach it.
+    /// Runs that reached the situation, plus variations planned for it.
     runs: u64,
-    /// The run that has reached this situation and is cheapest to vary; see `Kept::price`.
+    /// The one that is cheapest to vary.
     kept: Kept,
 }
 
-/// A run that is kept for variation: its parent seed, and its number of delivered datagrams as a
-/// measure of its cost.
+/// A parent seed, with its run's delivered datagrams as a measure of cost.
 #[derive(Clone, Copy, Debug)]
 struct Kept {
     seed: u64,
@@ -67,54 +63,49 @@ struct Kept {
 }
 
 impl Kept {
-    /// Returns the cost of varying this seed once more. It grows with the run's datagrams, and with
-    /// the number of variations so far.
+    /// The cost of one more variation.
     fn price(self, varied: &BTreeMap<u64, u64>) -> u64 {
         (self.datagrams + 1_000) * (2 + varied.get(&self.seed).unwrap_or(&0))
     }
 }
 
 impl Explorer {
-    /// Creates the explorer of a swarm that begins with the run of number `first`.
+    /// Creates an explorer for `swarm`, starting at run number `first`.
     pub fn new(swarm: u64, first: u64) -> Self {
-        let (ready, ended, reached, varied) = Default::default();
         let mut explorer = Self {
             swarm,
             first,
-            ready,
+            ready: VecDeque::new(),
             planned: first,
             counted: first,
-            ended,
-            reached,
-            varied,
+            ended: BTreeMap::new(),
+            reached: BTreeMap::new(),
+            varied: BTreeMap::new(),
         };
         explorer.plan();
         explorer
     }
 
-    /// Returns number and seed of the next run, or `None` if an earlier run must end first.
+    /// Returns the next run's number and seed, or `None` if an earlier run must finish first.
     pub fn begin(&mut self) -> Option<(u64, u64)> {
         self.ready.pop_front()
     }
 
-    /// Records the report of the finished run `number`, and plans further runs.
+    /// Records the report of run `number`, and plans further runs.
     pub fn end(&mut self, number: u64, report: &Report) {
         let situations = report
             .tally
             .iter()
             .filter(|(_, count)| **count > 0)
-            .map(|(name, count)| (*name, *count >= OFTEN));
-        self.ended.insert(
-            number,
-            (
-                Kept {
-                    seed: report.seed & PARENT,
-                    datagrams: report.delivered,
-                },
-                situations.collect(),
-            ),
-        );
-        while let Some((kept, situations)) = self.ended.remove(&self.counted) {
+            .map(|(name, count)| (*name, *count >= OFTEN))
+            .collect();
+        let kept = Kept {
+            seed: report.seed & PARENT,
+            datagrams: report.delivered,
+        };
+        self.ended.insert(number, Finished { kept, situations });
+
+        while let Some(Finished { kept, situations }) = self.ended.remove(&self.counted) {
             for situation in situations {
                 let reached = self
                     .reached
@@ -139,15 +130,13 @@ impl Explorer {
             } else {
                 None
             };
-            self.ready.push_back((
-                number,
-                varied.unwrap_or(seed_of(self.swarm, number) & PARENT),
-            ));
+            let seed = varied.unwrap_or(seed_of(self.swarm, number) & PARENT);
+            self.ready.push_back((number, seed));
             self.planned += 1;
         }
     }
 
-    /// Returns a new variation of a seed that has reached a rare situation.
+    /// Returns a new variation of a seed that reached a rare situation.
     fn vary(&mut self, number: u64) -> Option<u64> {
         let known = self.counted - self.first;
         let rare = self
@@ -162,11 +151,15 @@ impl Explorer {
         let (situation, _) = rare
             .choose_weighted(&mut stream(self.swarm, "situation", number), |rare| rare.1)
             .ok()?;
+
         let reached = self.reached.get_mut(situation)?;
         reached.runs += 1;
         let varied = self.varied.entry(reached.kept.seed).or_default();
         *varied += 1;
-        (*varied < VARIATIONS).then(|| variation(reached.kept.seed, *varied))
+        if *varied >= VARIATIONS {
+            return None;
+        }
+        Some(variation(reached.kept.seed, *varied))
     }
 }
 
@@ -178,8 +171,8 @@ mod tests {
     use crate::swarm::options::Options;
     use crate::swarm::verdict::Verdict;
 
-    /// Returns the seeds of a swarm in which only run 2 reaches some situation. So many runs are
-    /// under way at once, and end in reverse order.
+    /// Returns the seeds of a swarm in which only run 2 reaches a rare situation. Runs start in
+    /// groups of `at_once` and finish in reverse order.
     fn seeds(at_once: usize) -> Vec<u64> {
         let mut report = Report::of(&Options::draw(1), Verdict::Clean);
         let mut explorer = Explorer::new(1, 0);
@@ -188,10 +181,8 @@ mod tests {
             let runs: Vec<_> = (0..at_once).map(|_| explorer.begin().unwrap()).collect();
             seeds.extend(runs.iter().map(|(_, seed)| seed));
             for (number, seed) in runs.into_iter().rev() {
-                (report.seed, report.tally) = (
-                    seed,
-                    [("common", 1), ("rare", u64::from(number == 2))].into(),
-                );
+                report.seed = seed;
+                report.tally = [("common", 1), ("rare", u64::from(number == 2))].into();
                 explorer.end(number, &report);
             }
         }

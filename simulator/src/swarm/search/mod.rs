@@ -1,4 +1,4 @@
-//! The search for failing runs, and for smaller runs that fail in the same way.
+//! Finding failing runs, and shrinking them.
 
 pub mod coverage;
 pub(super) mod explorer;

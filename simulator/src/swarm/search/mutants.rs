@@ -1,4 +1,4 @@
-//! A test of the swarm itself: each deliberate bug ([`Mutation`]) must make one of its runs fail.
+//! Mutation testing of the swarm itself: every [`Mutation`] must make some run fail.
 
 use std::time::Duration;
 
@@ -10,22 +10,20 @@ use crate::swarm::report::Report;
 use crate::swarm::simulation::Simulation;
 use crate::swarm::verdict::Verdict;
 
-/// Result of a search for a run that detects a mutation (a deliberate bug).
+/// The result of searching for a run that detects a mutant.
 #[derive(Clone, Debug)]
 pub struct Hunt {
-    /// The deliberate bug.
+    /// The mutant.
     pub mutation: Mutation,
-    /// The run that fails with the mutation and succeeds without it, if there is one.
+    /// A run that fails with the mutant and passes without it.
     pub found: Option<Report>,
-    /// Number of runs with the mutation, including the last one.
+    /// Number of runs with the mutant, including the last.
     pub runs: u64,
-    /// Total virtual time of all runs with the mutation.
+    /// Total simulated time of those runs.
     pub time: Duration,
 }
 
 impl Hunt {
-    /// Executes the run of `seed` with the mutation, and returns its report. The run counts as a
-    /// detection only if it fails with the mutation and succeeds without it.
     fn try_seed(&mut self, simulation: &Simulation, seed: u64) -> Report {
         let report = run_mutated(simulation, seed, self.mutation);
         self.runs += 1;
@@ -37,31 +35,31 @@ impl Hunt {
     }
 }
 
-/// Executes the run of a seed with a mutation.
+/// Runs `seed` with `mutation` active.
 pub fn run_mutated(simulation: &Simulation, seed: u64, mutation: Mutation) -> Report {
-    /// Restores the thread's previous mutation, also after a panic.
+    /// Restores the thread's previous mutation, even after a panic.
     struct Active(Option<Mutation>);
     impl Drop for Active {
         fn drop(&mut self) {
             mutation::set(self.0);
         }
     }
+
     let _active = Active(mutation::active());
     mutation::set(Some(mutation));
     simulation.run(&Case::of(seed))
 }
 
-/// Executes runs of a swarm with a mutation (a deliberate bug) until one fails, as long as
-/// `go_on(runs so far)` returns true.
+/// Runs a swarm with `mutation` until a run fails or `keep_going(runs_so_far)` returns `false`.
 ///
-/// The run with the seed `first`, if given, is tried before the others; see
-/// [`Simulation::recorded_seed`]. It does not change which other runs follow.
+/// The seed `first` is tried beforehand, and doesn't affect the other runs. See
+/// [`Simulation::recorded_seed`].
 pub fn hunt(
     simulation: &Simulation,
     mutation: Mutation,
     first: Option<u64>,
     swarm: u64,
-    mut go_on: impl FnMut(u64) -> bool,
+    mut keep_going: impl FnMut(u64) -> bool,
 ) -> Hunt {
     let mut hunt = Hunt {
         mutation,
@@ -72,10 +70,11 @@ pub fn hunt(
     if let Some(seed) = first {
         hunt.try_seed(simulation, seed);
     }
+
     let mut explorer = Explorer::new(swarm, 0);
     let before = hunt.runs;
     while hunt.found.is_none()
-        && go_on(hunt.runs - before)
+        && keep_going(hunt.runs - before)
         && let Some((number, seed)) = explorer.begin()
     {
         explorer.end(number, &hunt.try_seed(simulation, seed));
@@ -83,8 +82,7 @@ pub fn hunt(
     hunt
 }
 
-/// Returns the kind of a failure in a word or two: the name of the violation, `Liveness`, or the
-/// source location of a panic.
+/// Returns a short label for a failure: the violation's name, `Liveness`, or a panic's location.
 pub fn kind(verdict: &Verdict) -> String {
     let text = match verdict {
         Verdict::Safety(violation) => format!("{violation:?}"),

@@ -1,11 +1,8 @@
-//! Reduction of a failing run. A smaller run that fails in the same way is easier to understand.
+//! Shrinks a failing run to make it easier to understand.
 //!
-//! The shrinker tries one reduction after the other. It keeps those with which the run still fails
-//! with a verdict of the same [`VerdictKind`]. It ends when no reduction helps, or when the caller
-//! stops it.
-//!
-//! It removes single faults by delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating
-//! Failure-Inducing Input", TSE 2002), and everything else greedily.
+//! A reduction is kept if the run still fails with the same [`VerdictKind`]. Faults are removed by
+//! delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", TSE
+//! 2002), and everything else greedily.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,20 +15,20 @@ use crate::swarm::report::Report;
 use crate::swarm::simulation::Simulation;
 use crate::swarm::verdict::{Verdict, VerdictKind};
 
-/// Result of a reduction.
+/// The result of shrinking.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Shrunk {
     /// The smallest failing run.
     pub case: Case,
-    /// Report of the smallest failing run.
+    /// Its report.
     pub report: Report,
-    /// Number of runs that were tried.
+    /// Number of runs tried.
     pub tried: u64,
-    /// Whether all reductions were tried. Otherwise the caller has stopped the search.
+    /// `false` if the search stopped before trying every reduction.
     pub complete: bool,
 }
 
-/// Progress of a reduction.
+/// Progress while shrinking.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Progress {
     /// Number of runs tried.
@@ -40,47 +37,48 @@ pub struct Progress {
     pub kept: u64,
 }
 
-/// Reduces a `case` of `simulation`, whose report is `report`. `run` executes a case; `goes_on` is
-/// called before each run and may stop the search. A run that did not fail, or that was too hard to
-/// check, stays unchanged.
+/// Shrinks `case`, which produced `report`. A case that didn't fail is returned unchanged.
+///
+/// `run` executes a case. `keep_going` is called before each run and can stop the search.
 pub fn shrink(
     simulation: &Simulation,
     case: &Case,
     report: &Report,
     run: impl FnMut(&Case) -> Report,
-    goes_on: impl FnMut(Progress) -> bool,
+    keep_going: impl FnMut(Progress) -> bool,
 ) -> Shrunk {
     let mut shrinker = Shrinker {
         simulation,
         kind: report.verdict.kind(),
-        best: (case.clone(), report.clone()),
+        case: case.clone(),
+        report: report.clone(),
         progress: Progress { tried: 0, kept: 0 },
-        over: !report.has_failed(),
+        is_stopped: !report.has_failed(),
         run,
-        goes_on,
+        keep_going,
     };
     while shrinker.round() {}
-    let (case, report) = shrinker.best;
+
     Shrunk {
-        case,
-        report,
+        case: shrinker.case,
+        report: shrinker.report,
         tried: shrinker.progress.tried,
-        complete: !shrinker.over,
+        complete: !shrinker.is_stopped,
     }
 }
 
-/// Number of attempts to repeat a failure that does not occur every time.
+/// Attempts to reproduce a flaky failure.
 const ATTEMPTS: u32 = 8;
 
-/// Reduces a run of any service.
+/// Like [`shrink`], but runs the cases with `simulation`.
 ///
-/// If the failure may depend on something beside the seed, such as the order of a `HashMap`, each
-/// smaller run is repeated several times until it fails.
+/// If the failure may depend on more than the seed, such as `HashMap` order, each candidate gets
+/// several attempts to fail.
 pub fn shrink_simulation(
     simulation: &Simulation,
     case: &Case,
     report: &Report,
-    goes_on: impl FnMut(Progress) -> bool,
+    keep_going: impl FnMut(Progress) -> bool,
 ) -> Shrunk {
     let is_random = || {
         let is_known = matches!(
@@ -96,26 +94,23 @@ pub fn shrink_simulation(
         case,
         report,
         |case| run_until(attempts, || simulation.run(case), fails),
-        goes_on,
+        keep_going,
     )
 }
 
-/// Calls `run` until `is_wanted` accepts its result, at most `ATTEMPTS` times; only once if the
-/// simulation is deterministic. Returns the last result.
+/// Repeats `run` a few times until `is_wanted` accepts the result, and returns the last result.
+/// Runs only once if the simulation is deterministic.
 pub fn run_again<T>(
     simulation: &Simulation,
     run: impl FnMut() -> T,
     is_wanted: impl Fn(&T) -> bool,
 ) -> T {
-    run_until(
-        if simulation.is_deterministic() {
-            1
-        } else {
-            ATTEMPTS
-        },
-        run,
-        is_wanted,
-    )
+    let attempts = if simulation.is_deterministic() {
+        1
+    } else {
+        ATTEMPTS
+    };
+    run_until(attempts, run, is_wanted)
 }
 
 fn run_until<T>(attempts: u32, mut run: impl FnMut() -> T, is_wanted: impl Fn(&T) -> bool) -> T {
@@ -131,14 +126,15 @@ fn run_until<T>(attempts: u32, mut run: impl FnMut() -> T, is_wanted: impl Fn(&T
 
 struct Shrinker<'a, R, G> {
     simulation: &'a Simulation,
-    /// Kind of verdict that a smaller run must have.
+    /// The verdict to preserve.
     kind: VerdictKind,
-    best: (Case, Report),
+    /// The smallest failing case so far.
+    case: Case,
+    report: Report,
     progress: Progress,
-    /// Whether the search has ended early.
-    over: bool,
+    is_stopped: bool,
     run: R,
-    goes_on: G,
+    keep_going: G,
 }
 
 impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
@@ -149,34 +145,36 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
         self.fewer_faults();
         self.fewer_features();
         self.smaller_quantities();
-        self.progress.kept > kept && !self.over
+        self.progress.kept > kept && !self.is_stopped
     }
 
-    /// Tries a run, and keeps it if it fails in the same way. Returns whether it was kept.
-    fn keeps(&mut self, case: Case) -> bool {
-        self.over = self.over || !(self.goes_on)(self.progress);
-        if self.over || case == self.best.0 {
+    /// Runs `case`, and keeps it if it fails in the same way.
+    fn try_case(&mut self, case: Case) -> bool {
+        self.is_stopped = self.is_stopped || !(self.keep_going)(self.progress);
+        if self.is_stopped || case == self.case {
             return false;
         }
+
         self.progress.tried += 1;
         let report = (self.run)(&case);
-        let same = report.verdict.kind() == self.kind;
-        if same {
-            self.progress.kept += 1;
-            self.best = (case, report);
+        if report.verdict.kind() != self.kind {
+            return false;
         }
-        same
+
+        self.progress.kept += 1;
+        self.case = case;
+        self.report = report;
+        true
     }
 
     fn with(&self, quantity: usize, value: u64) -> Case {
-        let (case, _) = &self.best;
         Case {
-            seed: case.seed,
-            overrides: case.overrides.with(quantity, value),
+            seed: self.case.seed,
+            overrides: self.case.overrides.with(quantity, value),
         }
     }
 
-    /// Ends the fault phase after the last fault, or when the run failed.
+    /// Ends the fault phase after the last fault, or at the time of the failure.
     fn end_sooner(&mut self) {
         let Some(quantity) = QUANTITIES
             .iter()
@@ -184,42 +182,36 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
         else {
             return;
         };
-        let (case, report) = &self.best;
-        let options = case.options();
-        let failed = report.time;
-        // One microsecond later, so that a fault at that very moment still happens.
+
+        let options = self.case.options();
+        let failed = self.report.time;
+        // Add a microsecond, so that a fault at that very moment still happens.
         let micros = |at: Duration| at.as_micros() as u64 + 1;
         let last = options.faults().last().map_or(0, |fault| micros(fault.at));
         for value in [last, micros(failed)] {
-            if value >= QUANTITIES[quantity].least && value < QUANTITIES[quantity].of(&options) {
-                self.keeps(self.with(quantity, value));
+            if value >= QUANTITIES[quantity].min && value < QUANTITIES[quantity].of(&options) {
+                self.try_case(self.with(quantity, value));
             }
         }
     }
 
     /// Removes temporary faults by delta debugging.
     fn fewer_faults(&mut self) {
-        let mut faults: Vec<FaultId> = self
-            .best
-            .0
-            .options()
-            .faults()
-            .iter()
-            .map(|fault| fault.id)
-            .collect();
+        let options = self.case.options();
+        let mut faults: Vec<FaultId> = options.faults().iter().map(|fault| fault.id).collect();
         let mut parts = 1;
-        while !faults.is_empty() && parts <= faults.len() && !self.over {
+
+        while !faults.is_empty() && parts <= faults.len() && !self.is_stopped {
             let len = faults.len().div_ceil(parts);
             let found = (0..faults.len()).step_by(len).find_map(|from| {
                 let mut rest = faults.clone();
                 rest.drain(from..(from + len).min(faults.len()));
-                let (case, _) = &self.best;
                 let only: BTreeSet<FaultId> = rest.iter().copied().collect();
                 let case = Case {
-                    seed: case.seed,
-                    overrides: case.overrides.only(only),
+                    seed: self.case.seed,
+                    overrides: self.case.overrides.only(only),
                 };
-                self.keeps(case).then_some(rest)
+                self.try_case(case).then_some(rest)
             });
             match found {
                 Some(rest) => {
@@ -234,37 +226,36 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
 
     fn fewer_features(&mut self) {
         for feature in self.simulation.features() {
-            if let Some(smaller) = self.simulation.without(&self.best.0, feature) {
-                self.keeps(smaller);
+            if let Some(smaller) = self.simulation.without(&self.case, feature) {
+                self.try_case(smaller);
             }
         }
     }
 
     fn smaller_quantities(&mut self) {
-        for (at, quantity) in QUANTITIES.iter().enumerate() {
-            // Lower bound of the search. The upper bound is the value of the smallest failing run.
-            let mut low = quantity.least;
+        for (index, quantity) in QUANTITIES.iter().enumerate() {
+            // Bisect between `low` and the value in the best case so far.
+            let mut low = quantity.min;
             loop {
-                let high = quantity.of(&self.best.0.options());
-                if low >= high || self.over {
+                let high = quantity.of(&self.case.options());
+                if low >= high || self.is_stopped {
                     break;
                 }
-                // Failing is not monotonic in the value, so the search finds a small value, but not
-                // always the smallest.
-                let candidate = if low == quantity.least {
+
+                // Failure isn't monotonic in the value, so this may not find the minimum.
+                let candidate = if low == quantity.min {
                     low
                 } else {
                     low + (high - low) / 2
                 };
-                if !self.keeps(self.with(at, candidate)) {
-                    // For values above 1000, a precision of a tenth is enough.
-                    low = candidate
-                        + 1
-                        + if candidate > 1_000 {
-                            (high - candidate) / 10
-                        } else {
-                            0
-                        };
+                if !self.try_case(self.with(index, candidate)) {
+                    // Above 1,000, a precision of a tenth is enough.
+                    let skipped = if candidate > 1_000 {
+                        (high - candidate) / 10
+                    } else {
+                        0
+                    };
+                    low = candidate + 1 + skipped;
                 }
             }
         }
@@ -321,7 +312,7 @@ mod tests {
                     && options.cluster.nodes > 3)
                     .then_some((case, report))
             })
-            .expect("some seed draws such a run")
+            .expect("some seed generates such a run")
     }
 
     #[test]

@@ -1,12 +1,10 @@
-//! The service calls that the replicas of one log have executed, with their results. All replicas
-//! must get the same results.
+//! Records the service calls that replicas execute, and checks that their results agree.
 //!
-//! The first replica that executes a call sets the result, and the others are compared with it. A
-//! replica whose log differs from that of the earlier replicas is left out: then the protocol has a
-//! bug, and the [checkers](crate::checkers) report it.
+//! The first replica to execute a call sets the expected result. A replica with a different log is
+//! ignored, since that is a protocol bug for the [checkers](crate::checkers) to report.
 //!
-//! During an upgrade the replicas run two programs. Their results must still be equal. So must the
-//! snapshots of a `Service`, because both programs write the layout of the version in force.
+//! Results must also agree across the two binaries of an upgrade. So must the snapshots of a
+//! `Service`, because both write the active version's layout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -21,29 +19,27 @@ use r2p2::Instant;
 use super::age::Age;
 use crate::probe::{Action, Call, CallResult, Done};
 
-/// Budget for the snapshots that are taken to compare replicas, in bytes per call. So small states
-/// are compared after every call, and large ones less often.
+/// Snapshot budget for comparing replicas. Small states are compared after every call, and large
+/// ones less often.
 const COMPARED_BYTES_PER_CALL: usize = 2048;
 
-/// State of a replica: a snapshot of the service, and the pending timers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct State {
     pub(crate) service: Bytes,
     pub(crate) timers: Timers,
     pub(crate) tokens: PartitionTokens,
-    /// The service version in force. It determines the layout of the snapshot in `service`.
+    /// The active version, which determines the layout of `service`.
     pub(crate) version: u32,
 }
 
-/// A replica: one process of a node, or a copy outside the cluster.
+/// One process of a node, or a copy outside the cluster (node 0).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Replica {
     pub(crate) node: u16,
-    /// Whether the replica's state was restored from a snapshot.
     pub(crate) is_restored: bool,
-    /// Whether the replica runs the old or the new program. `None` if the run has no upgrade.
+    /// `None` if the run has no upgrade.
     pub(super) program: Option<Age>,
-    /// Whether the old and the new program write identical snapshots for equal states.
+    /// Whether both binaries write identical snapshots for equal states.
     pub(super) shares_layout: bool,
 }
 
@@ -52,7 +48,7 @@ impl Replica {
         self.program.unwrap_or(Age::New)
     }
 
-    /// Returns whether two replicas must write the same snapshot after the same log.
+    /// Returns whether both replicas must write the same snapshot after the same log.
     pub(super) fn writes_like(self, other: Self) -> bool {
         self.program == other.program || self.shares_layout
     }
@@ -66,22 +62,21 @@ impl fmt::Display for Replica {
             node => write!(f, "n{node}")?,
         }
         match self.program {
-            Some(Age::Old) => write!(f, " with the old program")?,
-            Some(Age::New) => write!(f, " with the new program")?,
+            Some(Age::Old) => write!(f, " with the old binary")?,
+            Some(Age::New) => write!(f, " with the new binary")?,
             None => {}
         }
         if self.is_restored {
-            write!(f, " (restored from a snapshot)")
-        } else {
-            Ok(())
+            write!(f, " (restored from a snapshot)")?;
         }
+        Ok(())
     }
 }
 
-/// A bug that the simulation has found in the service under test.
+/// A bug in the service under test.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Finding {
-    /// A call in the same log has different results on two replicas.
+    /// Two replicas got different results for the same call.
     Results {
         call: Call,
         by: [Replica; 2],
@@ -93,51 +88,60 @@ pub(crate) enum Finding {
         by: [Replica; 2],
         found: [State; 2],
     },
-    /// An invariant does not hold after a call.
+    /// An invariant was violated by a call.
     Invariant {
         call: Call,
         done: Done,
         name: String,
         state: Option<Bytes>,
     },
-    /// An audit during a call has failed: table keys sort wrongly, or a failed transaction was not
-    /// fully undone.
+    /// Table keys sort wrongly, or a failed transaction wasn't fully rolled back.
     Audited {
         call: Call,
         done: Done,
         mistake: Mistake,
     },
-    /// The service panicked.
-    Panicked { call: Call, message: String },
-    /// A replica cannot write a snapshot.
+    Panicked {
+        call: Call,
+        message: String,
+    },
     Unwritable {
         at: Place,
         by: Replica,
         error: String,
     },
-    /// The replica `by` cannot restore a snapshot. `from` is the replica that wrote it, if known.
+    /// `by` can't restore a snapshot that `from` wrote.
     Unrestorable {
         from: Option<Replica>,
         by: Replica,
         error: String,
     },
-    /// A replica cannot migrate its state to the new service version.
-    MigrationFailed { by: Replica, error: String },
-    /// Two replicas have different states right after the version has changed.
-    Migrated { by: [Replica; 2], found: [Bytes; 2] },
-    /// Two replicas execute the same call under different service versions.
+    MigrationFailed {
+        by: Replica,
+        error: String,
+    },
+    /// Two replicas have different states right after the version change.
+    Migrated {
+        by: [Replica; 2],
+        found: [Bytes; 2],
+    },
+    /// Two replicas executed the same call under different versions.
     Versions {
         call: Call,
         by: [Replica; 2],
         found: [u32; 2],
     },
-    /// A `Service` has refused a request that the version in force can decode, or a write that it
-    /// wrongly received as a read.
-    Refused { call: Call, done: Done, by: Replica },
+    /// A `Service` refused a request that the active version can decode, or received a write as a
+    /// read.
+    Refused {
+        call: Call,
+        done: Done,
+        by: Replica,
+    },
 }
 
 impl Finding {
-    /// The call that shows the mistake, if a single one does.
+    /// The call that exposed the bug, if a single one did.
     pub(super) fn call(&self) -> Option<&Call> {
         match self {
             Self::Results { call, .. }
@@ -150,7 +154,6 @@ impl Finding {
         }
     }
 
-    /// Index of the entry that shows the mistake, if it is known.
     pub(super) fn index(&self) -> Option<LogIndex> {
         match self {
             Self::States { at: (index, _), .. } | Self::Unwritable { at: (index, _), .. } => {
@@ -161,53 +164,54 @@ impl Finding {
     }
 }
 
-/// Position of a service call: the index of its entry, and its ordinal among the calls for that
-/// entry. Calls for timers and ended sessions come before the call for the entry itself.
+/// A call's entry index and ordinal within that entry. Timer and session callbacks come first.
 pub(crate) type Place = (LogIndex, u32);
+
+/// A call and its result.
+#[derive(Debug)]
+pub(crate) struct Record {
+    pub(crate) call: Call,
+    pub(crate) done: Done,
+    /// The first replica to execute the call.
+    pub(super) by: Replica,
+}
 
 /// The calls that the replicas of one log have executed.
 #[derive(Debug, Default)]
 pub struct Executed {
-    /// All calls except reads, each with its result and the first replica that executed it.
-    pub(crate) calls: BTreeMap<Place, (Call, Done, Replica)>,
-    /// Reads, keyed by the last index that each could see. Each has its result and the first
-    /// replica that executed it.
-    pub(crate) reads: BTreeMap<LogIndex, Vec<(Call, Done, Replica)>>,
+    /// Everything except reads.
+    pub(crate) calls: BTreeMap<Place, Record>,
+    /// Keyed by the last index that each read could see.
+    pub(crate) reads: BTreeMap<LogIndex, Vec<Record>>,
     /// States after some of the calls.
     pub(crate) states: BTreeMap<Place, State>,
-    /// Index and log time of each entry whose write has panicked on purpose. An operator skips
-    /// these entries, together with their timers and session callbacks.
+    /// Index and log time of the entries that panicked on purpose. They get skipped, along with
+    /// their timers and session callbacks.
     pub(crate) skipped: BTreeMap<LogIndex, Instant>,
-    /// The state of the service right after its version has changed, and the first replica that
-    /// reached this state.
+    /// The first state seen right after the version change, and its replica.
     migrated: Option<(Bytes, Replica)>,
-    /// The context with which the first replica has changed its version.
+    /// The context of the first migration.
     pub(crate) upgrade: Option<QueryContext>,
-    /// Whether a timer has ever been pending.
     pub(crate) has_set_timer: bool,
-    /// Requests that any replica has refused, or that an operator has to skip.
+    /// Requests that any replica refused, or that have to be skipped.
     refused: BTreeSet<Bytes>,
-    /// Writes above the quota that were answered by their idempotency key, with their answers.
+    /// Over-quota writes that were answered through their idempotency key.
     repetitions: Vec<(Bytes, CallResult)>,
-    /// For each request: all indices at which any replica has executed it.
+    /// Where each request was executed, by any replica.
     indices: BTreeMap<Bytes, BTreeSet<LogIndex>>,
-    /// Remaining budget for snapshots that are taken for comparison, in bytes. Each call adds
-    /// [`COMPARED_BYTES_PER_CALL`].
+    /// Remaining snapshot budget in bytes. Each call adds [`COMPARED_BYTES_PER_CALL`].
     credit: usize,
-    /// Length of the last snapshot that was stored in `states`, in bytes.
+    /// Size of the last snapshot in `states`.
     state_len: usize,
-    /// The first bug of the service that was found in this log.
     pub(crate) finding: Option<Finding>,
 }
 
-/// How far one replica has executed the shared log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Progress {
     pub(super) replica: Replica,
-    /// Position of the replica's last call. `None` before its first call, and after it has restored
-    /// a snapshot.
+    /// `None` before the first call, and after restoring a snapshot.
     last: Option<Place>,
-    /// Whether the calls of this replica show that its log differs from that of the other replicas.
+    /// Set once this replica's calls show that its log differs from the others'.
     has_other_log: bool,
 }
 
@@ -221,23 +225,23 @@ impl Progress {
     }
 
     pub(super) fn restored(&mut self) {
-        (self.replica.is_restored, self.last) = (true, None);
+        self.replica.is_restored = true;
+        self.last = None;
     }
 }
 
 impl Executed {
-    /// Returns each write with its context and its reply, in the order of the log.
+    /// Returns each write with its context and reply, in log order.
     pub fn writes(&self) -> impl Iterator<Item = (&Bytes, QueryContext, &CallResult)> {
         self.calls
             .values()
-            .filter_map(|(call, done, _)| match &call.action {
+            .filter_map(|Record { call, done, .. }| match &call.action {
                 Action::Write(request) => Some((request, call.context, &done.answer)),
                 _ => None,
             })
     }
 
-    /// Records a call that a replica has executed. Returns whether the replica is the first one to
-    /// do so.
+    /// Records a call. Returns whether this replica is the first to execute it.
     pub(super) fn called(
         &mut self,
         progress: &mut Progress,
@@ -247,64 +251,75 @@ impl Executed {
     ) -> bool {
         let index = call.context.index();
         let me = progress.replica;
-        // This replica does not know yet that the entry is skipped, and is about to panic.
+
+        // This replica doesn't know about the skip yet, and is about to panic.
         if self.skipped.contains_key(&index) {
             return false;
         }
-        self.note(call, done);
+
+        self.track_request(call, done);
         let at = match progress.last {
             Some((last, number)) if last == index => (index, number + 1),
             _ => (index, 0),
         };
-        // The next call of the others must be the next one of this replica.
+        // This must be the call that the other replicas made next.
         let next = progress
             .last
             .and_then(|last| self.calls.range((last.0, last.1 + 1)..).next());
         progress.has_other_log |= next.is_some_and(|(next, _)| *next != at);
         progress.last = Some(at);
-        let Some((known, known_done, first)) = self.calls.get(&at) else {
-            // A replica that is ahead has executed nothing here.
-            progress.has_other_log |= self
-                .calls
-                .last_key_value()
-                .is_some_and(|(last, _)| *last > at);
-            if !progress.has_other_log {
-                self.calls
-                    .insert(at, (call.clone(), done.clone(), progress.replica));
-                self.keep_state(at, me, state);
+
+        let Some(known) = self.calls.get(&at) else {
+            // A replica that is further ahead made no call here.
+            let last = self.calls.last_key_value();
+            progress.has_other_log |= last.is_some_and(|(last, _)| *last > at);
+            if progress.has_other_log {
+                return false;
             }
-            return !progress.has_other_log;
-        };
-        let by = [*first, me];
-        let versions = [known.context.version(), call.context.version()];
-        progress.has_other_log |= *known
-            != Call {
-                context: call.context.with_version(versions[0]),
-                ..call.clone()
+
+            let record = Record {
+                call: call.clone(),
+                done: done.clone(),
+                by: me,
             };
+            self.calls.insert(at, record);
+            self.keep_state(at, me, state);
+            return true;
+        };
+
+        let by = [known.by, me];
+        let versions = [known.call.context.version(), call.context.version()];
+        let in_known_version = Call {
+            context: call.context.with_version(versions[0]),
+            ..call.clone()
+        };
+        progress.has_other_log |= known.call != in_known_version;
         if progress.has_other_log || self.finding.is_some() {
             return false;
         }
+
         if versions[0] != versions[1] {
             self.finding = Some(Finding::Versions {
                 call: call.clone(),
                 by,
                 found: versions,
             });
-        } else if known_done != done {
-            let found = [known_done.clone(), done.clone()];
+        } else if known.done != *done {
+            let found = [known.done.clone(), done.clone()];
             self.finding = Some(Finding::Results {
                 call: call.clone(),
                 by,
                 found,
             });
-        } else if let Some(known) = self.states.get(&at).filter(|_| me.writes_like(*first)) {
+        } else if me.writes_like(known.by)
+            && let Some(expected) = self.states.get(&at)
+        {
             self.finding = match state() {
-                Ok(found) if found == *known => None,
+                Ok(found) if found == *expected => None,
                 Ok(found) => Some(Finding::States {
                     at,
                     by,
-                    found: [known.clone(), found],
+                    found: [expected.clone(), found],
                 }),
                 Err(error) => Some(Finding::Unwritable { at, by: me, error }),
             };
@@ -312,8 +327,8 @@ impl Executed {
         false
     }
 
-    /// Records that the write `call` has panicked on purpose. Discards the earlier calls for the
-    /// same entry, because they take no effect.
+    /// Records a deliberate panic, and discards the entry's earlier calls because they never take
+    /// effect.
     pub(super) fn halted(&mut self, call: &Call) {
         if let Action::Write(request) = &call.action {
             self.refused.insert(request.clone());
@@ -325,8 +340,7 @@ impl Executed {
         self.states.retain(|(at, _), _| *at != index);
     }
 
-    /// Records the state of a replica right after the service version has changed, or the error of
-    /// its failed migration.
+    /// Records the result of a replica's migration.
     pub(super) fn upgraded(
         &mut self,
         progress: &Progress,
@@ -336,6 +350,7 @@ impl Executed {
         if progress.has_other_log || self.finding.is_some() {
             return;
         }
+
         self.upgrade.get_or_insert(*context);
         match state {
             Ok(state) => {
@@ -351,8 +366,7 @@ impl Executed {
         }
     }
 
-    /// Compares the state of replica `by`, right after the service version has changed, with that
-    /// of the first replica that migrated. Returns a finding if they differ.
+    /// Compares a freshly migrated state with that of the first replica to migrate.
     pub(super) fn compare_migrated(&self, by: Replica, state: &Bytes) -> Option<Finding> {
         let (known, first) = self.migrated.as_ref().filter(|(known, _)| known != state)?;
         Some(Finding::Migrated {
@@ -361,27 +375,31 @@ impl Executed {
         })
     }
 
-    /// Records a read that a replica has executed.
     pub(super) fn read(&mut self, progress: &Progress, call: Call, done: Done) {
         let index = call.context.index();
-        self.note(&call, &done);
+        self.track_request(&call, &done);
         if progress.has_other_log {
             return;
         }
+
         let reads = self.reads.entry(index).or_default();
-        match reads.iter().find(|(known, ..)| *known == call) {
-            Some((_, known, first)) if *known != done => {
-                let by = [*first, progress.replica];
-                let found = [known.clone(), done];
+        match reads.iter().find(|known| known.call == call) {
+            Some(known) if known.done != done => {
+                let by = [known.by, progress.replica];
+                let found = [known.done.clone(), done];
                 self.finding
                     .get_or_insert(Finding::Results { call, by, found });
             }
             Some(_) => {}
-            None => reads.push((call, done, progress.replica)),
+            None => reads.push(Record {
+                call,
+                done,
+                by: progress.replica,
+            }),
         }
     }
 
-    /// Records that a replica has answered a write by its idempotency key, without a call.
+    /// Records a write that was answered through its idempotency key, without a call.
     pub(super) fn repeated(&mut self, request: &[u8], answer: CallResult) {
         let request = Bytes::copy_from_slice(request);
         if matches!(answer, CallResult::Refused(_)) {
@@ -391,8 +409,8 @@ impl Executed {
         }
     }
 
-    /// Returns whether a replica has answered `request` by its idempotency key with `answer`. A
-    /// reply must be the one that an execution of the request has produced.
+    /// Returns whether a replica gave `answer` through the idempotency key. A reply must match one
+    /// that executing `request` produced.
     pub(crate) fn has_repeated(&self, request: &Bytes, answer: &CallResult) -> bool {
         let was_produced = |index| {
             self.answers(index, request)
@@ -407,7 +425,7 @@ impl Executed {
                 .any(|(other, given)| other == request && given == answer)
     }
 
-    fn note(&mut self, call: &Call, done: &Done) {
+    fn track_request(&mut self, call: &Call, done: &Done) {
         let (Action::Write(request) | Action::Read(request)) = &call.action else {
             return;
         };
@@ -431,6 +449,7 @@ impl Executed {
         if self.credit < self.state_len {
             return;
         }
+
         match state() {
             Ok(state) => {
                 self.credit -= self.state_len;
@@ -445,17 +464,15 @@ impl Executed {
         }
     }
 
-    /// Returns whether any replica has refused `request`, or has panicked on it on purpose.
     pub(crate) fn has_refused(&self, request: &Bytes) -> bool {
         self.refused.contains(request)
     }
 
-    /// Returns all indices at which any replica has executed `request`.
     pub(crate) fn indices(&self, request: &Bytes) -> impl Iterator<Item = LogIndex> {
         self.indices.get(request).into_iter().flatten().copied()
     }
 
-    /// Returns the calls of a request at this index, with their replies.
+    /// Returns the executions of `request` at `index`, with their replies.
     pub(crate) fn answers(
         &self,
         index: LogIndex,
@@ -464,25 +481,25 @@ impl Executed {
         let writes = self
             .calls
             .range((index, 0)..=(index, u32::MAX))
-            .map(|(_, call)| call);
+            .map(|(_, record)| record);
         let reads = self.reads.get(&index).into_iter().flatten();
-        let is_it = move |call: &Call| matches!(&call.action, Action::Write(other) | Action::Read(other) if other == request);
         writes
             .chain(reads)
-            .filter(move |(call, ..)| is_it(call))
-            .map(|(call, done, _)| (call, &done.answer))
+            .filter(move |record| match &record.call.action {
+                Action::Write(other) | Action::Read(other) => other == request,
+                _ => false,
+            })
+            .map(|record| (&record.call, &record.done.answer))
     }
 }
 
-/// The logs of one run. All nodes of a group share one log. Without replication, each process has
-/// its own.
+/// The logs of a run: one shared by the group or, without replication, one per process.
 #[derive(Clone, Debug)]
 pub(crate) struct Logs {
     all: Arc<Mutex<Vec<Log>>>,
     is_shared: bool,
 }
 
-/// The record of executed calls that the replicas of one log share.
 pub(crate) type Log = Arc<Mutex<Executed>>;
 
 impl Logs {
@@ -493,7 +510,7 @@ impl Logs {
         }
     }
 
-    /// Returns the log that a new replica executes.
+    /// Returns the log for a new replica.
     pub(super) fn join(&self) -> Log {
         let mut all = lock(&self.all);
         if !self.is_shared || all.is_empty() {
@@ -502,12 +519,10 @@ impl Logs {
         all.last().cloned().unwrap_or_default()
     }
 
-    /// Returns all logs.
     pub(crate) fn all(&self) -> Vec<Log> {
         lock(&self.all).clone()
     }
 
-    /// Returns whether the service has made a mistake.
     pub(crate) fn have_failed(&self) -> bool {
         lock(&self.all)
             .iter()
@@ -515,8 +530,7 @@ impl Logs {
     }
 }
 
-/// Locks a mutex that a panic of the service may have poisoned. Its data is complete after each
-/// statement.
+/// Ignores poisoning by a service panic, since the data is consistent after every statement.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,11 +1,11 @@
-//! Which request variants and callbacks of a service the simulated runs have executed.
+//! Tracks which request variants and callbacks the runs have executed.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use hovercraft_core::SessionEnd;
 
-use super::executed::{Logs, lock};
+use super::executed::{Logs, Record, lock};
 use super::plan::Plan;
 use crate::probe::{Action, CallResult};
 
@@ -14,26 +14,25 @@ const SESSION_OPENED: &str = "session_opened";
 const SESSION_CLOSED: &str = "session_closed";
 const SESSION_EXPIRED: &str = "session_closed(Expired)";
 
-/// The parts of a service that runs have executed. A clean run says nothing about the others.
+/// The parts of a service that were executed. A clean run says nothing about the rest.
 ///
-/// It displays as a sentence that lists the parts that never ran.
+/// Displays as a list of the parts that never ran.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Exercised {
-    /// Whether each variant of the request type has run. Empty unless that type is an enum.
+    /// Empty unless the request type is an enum.
     variants: BTreeMap<String, bool>,
-    /// Whether each callback has run. `timer` is only listed once the service has set one.
+    /// `timer` is only listed once the service has set one.
     callbacks: BTreeMap<&'static str, bool>,
 }
 
 impl Exercised {
-    /// Collects the calls of one run.
     pub(crate) fn of(plan: &Plan, logs: &Logs) -> Self {
         let declared = plan.new.versions().own().request_variants();
         let mut has_run = vec![false; declared.len()];
         let mut callbacks = BTreeMap::from(
             [SESSION_OPENED, SESSION_CLOSED, SESSION_EXPIRED].map(|name| (name, false)),
         );
-        // After such an upgrade, the variants of earlier requests mean something else.
+        // After an interface change, the variants of earlier requests mean something else.
         let first_version = if plan.changes_interface() {
             plan.new.version()
         } else {
@@ -45,7 +44,8 @@ impl Exercised {
             if log.has_set_timer {
                 callbacks.entry(TIMER).or_default();
             }
-            for (call, done, _) in log.calls.values().chain(log.reads.values().flatten()) {
+            for Record { call, done, .. } in log.calls.values().chain(log.reads.values().flatten())
+            {
                 let callback = match &call.action {
                     Action::Timer(_) => TIMER,
                     Action::SessionOpened(_) => SESSION_OPENED,
@@ -74,7 +74,7 @@ impl Exercised {
         }
     }
 
-    /// Adds the calls of further runs.
+    /// Merges in the results of other runs.
     pub fn merge(&mut self, other: &Self) {
         for (name, has_run) in &other.variants {
             *self.variants.entry(name.clone()).or_default() |= has_run;
@@ -101,8 +101,8 @@ impl Exercised {
             .collect()
     }
 
-    /// Returns whether code that the service certainly has never ran. It may well have no session
-    /// callbacks, so those do not count.
+    /// Returns whether a request variant or a timer never ran. Session callbacks don't count,
+    /// because the service may not implement them.
     pub fn has_gaps(&self) -> bool {
         self.variants.values().any(|has_run| !has_run) || self.callbacks.get(TIMER) == Some(&false)
     }
@@ -121,7 +121,7 @@ impl fmt::Display for Exercised {
     }
 }
 
-/// Returns the number of an encoded request's variant, which postcard writes first, as a varint.
+/// Decodes the variant number, which postcard writes first as a varint.
 fn variant_of(request: &[u8]) -> Option<usize> {
     match *request {
         [low @ ..0x80, ..] => Some(low.into()),

@@ -1,5 +1,5 @@
-//! Explanations of what a service does wrong: the request, the replicas, the first difference, and
-//! the probable cause.
+//! Turns a service bug into a report with the request, replicas, first difference and probable
+//! cause.
 
 use std::fmt::Write;
 
@@ -8,21 +8,20 @@ use history::subject::{Difference, Value, shorten};
 use hovercraft_core::service::audit::Mistake;
 
 use super::age::Age;
-use super::executed::{Executed, Finding, Place, Replica};
+use super::executed::{Executed, Finding, Place, Record, Replica, State};
 use super::plan::Plan;
 use super::replay::ServiceCopy;
 use super::shortest::shortest;
 use crate::checkers::Violation;
 use crate::probe::{Action, Call, CallResult, Done};
 
-/// Number of service copies that execute the same calls, to detect non-determinism. Each copy
-/// iterates over two items of a hash map in the first copy's order with a probability of one half.
+/// Copies used to detect nondeterminism. Each has a 50% chance of iterating over two hash map items
+/// in the same order as the first.
 const COPIES: usize = 32;
 
-/// Maximum number of calls that [`last_calls`] returns.
 const CALLS_MAX: usize = 50;
 
-/// Explains a finding. Where possible, adds a short list of calls that reproduces it.
+/// Explains a finding, with a short reproduction where possible.
 pub(super) fn explain(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
     let mut violation = describe(plan, log, finding);
     if let Violation::InvariantBroken { what }
@@ -38,75 +37,12 @@ pub(super) fn explain(plan: &Plan, log: &Executed, finding: &Finding) -> Violati
 fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
     let index = finding.index().unwrap_or_default();
     let texts_of = |call: &Call| plan.texts(call.context.version());
-    let outcome = |call: &Call, done: &Done| {
-        let texts = texts_of(call);
-        format!("\n  {}\n  result: {}", texts.call(call), texts.done(done))
-    };
-    let [old, new] = [plan.first_version(), plan.new.version()];
+    let old = plan.first_version();
+    let new = plan.new.version();
     let mut what = String::new();
-    // Writing to a string does not fail.
     match finding {
-        Finding::Results {
-            call,
-            by: by @ [one, other],
-            found: [known, found],
-        } => {
-            let texts = texts_of(call);
-            let difference = match (&known.answer, &found.answer) {
-                (CallResult::Reply(known), CallResult::Reply(found)) => {
-                    difference(texts.reply_value, known, found)
-                }
-                _ => None,
-            };
-            _ = write!(
-                what,
-                "{one} and {other} have executed the same log, but differ at index {index}"
-            );
-            _ = write!(what, "\n  {}", texts.call(call));
-            _ = write!(
-                what,
-                "\n  {one}: {}\n  {other}: {}",
-                texts.done(known),
-                texts.done(found)
-            );
-            what += &difference_text(difference.as_ref());
-            let first = first_difference(plan, log, (index, u32::MAX), *by);
-            let of_upgrade = || cause_in_upgrade(plan, log, call, *by, &[known, found]);
-            with_cause(what, *by, difference.as_ref(), first.is_some(), of_upgrade)
-        }
-        Finding::States {
-            at,
-            by: by @ [one, other],
-            found: [known, found],
-        } => {
-            let difference = if known.service == found.service {
-                let timers =
-                    [&known.timers, &found.timers].map(|timers| shorten(&format!("{timers:?}")));
-                Some(Difference {
-                    path: "the timers".to_owned(),
-                    found: timers,
-                    is_order: false,
-                })
-            } else {
-                difference(
-                    plan.texts(known.version).state,
-                    &known.service,
-                    &found.service,
-                )
-            };
-            let first = first_difference(plan, log, *at, *by);
-            let at = first.unwrap_or(*at);
-            _ = write!(
-                what,
-                "{one} and {other} have executed the same log, but differ in their state"
-            );
-            if let Some((call, done, _)) = log.calls.get(&at) {
-                _ = write!(what, " after index {}{}", at.0, outcome(call, done));
-            }
-            what += &difference_text(difference.as_ref());
-            let of_upgrade = || cause_in_upgrade(plan, log, &log.calls.get(&at)?.0, *by, &[]);
-            with_cause(what, *by, difference.as_ref(), first.is_some(), of_upgrade)
-        }
+        Finding::Results { call, by, found } => describe_results(plan, log, call, *by, found),
+        Finding::States { at, by, found } => describe_states(plan, log, *at, *by, found),
         Finding::Invariant {
             call,
             done,
@@ -116,7 +52,7 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
             _ = write!(
                 what,
                 "{name} does not hold after index {index}{}",
-                outcome(call, done)
+                outcome(plan, call, done)
             );
             if let Some(state) = state.as_deref().and_then(texts_of(call).state) {
                 _ = write!(what, "\n  state: {}", state.short());
@@ -128,31 +64,14 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
             done,
             mistake: Mistake::KeyOrder(why),
         } => {
-            _ = write!(what, "at index {index}, {why}{}", outcome(call, done));
+            _ = write!(what, "at index {index}, {why}{}", outcome(plan, call, done));
             Violation::InvariantBroken { what }
         }
         Finding::Audited {
             call,
             done,
             mistake: Mistake::NotUndone,
-        } => {
-            let mut copy = copy_before(plan, log, call, Age::New);
-            let states = [copy.state(), (copy.call(call), copy.state()).1]
-                .map(|state| Some(state.ok()?.service));
-            let change = states[0].as_ref().zip(states[1].as_ref());
-            let change =
-                change.and_then(|(before, after)| difference(texts_of(call).state, before, after));
-            _ = write!(
-                what,
-                "at index {index}, a transaction has failed, but it has changed a field that is \
-                 not undone{}{}\n  Only pairs of tables, timers and messages are undone, and no \
-                 replacement of a whole table. Change other fields after the last step that can \
-                 fail, or keep them in a table.",
-                outcome(call, done),
-                difference_text(change.as_ref())
-            );
-            Violation::InvariantBroken { what }
-        }
+        } => describe_not_undone(plan, log, call, done),
         Finding::Panicked { call, message } => {
             _ = write!(
                 what,
@@ -166,33 +85,38 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
                 what,
                 "{by} cannot write a snapshot after index {index}: {error}"
             );
-            let call = log.calls.get(at);
-            what.extend(call.map(|(call, done, _)| outcome(call, done)));
-            if by.age() == Age::Old || call.is_none_or(|(call, ..)| call.context.version() == new) {
+            let record = log.calls.get(at);
+            if let Some(Record { call, done, .. }) = record {
+                what += &outcome(plan, call, done);
+            }
+            let is_upgraded = record.is_none_or(|record| record.call.context.version() == new);
+            if by.age() == Age::Old || is_upgraded {
                 return Violation::SnapshotFails { what };
             }
+
             _ = write!(
                 what,
-                "\n  Until version {new} is in force, the state must fit a snapshot of version \
-                 {old}. Store new variants only when `Context::version` is at least {new}."
+                "\n  Until version {new} is active, the state must fit in a version {old} \
+                 snapshot. Store new variants only when `Context::version` is at least {new}."
             );
             Violation::UpgradeUnsafe { what }
         }
         Finding::Unrestorable { from, by, error } => {
-            let of = from.map_or_else(|| "the cluster".to_owned(), |from| from.to_string());
+            let writer = from.map_or_else(|| "the cluster".to_owned(), |from| from.to_string());
+            let reader = Replica {
+                is_restored: false,
+                ..*by
+            };
             _ = write!(
                 what,
-                "{} cannot restore a snapshot of {of}: {error}",
-                Replica {
-                    is_restored: false,
-                    ..*by
-                }
+                "{reader} cannot restore a snapshot of {writer}: {error}"
             );
             if plan.old.is_none() || from.is_some_and(|from| from.age() == by.age()) {
                 return Violation::SnapshotFails { what };
             }
-            what += "\n  Until the version changes, each program must read the snapshots of the \
-                     other one. Write the old format until a call has seen the new \
+
+            what += "\n  Until the version changes, each binary must be able to read the other's \
+                     snapshots. Write the old format until a call has seen the new \
                      `Context::version`.";
             Violation::UpgradeUnsafe { what }
         }
@@ -226,7 +150,8 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
         } => {
             _ = write!(
                 what,
-                "{one} executes index {index} by version {known}, and {other} by version {found}"
+                "{one} executed index {index} under version {known}, and {other} under version \
+                                 {found}"
             );
             Violation::WrongVersion { what }
         }
@@ -236,32 +161,136 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
                 Action::Read(request) if !plan.build_of(version).knows(request) => {
                     write!(
                         what,
-                        "{by} gets a write that version {version} does not know as a read"
+                        "{by} received a write that version {version} does not know as a read"
                     )
                 }
-                _ => write!(what, "{by} refuses a request that version {version} knows"),
+                _ => write!(what, "{by} refused a request that version {version} knows"),
             };
-            _ = write!(what, ", at index {index}{}", outcome(call, done));
+            _ = write!(what, ", at index {index}{}", outcome(plan, call, done));
             Violation::WrongVersion { what }
         }
     }
 }
 
-/// Appends the probable cause to `what`, the description of a difference between two replicas.
-/// `copies_differ` says whether copies of the same program differ too. `of_upgrade` returns the
-/// cause if it lies in a difference between the old and the new program.
+fn outcome(plan: &Plan, call: &Call, done: &Done) -> String {
+    let texts = plan.texts(call.context.version());
+    format!("\n  {}\n  result: {}", texts.call(call), texts.done(done))
+}
+
+fn describe_results(
+    plan: &Plan,
+    log: &Executed,
+    call: &Call,
+    by: [Replica; 2],
+    [known, found]: &[Done; 2],
+) -> Violation {
+    let index = call.context.index();
+    let texts = plan.texts(call.context.version());
+    let difference = match (&known.answer, &found.answer) {
+        (CallResult::Reply(known), CallResult::Reply(found)) => {
+            difference(texts.reply_value, known, found)
+        }
+        _ => None,
+    };
+
+    let [one, other] = by;
+    let mut what =
+        format!("{one} and {other} have executed the same log, but differ at index {index}");
+    _ = write!(what, "\n  {}", texts.call(call));
+    _ = write!(what, "\n  {one}: {}", texts.done(known));
+    _ = write!(what, "\n  {other}: {}", texts.done(found));
+    what += &difference_text(difference.as_ref());
+
+    let first = first_difference(plan, log, (index, u32::MAX), by);
+    let upgrade_cause = || cause_in_upgrade(plan, log, call, by, &[known, found]);
+    with_cause(
+        what,
+        by,
+        difference.as_ref(),
+        first.is_some(),
+        upgrade_cause,
+    )
+}
+
+fn describe_states(
+    plan: &Plan,
+    log: &Executed,
+    at: Place,
+    by: [Replica; 2],
+    [known, found]: &[State; 2],
+) -> Violation {
+    let difference = if known.service == found.service {
+        let timers = [&known.timers, &found.timers].map(|timers| shorten(&format!("{timers:?}")));
+        Some(Difference {
+            path: "the timers".to_owned(),
+            found: timers,
+            is_order: false,
+        })
+    } else {
+        difference(
+            plan.texts(known.version).state,
+            &known.service,
+            &found.service,
+        )
+    };
+    let first = first_difference(plan, log, at, by);
+    let at = first.unwrap_or(at);
+
+    let [one, other] = by;
+    let mut what =
+        format!("{one} and {other} have executed the same log, but differ in their state");
+    if let Some(Record { call, done, .. }) = log.calls.get(&at) {
+        _ = write!(what, " after index {}{}", at.0, outcome(plan, call, done));
+    }
+    what += &difference_text(difference.as_ref());
+
+    let upgrade_cause = || cause_in_upgrade(plan, log, &log.calls.get(&at)?.call, by, &[]);
+    with_cause(
+        what,
+        by,
+        difference.as_ref(),
+        first.is_some(),
+        upgrade_cause,
+    )
+}
+
+fn describe_not_undone(plan: &Plan, log: &Executed, call: &Call, done: &Done) -> Violation {
+    let mut copy = copy_before(plan, log, call, Age::New);
+    let before = copy.state();
+    copy.call(call);
+    let after = copy.state();
+
+    let texts = plan.texts(call.context.version());
+    let change = match (before, after) {
+        (Ok(before), Ok(after)) => difference(texts.state, &before.service, &after.service),
+        _ => None,
+    };
+    let what = format!(
+        "at index {}, a failed transaction changed a field that is not undone{}{}\n  Only table \
+         rows, timers and events are undone, and not the replacement of a whole table. Change \
+         other fields after the last step that can fail, or keep them in a table.",
+        call.context.index(),
+        outcome(plan, call, done),
+        difference_text(change.as_ref())
+    );
+    Violation::InvariantBroken { what }
+}
+
+/// Appends the probable cause to `what`. `copies_differ` says whether copies of the same binary
+/// disagree too; if not, `upgrade_cause` is consulted first.
 fn with_cause(
     what: String,
     by: [Replica; 2],
     difference: Option<&Difference>,
     copies_differ: bool,
-    of_upgrade: impl FnOnce() -> Option<String>,
+    upgrade_cause: impl FnOnce() -> Option<String>,
 ) -> Violation {
-    if let Some(cause) = (!copies_differ).then(of_upgrade).flatten() {
+    if !copies_differ && let Some(cause) = upgrade_cause() {
         return Violation::UpgradeUnsafe {
             what: format!("{what}\n  {cause}"),
         };
     }
+
     let cause = if difference.is_some_and(|difference| difference.is_order) {
         "Only the order differs. The usual cause is a HashMap or HashSet: use a BTreeMap or \
          BTreeSet."
@@ -269,7 +298,7 @@ fn with_cause(
         "Copies that start with the same state differ too. The usual causes are the order of a \
          HashMap or HashSet, random numbers, a clock, and global variables."
     } else if by[0].is_restored != by[1].is_restored {
-        "One of them was restored from a snapshot. So a part of the state is probably missing in \
+        "One of them was restored from a snapshot, so part of the state is probably missing from \
          snapshots, such as a field with #[serde(skip)]."
     } else {
         "The usual causes are a clock, global variables, and the environment of the process."
@@ -279,7 +308,7 @@ fn with_cause(
     }
 }
 
-/// Returns the cause of different `results` or states after a call, if it lies in the upgrade.
+/// Returns the cause of a difference after `call`, if the upgrade is to blame.
 fn cause_in_upgrade(
     plan: &Plan,
     log: &Executed,
@@ -287,27 +316,32 @@ fn cause_in_upgrade(
     by: [Replica; 2],
     results: &[&Done],
 ) -> Option<String> {
-    let [old, new] = [plan.first_version(), plan.new.version()];
+    let old = plan.first_version();
+    let new = plan.new.version();
     let are_mixed = by[0].age() != by[1].age();
     if !plan.is_before_change(call.context.version()) {
         return None;
     }
     if old == new {
-        return are_mixed.then(|| {
-            format!(
-                "The programs behave differently, but both have version {old}: raise VERSION, and \
-                 keep the old behaviour while `Context::version` is {old}."
-            )
-        });
+        if !are_mixed {
+            return None;
+        }
+        return Some(format!(
+            "The binaries behave differently, but both have version {old}: raise VERSION, and \
+                     keep the old behavior while `Context::version` is {old}."
+        ));
     }
+
     let before = plan.build(Age::Old);
     let is_unreadable = |done: &&Done| {
-        matches!(&done.answer, CallResult::Reply(reply) if (before.texts.reply_value)(reply).is_none())
-            || done
-                .messages
-                .iter()
-                .any(|(_, event)| (before.texts.event_value)(event).is_none())
+        let has_unreadable_reply = match &done.answer {
+            CallResult::Reply(reply) => (before.texts.reply_value)(reply).is_none(),
+            _ => false,
+        };
+        let mut events = done.messages.iter();
+        has_unreadable_reply || events.any(|(_, event)| (before.texts.event_value)(event).is_none())
     };
+
     let when = format!("only when `Context::version` is at least {new}");
     if before.is_typed() && results.iter().any(is_unreadable) {
         Some(format!(
@@ -318,21 +352,22 @@ fn cause_in_upgrade(
         && !needs_more_than_snapshot(plan, log, call, Age::Old)
     {
         Some(format!(
-            "The result depends on state that a snapshot of version {old} lacks, such as a new \
-             field. That field differs between nodes until the version changes. Read it {when}."
+            "The result depends on state that is missing from a version {old} snapshot, such as \
+             a new field. That field differs between nodes until the version changes. Read it \
+             {when}."
+        ))
+    } else if are_mixed {
+        Some(format!(
+            "Until version {new} is active, the new binary must behave exactly like the old one. \
+                 Use the new behavior, and read new fields, {when}."
         ))
     } else {
-        are_mixed.then(|| {
-            format!(
-                "Until version {new} is in force, the new program must behave exactly like the \
-                 old one. Use the new behaviour, and read new fields, {when}."
-            )
-        })
+        None
     }
 }
 
-/// Returns whether the program `age` executes `call` differently right after it has restored its
-/// own snapshot. The call is from before the change of the service version.
+/// Returns whether binary `age` executes `call` differently after restoring its own snapshot.
+/// `call` precedes the version change.
 fn needs_more_than_snapshot(plan: &Plan, log: &Executed, call: &Call, age: Age) -> bool {
     let mut copy = copy_before(plan, log, call, age);
     let restored = copy
@@ -343,23 +378,24 @@ fn needs_more_than_snapshot(plan: &Plan, log: &Executed, call: &Call, age: Age) 
     })
 }
 
-/// Returns a new copy of the service that has executed all calls of `log` before `call`.
+/// Returns a fresh copy of the service that has executed everything before `call`.
 fn copy_before<'a>(plan: &'a Plan, log: &Executed, call: &Call, age: Age) -> ServiceCopy<'a> {
     let mut copy = ServiceCopy::new(plan, age);
     let earlier = log
         .calls
         .range(..=(call.context.index(), u32::MAX))
-        .map(|(_, (earlier, ..))| earlier);
+        .map(|(_, record)| &record.call);
     for earlier in earlier.take_while(|earlier| *earlier != call) {
-        _ = copy.advance(earlier, log).map(|()| copy.call(earlier));
+        if copy.advance(earlier, log).is_ok() {
+            copy.call(earlier);
+        }
     }
     _ = copy.advance(call, log);
     copy
 }
 
-/// Replays the last calls up to `end` on several copies of each program that the replicas `by` run.
-/// The copies start from the last recorded state before that entry. Returns the position of the
-/// first call at which copies of the same program differ.
+/// Returns the first call at which copies of the same binary disagree, replaying from the last
+/// recorded state before entry `end`.
 fn first_difference(plan: &Plan, log: &Executed, end: Place, by: [Replica; 2]) -> Option<Place> {
     let start = log.states.range(..end).rfind(|(at, _)| at.0 < end.0);
     let first = start.map_or((0, 0), |((index, _), _)| (index + 1, 0));
@@ -372,19 +408,21 @@ fn first_difference(plan: &Plan, log: &Executed, end: Place, by: [Replica; 2]) -
                 None => Ok(ServiceCopy::new(plan, age)),
             };
             let mut copies: Vec<_> = (0..COPIES).map(copy).collect::<Result<_, _>>().ok()?;
-            log.calls.range(first..=end).find_map(|(at, (call, ..))| {
-                // Every copy must execute the call.
-                let execute = |copy: &mut ServiceCopy<'_>| {
-                    copy.advance(call, log)
-                        .ok()
-                        .map(|()| (copy.call(call), copy.state()))
-                };
-                let results: Vec<_> = copies.iter_mut().map(execute).collect();
-                results
-                    .iter()
-                    .any(|result| *result != results[0])
-                    .then_some(*at)
-            })
+            log.calls
+                .range(first..=end)
+                .find_map(|(at, Record { call, .. })| {
+                    // Collect first, because every copy must execute the call.
+                    let execute = |copy: &mut ServiceCopy<'_>| {
+                        copy.advance(call, log)
+                            .ok()
+                            .map(|()| (copy.call(call), copy.state()))
+                    };
+                    let results: Vec<_> = copies.iter_mut().map(execute).collect();
+                    results
+                        .iter()
+                        .any(|result| *result != results[0])
+                        .then_some(*at)
+                })
         })
 }
 
@@ -393,15 +431,14 @@ fn difference(
     known: &Bytes,
     found: &Bytes,
 ) -> Option<Difference> {
-    let is_order = match value(known)
-        .zip(value(found))
-        .map(|(known, found)| known.difference(&found))
-    {
-        // Decoding puts the items of a hash map into a new order, which may be equal by chance.
+    let decoded = value(known).zip(value(found));
+    let is_order = match decoded.map(|(known, found)| known.difference(&found)) {
+        // Decoding reorders a hash map's items, so the orders may match by chance.
         Some(None) if known != found => true,
         Some(difference) => return difference,
         None => false,
     };
+
     let at = known
         .iter()
         .zip(found.iter())
@@ -430,6 +467,7 @@ fn difference_text(difference: Option<&Difference>) -> String {
     else {
         return String::new();
     };
+
     let place = if path.is_empty() {
         String::new()
     } else {
@@ -443,25 +481,26 @@ fn difference_text(difference: Option<&Difference>) -> String {
     format!("\n  first difference{place}{order}:\n    {one}\n    {other}")
 }
 
-/// Returns the last calls of a log with their results, one line for each. They end with the mistake
-/// of the service, if there is one.
+/// Formats the last calls of a log, one per line, ending at the bug if there is one.
 pub(super) fn last_calls(plan: &Plan, log: &Executed) -> Vec<String> {
     let end = log
         .finding
         .as_ref()
         .and_then(Finding::index)
         .unwrap_or(u64::MAX);
-    let line = |((index, _), (call, done, _)): (&Place, &(Call, Done, Replica))| {
+
+    let line = |((index, _), Record { call, done, .. }): (&Place, &Record)| {
         let version = call.context.version();
         let texts = plan.texts(version);
-        let of = plan.old.as_ref().map(|_| format!(", version {version}"));
+        let suffix = plan.old.as_ref().map(|_| format!(", version {version}"));
         format!(
             "index {index}{}: {} -> {}",
-            of.unwrap_or_default(),
+            suffix.unwrap_or_default(),
             texts.call(call),
             texts.done(done)
         )
     };
+
     let mut lines: Vec<String> = log
         .calls
         .range(..=(end, u32::MAX))

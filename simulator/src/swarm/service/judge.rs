@@ -1,17 +1,16 @@
-//! Checks of a finished run: the replies that clients have received, against the log that the nodes
-//! have executed.
+//! Checks the replies that clients received against the log that the nodes executed.
 //!
-//! | check | finds |
+//! | Check | Finds |
 //! |---|---|
-//! | every response is that of an execution | mixed up, damaged or invented replies |
-//! | exactly the requests that the version lacks are refused | misread or rejected requests |
-//! | operations do not take effect more often than clients have submitted them | lost deduplication |
-//! | the log agrees with real time | stale reads |
-//! | new copies of the service give the same replies and states | wrong execution, non-determinism |
-//! | the history agrees with the model, if there is one | mistakes of the service itself |
+//! | Every reply matches an execution | Mixed-up, damaged or invented replies |
+//! | Only requests that the version doesn't support are refused | Misread or rejected requests |
+//! | No operation takes effect more often than it was submitted | Lost deduplication |
+//! | The log agrees with real time | Stale reads |
+//! | Fresh copies give the same replies and states | Wrong execution, nondeterminism |
+//! | The history agrees with the model, if any | Bugs in the service itself |
 //!
-//! The first five together prove that the history is linearizable, where the service itself defines
-//! what is right.
+//! The first five prove that the history is linearizable, with the service as its own
+//! specification.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, MutexGuard};
@@ -23,7 +22,7 @@ use hovercraft_core::{LogIndex, Mode};
 use r2p2::client::{NotExecuted, Outcome};
 
 use super::age::Age;
-use super::executed::{Executed, Logs, lock};
+use super::executed::{Executed, Logs, Record, lock};
 use super::explain::{explain, last_calls};
 use super::operation::Operation;
 use super::plan::Plan;
@@ -35,8 +34,7 @@ use crate::swarm::operators::quota::QuotaOperator;
 use crate::swarm::options::Options;
 use crate::swarm::verdict::Verdict;
 
-/// Returns the first bug of the service that has been recorded in one of the logs, with its
-/// explanation.
+/// Explains the first service bug recorded in any log.
 pub(crate) fn found_in_logs(plan: &Arc<Plan>, logs: &Logs) -> Option<Violation> {
     logs.all().iter().find_map(|log| {
         let log = lock(log);
@@ -46,11 +44,10 @@ pub(crate) fn found_in_logs(plan: &Arc<Plan>, logs: &Logs) -> Option<Violation> 
     })
 }
 
-/// Length in bytes up to which a reply certainly fits into one packet, and so cannot be a mix of
-/// two replies.
+/// Replies up to this size fit in one packet, so they can't be a mix of two.
 const UNMIXED_MAX: usize = 1024;
 
-/// Returns the last calls in the log that shows a mistake, or else in the first log.
+/// Returns the last calls of the log with a bug, or of the first log.
 pub(crate) fn evidence(plan: &Arc<Plan>, logs: &Logs) -> Vec<String> {
     let all = logs.all();
     let log = all
@@ -61,8 +58,7 @@ pub(crate) fn evidence(plan: &Arc<Plan>, logs: &Logs) -> Vec<String> {
         .unwrap_or_default()
 }
 
-/// Checks the operations of a finished run. Returns `Clean` if nothing is wrong. It also returns
-/// `Clean` for a bug of the service, which is recorded as the `finding` of the log instead.
+/// Checks a finished run. A service bug is stored as the log's `finding`, and still yields `Clean`.
 pub(crate) fn judge(
     options: &Options,
     plan: &Arc<Plan>,
@@ -74,12 +70,16 @@ pub(crate) fn judge(
     if logs.iter().any(|log| log.finding.is_some()) {
         return Verdict::Clean;
     }
-    // A worker without a log executes copies that the network has made, and every node executes
-    // copies of sessionless reads. The parts of two long replies may then be mixed, unless the
-    // client has a key and therefore gets a digest.
+
+    // Unreplicated workers execute duplicated requests, and every node executes copies of
+    // sessionless reads. Fragments of two large replies can then get mixed, unless the client has a
+    // key and so gets a digest.
     let executes_copies =
         options.cluster.mode == Mode::Unreplicated && options.network.links.duplicate > 0.0;
-    let is_long = |operation: &Operation| matches!(&operation.end, Some((_, Outcome::Ok(reply))) if reply.len() > UNMIXED_MAX);
+    let is_long = |operation: &Operation| match &operation.end {
+        Some((_, Outcome::Ok(reply))) => reply.len() > UNMIXED_MAX,
+        _ => false,
+    };
     let may_mix = |operation: &Operation| {
         !options.security.seals && (executes_copies || operation.is_read) && is_long(operation)
     };
@@ -95,14 +95,19 @@ pub(crate) fn judge(
     if let Some(what) = logs.iter().find_map(|log| (plan.audit)(log)) {
         return Verdict::Safety(Violation::InvalidReply { what });
     }
+
     for log in &mut logs {
         log.finding = replay(plan, log, &mut stream(options.seed, "restores", 0));
         if log.finding.is_some() {
             return Verdict::Clean;
         }
     }
-    // The workers of a router are independent, so there is no common log.
-    let (None, [log]) = (options.router(), &logs[..]) else {
+
+    // A router's workers are independent, so there is no common log.
+    if options.router().is_some() {
+        return Verdict::Clean;
+    }
+    let [log] = &logs[..] else {
         return Verdict::Clean;
     };
     if let Some(what) = executed_too_often(plan, log, operations) {
@@ -111,10 +116,15 @@ pub(crate) fn judge(
     if let Some(what) = against_real_time(plan, operations) {
         return Verdict::Safety(Violation::StaleReply { what });
     }
+
+    // Models only know the new binary's requests.
+    if plan.changes_interface() {
+        return Verdict::Clean;
+    }
+
     let indices = indices(log, operations);
     let mut undecided = Verdict::Clean;
-    // A model knows only the requests of the new program.
-    for model in plan.models.iter().filter(|_| !plan.changes_interface()) {
+    for model in &plan.models {
         match model(operations, &indices, BUDGET_DEFAULT) {
             Verdict::Clean => {}
             verdict @ Verdict::Undecided(_) => undecided = verdict,
@@ -124,8 +134,7 @@ pub(crate) fn judge(
     undecided
 }
 
-/// Returns an error message if the client received a reply that no execution of its request
-/// produced.
+/// Reports a reply that no execution of the request produced.
 fn wrong_reply(
     plan: &Plan,
     logs: &[MutexGuard<'_, Executed>],
@@ -136,7 +145,8 @@ fn wrong_reply(
         Outcome::ServiceError(message) => CallResult::Error(message.clone()),
         _ => return None,
     };
-    // If a reply is too long, the node explains the limit to the client.
+
+    // An oversized reply reaches the client as an error about the limit.
     let is_equal = |answer: &CallResult| {
         *answer == received
             || matches!(
@@ -144,7 +154,7 @@ fn wrong_reply(
                 (CallResult::TooLong, CallResult::Error(_))
             )
     };
-    // A write that `query` has answered is lost.
+    // A write answered by `query` is a lost write.
     let is_right = |(call, answer): (&Call, &CallResult)| {
         is_equal(answer) && (operation.is_read || matches!(call.action, Action::Write(_)))
     };
@@ -160,6 +170,7 @@ fn wrong_reply(
     {
         return None;
     }
+
     let received = plan.build(operation.age).texts.answer(&received);
     Some(format!(
         "client {} sent `{}` and received `{received}` for index {:?}, but no node has replied so \
@@ -170,13 +181,11 @@ fn wrong_reply(
     ))
 }
 
-/// Describes the request of an operation.
 fn text(plan: &Plan, operation: &Operation) -> String {
     plan.build(operation.age).request_text(&operation.request)
 }
 
-/// Returns an error message if an operation was refused without a valid reason, or was executed by
-/// a service version whose interface differs from the client's.
+/// Reports an unjustified refusal, or an execution by a version with a different interface.
 fn wrong_refusal(
     options: &Options,
     plan: &Plan,
@@ -186,7 +195,7 @@ fn wrong_refusal(
     let changes_interface = plan.changes_interface();
     let new = plan.new.version();
     let may_be_foreign = |operation: &Operation| {
-        // The operations of a client wait for the same opening of a session, and share its refusal.
+        // A client's operations all wait for the same session to open, and share its refusal.
         let mut early = operations
             .iter()
             .filter(|other| other.client == operation.client && other.version < new);
@@ -198,24 +207,30 @@ fn wrong_refusal(
                     .is_none_or(|(at, _)| *at >= operation.call)
             })
     };
+
     operations.iter().find_map(|operation| {
         let client = operation.client;
         let request = &operation.request;
         if let Some((_, Outcome::NotExecuted(NotExecuted::Refused(reason)))) = &operation.end {
-            // `checkers::quota` has checked the refusals for the quota.
+            // Quota refusals are covered by `checkers::quota`.
             let is_right = reason.starts_with(OVER_QUOTA)
-                || reason.starts_with(REASON_EVICTED) && QuotaOperator::start(options).is_some()
+                || (reason.starts_with(REASON_EVICTED) && QuotaOperator::start(options).is_some())
                 || logs.iter().any(|log| log.has_refused(request))
-                || changes_interface && may_be_foreign(operation);
-            return (!is_right).then(|| {
-                let request = text(plan, operation);
-                format!(
-                    "client {client} sent `{request}`, which the service knows, but it was \
-                     refused: {reason}"
-                )
-            });
+                || (changes_interface && may_be_foreign(operation));
+            if is_right {
+                return None;
+            }
+            let request = text(plan, operation);
+            return Some(format!(
+                "client {client} sent `{request}`, which the service knows, but it was refused: \
+                                 {reason}"
+            ));
         }
-        let index = operation.index.filter(|_| changes_interface)?;
+
+        if !changes_interface {
+            return None;
+        }
+        let index = operation.index?;
         let mut versions = logs
             .iter()
             .flat_map(|log| log.answers(index, request))
@@ -229,10 +244,10 @@ fn wrong_refusal(
     })
 }
 
-/// Returns an error message if a write took effect more often than clients with sessions submitted
-/// it. A submission does not count if its client was told that it was not executed.
+/// Reports a write that took effect more often than it was submitted, not counting refused
+/// submissions.
 fn executed_too_often(plan: &Plan, log: &Executed, operations: &[Operation]) -> Option<String> {
-    // If the interface changes, equal bytes are another request in each version.
+    // After an interface change, the same bytes are a different request in each version.
     let changes_interface = plan.changes_interface();
     let meaning = |version: u32| {
         if changes_interface {
@@ -241,20 +256,24 @@ fn executed_too_often(plan: &Plan, log: &Executed, operations: &[Operation]) -> 
             plan.new.version()
         }
     };
+
     let mut submitted: BTreeMap<(&Bytes, u32), Option<usize>> = BTreeMap::new();
     for operation in operations.iter().filter(|operation| !operation.is_read) {
+        let version = meaning(plan.build(operation.age).version());
         let count = submitted
-            .entry((
-                &operation.request,
-                meaning(plan.build(operation.age).version()),
-            ))
+            .entry((&operation.request, version))
             .or_insert(Some(0));
-        // A write without a session may take effect more than once.
-        *count = count
-            .filter(|_| operation.has_session)
-            .map(|count| count + usize::from(!operation.is_refused()));
+        // A sessionless write may take effect any number of times.
+        if !operation.has_session {
+            *count = None;
+        } else if !operation.is_refused()
+            && let Some(count) = count
+        {
+            *count += 1;
+        }
     }
-    for ((index, _), (call, done, _)) in &log.calls {
+
+    for ((index, _), Record { call, done, .. }) in &log.calls {
         if let Action::Write(request) = &call.action
             && !submitted.contains_key(&(request, meaning(call.context.version())))
             && !matches!(done.answer, CallResult::Refused(_))
@@ -265,33 +284,32 @@ fn executed_too_often(plan: &Plan, log: &Executed, operations: &[Operation]) -> 
             ));
         }
     }
-    submitted
-        .into_iter()
-        .find_map(|((request, version), submitted)| {
-            // A late copy of a former version's read changes nothing either.
-            let differs = |call: &Call| {
-                meaning(call.context.version()) != version || matches!(call.action, Action::Read(_))
-            };
-            let is_other = |index| {
-                changes_interface && log.answers(index, request).all(|(call, _)| differs(call))
-            };
-            let submitted = submitted?;
-            let indices = log
-                .indices(request)
-                .filter(|index| !is_other(*index))
-                .collect::<Vec<_>>();
-            (indices.len() > submitted).then(|| {
-                let request = plan.build_of(version).request_text(request);
-                format!(
-                    "clients have submitted `{request}` {submitted} times, but it was executed at \
+
+    for ((request, version), submitted) in submitted {
+        let Some(submitted) = submitted else { continue };
+        // A late copy of an earlier version's read has no effect either.
+        let differs = |call: &Call| {
+            meaning(call.context.version()) != version || matches!(call.action, Action::Read(_))
+        };
+        let is_other =
+            |index| changes_interface && log.answers(index, request).all(|(call, _)| differs(call));
+
+        let indices: Vec<_> = log
+            .indices(request)
+            .filter(|index| !is_other(*index))
+            .collect();
+        if indices.len() > submitted {
+            let request = plan.build_of(version).request_text(request);
+            return Some(format!(
+                "clients have submitted `{request}` {submitted} times, but it was executed at \
                      indices {indices:?}"
-                )
-            })
-        })
+            ));
+        }
+    }
+    None
 }
 
-/// Returns an error message if the order of two operations in the log contradicts their order in
-/// real time.
+/// Reports two operations whose log order contradicts their real-time order.
 fn against_real_time(plan: &Plan, operations: &[Operation]) -> Option<String> {
     // A read sees the write at its own index.
     let place = |operation: &Operation| Some((operation.index?, operation.is_read));
@@ -300,7 +318,8 @@ fn against_real_time(plan: &Plan, operations: &[Operation]) -> Option<String> {
     ended.sort_by_key(|operation| operation.end.as_ref().map(|(at, _)| *at));
     let mut ended = ended.into_iter().peekable();
     let mut latest: Option<&Operation> = None;
-    // Operations are in the order of their submission.
+
+    // `operations` is in submission order.
     operations.iter().filter(is_answered).find_map(|operation| {
         let has_ended = |other: &&Operation| {
             other
@@ -313,6 +332,7 @@ fn against_real_time(plan: &Plan, operations: &[Operation]) -> Option<String> {
                 latest = Some(other);
             }
         }
+
         let before = latest
             .filter(|latest| place(latest) > place(operation) && operation.index.is_some())?;
         let text = |operation: &Operation| {
@@ -331,10 +351,10 @@ fn against_real_time(plan: &Plan, operations: &[Operation]) -> Option<String> {
     })
 }
 
-/// Returns for each operation the index at which it was executed, if any. Identical writes without
-/// a reply get, in the order of their submission, the indices of their request that no reply has
-/// named. A read has an index only if its reply names one, because identical reads are executed at
-/// many indices.
+/// Returns the index at which each operation was executed, if any.
+///
+/// Identical unanswered writes get their request's unclaimed indices in submission order. A read
+/// only has the index in its reply, because identical reads execute at many indices.
 pub(crate) fn indices(log: &Executed, operations: &[Operation]) -> Vec<Option<LogIndex>> {
     let mut left: BTreeMap<&Bytes, VecDeque<LogIndex>> = BTreeMap::new();
     for operation in operations.iter().filter(|operation| !operation.is_read) {
@@ -343,6 +363,7 @@ pub(crate) fn indices(log: &Executed, operations: &[Operation]) -> Vec<Option<Lo
             .or_insert_with(|| log.indices(&operation.request).collect());
         left.retain(|index| Some(*index) != operation.index);
     }
+
     let place = |operation: &Operation| {
         if operation.index.is_some() || operation.is_read || operation.is_refused() {
             return operation.index;

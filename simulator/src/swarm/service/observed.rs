@@ -1,8 +1,7 @@
-//! A state machine that records what it executes, and checks the invariants of the service.
+//! Wraps the service to record its calls and check its invariants.
 //!
-//! It also simulates a fault that damages the state of one replica. The damage changes the state
-//! hash and is copied with snapshots, but changes no reply. So the checks of replies need no
-//! exemption.
+//! It also simulates a damaged replica. The damage changes the state hash and spreads with
+//! snapshots, but never changes a reply, so the reply checks need no exemption.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -25,37 +24,34 @@ use super::plan::Plan;
 use crate::panics;
 use crate::probe::{Action, Call, CallResult, Done, Made, Probe};
 
-/// Message of a deliberate panic that a request triggers. Such a panic does not count as a bug of
-/// the service.
+/// Message of a panic that a request triggers on purpose, which doesn't count as a service bug.
 pub const PLANNED_PANIC: &str = "the request asks for a panic";
 
 /// One replica of a service under test.
 pub(crate) struct Observed {
     machine: Box<dyn Machine>,
     plan: Arc<Plan>,
-    /// The shared record of executed calls. `None` for a [twin](crate::twin::Twin), a second
-    /// applier that executes calls out of order.
+    /// `None` for a [twin](crate::twin::Twin), which executes calls out of order.
     log: Option<Log>,
     progress: Progress,
-    /// The calls that the checkers have not taken yet.
+    /// Calls that the checkers haven't consumed yet.
     made: RefCell<Vec<Made>>,
     is_damaged: bool,
     next_write_damages: Cell<bool>,
 }
 
 impl Observed {
-    /// Lets the world and its checkers look into services of this type.
+    /// Gives the world and its checkers access to this type.
     pub(crate) const PROBE: Probe = Probe {
         take_calls: |applier| Self::of(applier).map(Self::take_calls),
         is_damaged: Self::is_damaged,
     };
 
-    /// Creates a replica with the initial state. `node` is its node id, or 0 for a twin (a second
-    /// applier, whose calls are not recorded).
+    /// `node` is 0 for a twin, whose calls aren't recorded.
     pub(crate) fn new(plan: Arc<Plan>, age: Age, logs: &Logs, node: u16) -> Self {
         let progress = Progress::new(plan.replica(node, age));
         let machine = plan.build(age).machine();
-        let log = (node > 0).then(|| logs.join());
+        let log = if node > 0 { Some(logs.join()) } else { None };
         Self {
             machine,
             plan,
@@ -67,33 +63,31 @@ impl Observed {
         }
     }
 
-    /// Returns the service of an applier, or `None` if that service is not an `Observed`.
     pub(crate) fn of(applier: &Applier) -> Option<&Self> {
         (applier.service() as &dyn Any).downcast_ref()
     }
 
-    /// Returns whether a fault has damaged the state of an applier's service.
     pub(crate) fn is_damaged(applier: &Applier) -> bool {
         Self::of(applier).is_some_and(|service| service.is_damaged)
     }
 
-    /// Removes and returns the calls that this replica has executed since the last `take_calls`.
     fn take_calls(&self) -> Vec<Made> {
         self.made.take()
     }
 
-    /// Sets whether the next write damages the state. Has no effect if the service has no state
-    /// hash, because no replica could notice the damage.
+    /// A no-op if the service has no state hash, since no replica could notice the damage.
     pub(crate) fn set_next_write_damages(&self, damages: bool) {
         self.next_write_damages
             .set(damages && self.machine.state_hash().is_some());
     }
 
-    /// Executes a call that may change the state, and records it.
+    /// Executes and records a call that may change the state.
     fn call(&mut self, action: Action, context: &mut Context<'_>, reply: &mut Reply) {
         let Some(log) = &self.log else {
-            return drop(action.execute(&mut *self.machine, context, reply));
+            action.execute(&mut *self.machine, context, reply);
+            return;
         };
+
         let call = Call {
             action,
             context: **context,
@@ -107,14 +101,16 @@ impl Observed {
             answer,
             messages: context.effects().messages[earlier..].to_vec(),
         };
+
         let state = || state_of(&*self.machine, context.effects(), context.version());
         let is_first = lock(log).called(&mut self.progress, &call, &done, state);
         self.check_refusal(log, &call, &done);
-        // All replicas have the same state, or another check fails.
+        // Once is enough, because other checks ensure that all replicas have this state.
         if is_first {
             self.check_invariants(log, &call, &done);
             lock(log).has_set_timer |= !context.effects().timers.is_empty();
         }
+
         let next_timer = context.effects().timers.iter().next();
         let has_partitions = self.machine.partitions().is_some();
         self.made.get_mut().push(Made {
@@ -126,22 +122,23 @@ impl Observed {
         });
     }
 
-    /// Checks that a `Service` refuses only requests that the active version cannot decode, or that
-    /// reuse an idempotency key. If such a request is a write, it must also be ordered as a write,
-    /// so that the refusal is cached as its reply.
+    /// A `Service` may only refuse requests that the active version can't decode, or that reuse an
+    /// idempotency key. A refused write must still be ordered as a write, so that the refusal is
+    /// cached.
     fn check_refusal(&self, log: &Log, call: &Call, done: &Done) {
-        let in_force = || self.plan.build_of(call.context.version());
+        let active = || self.plan.build_of(call.context.version());
         let is_wrong = match (&done.answer, &call.action) {
             (CallResult::Refused(reason), Action::Write(request)) => {
-                reason != KEY_REUSED && in_force().knows(request)
+                reason != KEY_REUSED && active().knows(request)
             }
             (CallResult::Refused(_), Action::Read(request)) => {
                 let new = &self.plan.new;
                 let is_new_write = new.knows(request) && new.class_of(request) == Class::Write;
-                in_force().knows(request) || is_new_write && !self.plan.changes_interface()
+                active().knows(request) || (is_new_write && !self.plan.changes_interface())
             }
             _ => false,
         };
+
         if is_wrong {
             let finding = Finding::Refused {
                 call: call.clone(),
@@ -178,8 +175,7 @@ impl Machine for Observed {
         self.machine.version()
     }
 
-    /// Returns 0, so that no request begins ahead of its position in the log. Calls are recorded
-    /// one at a time.
+    /// Calls are recorded one at a time, so none may start ahead of its log position.
     fn in_flight_max(&self) -> usize {
         0
     }
@@ -192,18 +188,15 @@ impl Machine for Observed {
         self.machine.versions(name)
     }
 
-    fn follow(&mut self, in_force: &Descriptor) {
-        self.machine.follow(in_force);
+    fn follow(&mut self, active: &Descriptor) {
+        self.machine.follow(active);
     }
 
     fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), String> {
         let migrated = migrate(&mut *self.machine, to, context);
         if let Some(log) = &self.log {
-            lock(log).upgraded(
-                &self.progress,
-                context,
-                migrated.clone().and_then(|()| snapshot_of(&*self.machine)),
-            );
+            let state = migrated.clone().and_then(|()| snapshot_of(&*self.machine));
+            lock(log).upgraded(&self.progress, context, state);
         }
         migrated
     }
@@ -231,8 +224,10 @@ impl Machine for Observed {
 
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         let Some(log) = &self.log else {
-            return self.machine.query(request, context, reply);
+            self.machine.query(request, context, reply);
+            return;
         };
+
         let call = Call {
             action: Action::Read(request.clone()),
             context: *context,
@@ -244,6 +239,7 @@ impl Machine for Observed {
             answer: CallResult::of(reply),
             messages: Vec::new(),
         };
+
         self.check_refusal(log, &call, &done);
         self.made.borrow_mut().push(Made {
             call: call.clone(),
@@ -309,12 +305,16 @@ impl Machine for Observed {
         from.read_exact(&mut is_damaged)
             .map_err(|error| error.to_string())?;
         self.is_damaged = is_damaged != [0];
+
         let mut source = Source {
             from,
             has_failed: false,
         };
         let restored = restore(&mut *self.machine, &mut source);
-        if let (Some(log), Err(error), false) = (&self.log, &restored, source.has_failed) {
+        if let Some(log) = &self.log
+            && let Err(error) = &restored
+            && !source.has_failed
+        {
             let finding = Finding::Unrestorable {
                 from: None,
                 by: self.progress.replica,
@@ -326,8 +326,7 @@ impl Machine for Observed {
     }
 }
 
-/// A reader of a snapshot that remembers whether a read has failed. Such a failure is the fault of
-/// the disk, and not of the service.
+/// Tracks read errors, which are the disk's fault rather than the service's.
 struct Source<'a> {
     from: &'a mut dyn Read,
     has_failed: bool,
@@ -339,7 +338,6 @@ impl Read for Source<'_> {
     }
 }
 
-/// A snapshot of an [`Observed`] service.
 struct View {
     is_damaged: bool,
     service: Box<dyn SnapshotView>,
@@ -352,7 +350,6 @@ impl SnapshotView for View {
     }
 }
 
-/// Returns the state as a snapshot contains it, or why the service cannot write it.
 pub(super) fn state_of(
     machine: &dyn Machine,
     effects: &Effects,
@@ -366,19 +363,17 @@ pub(super) fn state_of(
     })
 }
 
-/// Returns the service's part of a snapshot. The error is that of the service, or its panic.
+/// Like `restore` and `migrate`, turns a panic of the service into an error.
 pub(super) fn snapshot_of(machine: &dyn Machine) -> Result<Bytes, String> {
     let mut state = Vec::new();
     panics::catch(|| machine.view().write(&mut state))?.map_err(|error| error.to_string())?;
     Ok(state.into())
 }
 
-/// Restores a snapshot. The error is that of the service, or its panic.
 pub(super) fn restore(machine: &mut dyn Machine, from: &mut dyn Read) -> Result<(), String> {
     panics::catch(|| machine.restore_from(from))?
 }
 
-/// Migrates the state to the version `to`. The error is that of the service, or its panic.
 pub(super) fn migrate(
     machine: &mut dyn Machine,
     to: &Descriptor,
@@ -387,12 +382,11 @@ pub(super) fn migrate(
     panics::catch(|| machine.upgrade(to, context))?
 }
 
-/// Executes a call, and records a panic of the service in `log` before passing it on. The node
-/// later catches the panic, and no other part of the simulator knows which call caused it.
+/// Records a service panic before resuming it, because only here do we know which call caused it.
 fn reporting_panics<R>(log: &Log, call: &Call, execute: impl FnOnce() -> R) -> R {
     catch_unwind(AssertUnwindSafe(execute)).unwrap_or_else(|panic| {
         match panics::last() {
-            // The disk has failed, and not the service.
+            // A disk failure, not a service bug.
             _ if panic.downcast_ref() == Some(&UNREADABLE) => {}
             message if message.starts_with(PLANNED_PANIC) => lock(log).halted(call),
             message => {

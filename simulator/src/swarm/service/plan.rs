@@ -1,4 +1,4 @@
-//! Everything that a simulation knows about a service, in terms of bytes.
+//! A type-erased description of the service under test.
 
 use std::fmt::Write;
 use std::sync::{Arc, OnceLock};
@@ -20,31 +20,26 @@ use crate::world::SERVICE_NAME;
 /// A service under test, with its clients and checks.
 #[derive(Clone)]
 pub(crate) struct Plan {
-    /// The program under test.
     pub(crate) new: Build,
-    /// The program with which the cluster begins, if it is upgraded.
+    /// The binary that the cluster starts with, if there is an upgrade.
     pub(crate) old: Option<Build>,
-    /// Builds a request for the steady-state check, which follows the faults of a run. If `None`,
-    /// that check generates requests like a client.
+    /// Builds the steady-state check's requests. If `None`, they are generated as usual.
     pub(crate) probe: Option<fn(Class) -> Bytes>,
     pub(crate) models: Vec<Model>,
-    /// Whether equal seeds are known to give equal runs.
+    /// Whether a seed is known to always produce the same run.
     pub(crate) is_deterministic: bool,
-    /// Whether the simulator makes some requests longer than nodes accept.
+    /// Whether to pad some requests beyond the size limit.
     pub(crate) has_oversized: bool,
-    /// Whether clients without sessions may send writes. These may take effect more than once.
+    /// Whether sessionless clients may send writes, which can take effect more than once.
     pub(crate) has_sessionless_writes: bool,
-    /// A custom check of the executed calls, specific to this service. It returns a description of
-    /// the mistake, if any.
+    /// A service-specific check of the executed calls, returning a description of any bug.
     pub(crate) audit: fn(&Executed) -> Option<String>,
-    /// Plans for other services. Each replaces this plan in the runs whose options have its
-    /// `Schemas`.
+    /// Replacement plans for runs with the given `Schemas`.
     pub(crate) typed: Vec<(Schemas, Arc<Self>)>,
 }
 
 impl Plan {
-    /// Returns the plan for the service that `new` creates, with random requests and no checks of
-    /// its own.
+    /// Returns a plan with random requests and no custom checks.
     pub(crate) fn of<S: Subject<K>, K>(new: impl Fn() -> S + Send + Sync + 'static) -> Self {
         let texts = Texts {
             request: S::request_text,
@@ -58,11 +53,12 @@ impl Plan {
             new: Arc::new(move || new().into_state_machine().into()),
             traced: Arc::default(),
             decodes: S::IS_TYPED.then_some(|request| S::request(request).is_some()),
-            draw: draw::<S, K>,
+            random_request: random_request::<S, K>,
             clients: None,
             invariants: Vec::new(),
             texts,
         };
+
         Self {
             new,
             old: None,
@@ -76,7 +72,6 @@ impl Plan {
         }
     }
 
-    /// Returns the plan of the run with these options.
     pub(crate) fn of_run(&self, options: &Options) -> &Self {
         self.typed
             .iter()
@@ -84,8 +79,7 @@ impl Plan {
             .map_or(self, |(_, plan)| plan)
     }
 
-    /// Returns a copy of this plan whose linearizability checks have a search budget of 0. They
-    /// then accept only the order of the log.
+    /// Disables the linearizability search, so that models only accept the log's order.
     pub(crate) fn without_search(&self) -> Self {
         let limited = |model: Model| -> Model {
             Arc::new(move |operations, indices, _| model(operations, indices, 0))
@@ -96,7 +90,7 @@ impl Plan {
         }
     }
 
-    /// Returns the programs of a run. The cluster begins with the first one.
+    /// Returns the run's binaries, starting with the initial one.
     pub(crate) fn ages(&self) -> &'static [Age] {
         if self.old.is_some() {
             &[Age::Old, Age::New]
@@ -106,13 +100,13 @@ impl Plan {
     }
 
     pub(crate) fn build(&self, age: Age) -> &Build {
-        self.old
-            .as_ref()
-            .filter(|_| age == Age::Old)
-            .unwrap_or(&self.new)
+        match &self.old {
+            Some(old) if age == Age::Old => old,
+            _ => &self.new,
+        }
     }
 
-    /// Returns the program that defines a version of the service.
+    /// Returns the binary that defines `version`.
     pub(crate) fn build_of(&self, version: u32) -> &Build {
         self.build(if version < self.new.version() {
             Age::Old
@@ -121,8 +115,6 @@ impl Plan {
         })
     }
 
-    /// Returns a replica with the initial state. The node id 0 stands for a copy outside the
-    /// cluster.
     pub(super) fn replica(&self, node: u16, age: Age) -> Replica {
         Replica {
             node,
@@ -132,21 +124,18 @@ impl Plan {
         }
     }
 
-    /// Returns the version with which the cluster begins.
     pub(crate) fn first_version(&self) -> u32 {
         self.build(Age::Old).version()
     }
 
-    /// Returns whether `version` is that of the old program, which may therefore still run while
-    /// `version` is in force.
+    /// Returns whether `version` is the old binary's, so that it may still be running.
     pub(crate) fn is_before_change(&self, version: u32) -> bool {
         self.old
             .as_ref()
             .is_some_and(|old| old.version() == version)
     }
 
-    /// Returns whether the upgrade changes the interface of the service, so that clients of the old
-    /// program cannot use the new one.
+    /// Returns whether old clients can't use the new binary.
     pub(crate) fn changes_interface(&self) -> bool {
         let fit = |old: &Build| {
             old.versions()
@@ -159,10 +148,10 @@ impl Plan {
             .is_some_and(|old| matches!(fit(old), Fit::Foreign(_)))
     }
 
-    /// Returns the functions that describe the calls and the state of a version.
+    /// Returns the formatters for `version`.
     pub(crate) fn texts(&self, version: u32) -> Texts {
         let own = self.build_of(version).texts;
-        // Only the new program can name its new variants.
+        // Only the new binary can name the new variants.
         if self.changes_interface() {
             own
         } else {
@@ -173,54 +162,54 @@ impl Plan {
         }
     }
 
-    /// Creates the request generator for client `number`, which belongs to the program `age`.
+    /// Creates the request generator for client `number`.
     pub(crate) fn generator(&self, age: Age, options: &Options, number: usize) -> Generator {
         let build = self.build(age);
-        // Random bytes hardly ever are requests of a state machine.
-        let inherited = self.new.clients.as_ref().filter(|_| !build.is_typed());
-        let draw = build.draw;
+        // Random bytes are hardly ever valid requests for an untyped state machine.
+        let inherited = if build.is_typed() {
+            None
+        } else {
+            self.new.clients.as_ref()
+        };
+        let random_request = build.random_request;
         match build.clients.as_ref().or(inherited) {
             Some(clients) => clients(options, number),
-            None => Box::new(move |rng, _| draw(rng)),
+            None => Box::new(move |rng, _| random_request(rng)),
         }
     }
 }
 
-/// Generates a random encoded request, for tests that have no request generator of their own.
-fn draw<S: Subject<K>, K>(rng: &mut SmallRng) -> Bytes {
-    let drawn = S::draw(rng);
-    S::encode(drawn.unwrap_or_else(|error| {
+fn random_request<S: Subject<K>, K>(rng: &mut SmallRng) -> Bytes {
+    let request = S::draw(rng).unwrap_or_else(|error| {
         panic!(
-            "requests cannot be drawn at random: {error}. Draw them with `.requests(|rng, client| \
-             …)`"
+            "cannot generate random requests: {error}. Provide a generator with \
+             `.requests(|rng, client| …)`"
         )
-    }))
+    });
+    S::encode(request)
 }
 
-/// One program of a service, with its clients and invariants.
+/// One binary of a service, with its clients and invariants.
 #[derive(Clone)]
 pub(crate) struct Build {
-    /// Creates the initial state.
     new: Arc<dyn Fn() -> Box<dyn Machine> + Send + Sync>,
-    /// The program's versions and request classifier, computed on first use. Tracing the types of
-    /// the service takes time, so all runs share the result.
+    /// Shared by all runs, because tracing the service's types is slow.
     traced: Arc<OnceLock<Traced>>,
-    /// Returns whether the bytes decode as a request of a typed `Service`. `None` for a
-    /// `StateMachine`, which decodes requests itself.
+    /// Checks whether a request decodes. `None` for a `StateMachine`, which decodes its own.
     decodes: Option<fn(&Bytes) -> bool>,
-    /// Generates a random request, for tests that have no request generator of their own.
-    draw: fn(&mut SmallRng) -> Bytes,
-    /// Creates the request generator of a client, if the test has one.
+    /// The fallback if there is no `clients`.
+    random_request: fn(&mut SmallRng) -> Bytes,
     pub(crate) clients: Option<NewGenerator>,
     pub(crate) invariants: Vec<Invariant>,
     pub(crate) texts: Texts,
 }
 
-/// The versions of a program, and its function that tells reads from writes.
-type Traced = (Arc<Versions>, fn(u32, &[u8]) -> Class);
+struct Traced {
+    versions: Arc<Versions>,
+    classifier: fn(u32, &[u8]) -> Class,
+}
 
 impl Build {
-    /// Creates the initial state.
     pub(crate) fn machine(&self) -> Box<dyn Machine> {
         (self.new)()
     }
@@ -231,76 +220,71 @@ impl Build {
             let versions = machine
                 .versions(SERVICE_NAME)
                 .unwrap_or_else(|error| panic!("{error}"));
-            (Arc::new(versions), machine.classifier())
+            Traced {
+                versions: Arc::new(versions),
+                classifier: machine.classifier(),
+            }
         })
     }
 
-    /// Returns the versions that the program can execute.
-    ///
-    /// # Panics
-    /// If the encoding cannot carry a type of the service.
+    /// Panics if one of the service's types can't be encoded.
     pub(crate) fn versions(&self) -> &Arc<Versions> {
-        &self.traced().0
+        &self.traced().versions
     }
 
-    /// Returns the `VERSION` of the program.
     pub(crate) fn version(&self) -> u32 {
         self.versions().version()
     }
 
-    /// Returns the function that tells reads from writes, for a version in force.
+    /// Returns the function that tells reads from writes, given the active version.
     pub(crate) fn classifier(&self) -> fn(u32, &[u8]) -> Class {
-        self.traced().1
+        self.traced().classifier
     }
 
-    /// Returns whether the program is a [`Service`](hovercraft_core::Service).
+    /// Returns whether this is a [`Service`](hovercraft_core::Service).
     pub(crate) fn is_typed(&self) -> bool {
         self.decodes.is_some()
     }
 
-    /// Returns whether the program is a `Service` and can decode `request`.
+    /// Returns whether this is a `Service` that can decode `request`.
     pub(crate) fn knows(&self, request: &Bytes) -> bool {
         self.decodes.is_some_and(|decodes| decodes(request))
     }
 
-    /// Describes a request of this program's clients.
     pub(crate) fn request_text(&self, request: &[u8]) -> String {
         shorten(&(self.texts.request)(request))
     }
 
-    /// Draws requests from `generator` until one has this `class`. `None` if `DRAWS_MAX` attempts
-    /// yield none.
-    pub(crate) fn draw_kind(
+    /// Generates requests until one has the given `class`, up to `ATTEMPTS_MAX` times.
+    pub(crate) fn generate_of_class(
         &self,
         class: Class,
         rng: &mut SmallRng,
         client: &mut SimulatedClient,
         generator: &mut Generator,
     ) -> Option<Bytes> {
-        (0..DRAWS_MAX)
+        (0..ATTEMPTS_MAX)
             .map(|_| generator(rng, client))
             .find(|request| self.class_of(request) == class)
     }
 
-    /// Returns whether `request` is a read or a write under this program's own version.
+    /// Classifies `request` under this binary's own version.
     pub(crate) fn class_of(&self, request: &[u8]) -> Class {
         self.classifier()(self.version(), request)
     }
 }
 
-/// A function that creates a client's request generator, from the options of the run and the
-/// client's number.
+/// Creates the request generator for a client number.
 type NewGenerator = Arc<dyn Fn(&Options, usize) -> Generator + Send + Sync>;
 
-/// Draws the requests of one client.
+/// Generates one client's requests.
 pub(crate) type Generator = Box<dyn FnMut(&mut SmallRng, &mut SimulatedClient) -> Bytes>;
 
-/// A function that checks the history of all clients against a model. It takes the operations, the
-/// index at which each was executed (if it was), and the budget of the linearizability search.
+/// Checks a history against a model, given the operations, their execution indices and a search
+/// budget.
 pub(crate) type Model = Arc<dyn Fn(&[Operation], &[Option<u64>], u64) -> Verdict + Send + Sync>;
 
-/// A named condition that must hold for the state of the service after every write, timer and
-/// session callback.
+/// A condition that must hold after every write, timer and session callback.
 #[derive(Clone)]
 pub(crate) struct Invariant {
     pub(crate) name: String,
@@ -309,29 +293,23 @@ pub(crate) struct Invariant {
 
 type Condition = dyn Fn(&dyn Machine) -> bool + Send + Sync;
 
-/// Functions that turn the encoded requests, replies, messages and state of a service into readable
-/// form.
+/// Formatters for a service's encoded requests, replies, events and state.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Texts {
     pub(crate) request: fn(&[u8]) -> String,
     pub(crate) reply: fn(&[u8]) -> String,
-    /// Describes a message to a client.
     pub(crate) event: fn(&[u8]) -> String,
-    /// Decodes a snapshot into a value tree. Returns `None` if the structure of the state is
-    /// unknown.
+    /// This and the following decoders return `None` if the structure is unknown.
     pub(crate) state: fn(&[u8]) -> Option<Value>,
-    /// Decodes a reply into a value tree. Returns `None` if its structure is unknown.
     pub(crate) reply_value: fn(&[u8]) -> Option<Value>,
-    /// Decodes a message to a client into a value tree. Returns `None` if its structure is unknown.
     pub(crate) event_value: fn(&[u8]) -> Option<Value>,
 }
 
-/// A client in a simulation, as its request generator sees it.
+/// A simulated client, as seen by its request generator.
 #[derive(Debug)]
 pub struct SimulatedClient {
     pub(crate) number: usize,
     pub(crate) has_session: bool,
-    /// The program whose requests the client sends.
     pub(crate) age: Age,
     pub(crate) version: u32,
     pub(crate) sent: u64,
@@ -340,77 +318,72 @@ pub struct SimulatedClient {
 }
 
 impl SimulatedClient {
-    /// Number of the client, from 0.
+    /// Returns the client's number, starting at 0.
     pub fn number(&self) -> usize {
         self.number
     }
 
-    /// Whether the client has a session.
+    /// Returns whether the client has a session.
     #[doc(hidden)]
     pub fn has_session(&self) -> bool {
         self.has_session
     }
 
-    /// Returns a second random generator, for details of a request. Using it does not change which
-    /// requests are drawn.
+    /// Returns a second RNG for request details, which doesn't affect which requests are generated.
     #[doc(hidden)]
     pub fn details(&mut self) -> &mut SmallRng {
         &mut self.details
     }
 
-    /// Number of requests that the client has sent so far.
+    /// Returns how many requests the client has sent so far.
     pub fn sent(&self) -> u64 {
         self.sent
     }
 
-    /// Version of the service that is in force in the cluster. It changes during an
+    /// Returns the cluster's active service version, which changes during an
     /// [upgrade](crate::Check::upgrade_from).
     pub fn service_version(&self) -> u32 {
         self.version
     }
 
-    /// The last successful reply to this client, for a typed service. `None` before the first one,
-    /// and if the reply is not of this type.
+    /// Returns the client's latest successful reply from a typed service, or `None` if there is
+    /// none yet or it isn't a `T`.
     ///
-    /// A client may have several requests in flight, so this is not always the reply to its last
+    /// A client may have several requests in flight, so this isn't always the reply to its latest
     /// request.
     pub fn last_reply<T: serde::de::DeserializeOwned>(&self) -> Option<T> {
         hovercraft_core::service::decode(self.last_reply.as_ref()?).ok()
     }
 
-    /// The last successful reply to this client as bytes.
+    /// Returns the client's latest successful reply as bytes.
     pub fn last_reply_bytes(&self) -> Option<&Bytes> {
         self.last_reply.as_ref()
     }
 }
 
-/// Maximum number of requests that are drawn until one is of a certain class.
-const DRAWS_MAX: u32 = 200;
+const ATTEMPTS_MAX: u32 = 200;
 
 impl Texts {
-    /// Describes a call of the service.
     pub(super) fn call(&self, call: &Call) -> String {
-        match (&call.action, call.context.client()) {
-            (Action::Write(request) | Action::Read(request), client) => {
+        match &call.action {
+            Action::Write(request) | Action::Read(request) => {
                 let request = shorten(&(self.request)(request));
-                client.map_or_else(
-                    || request.clone(),
-                    |client| format!("{request} of {client}"),
-                )
+                match call.context.client() {
+                    Some(client) => format!("{request} of {client}"),
+                    None => request,
+                }
             }
-            (Action::Timer(id), _) => format!("timer {id}"),
-            (Action::SessionOpened(client), _) => format!("session of {client} opened"),
-            (Action::SessionClosed(client, reason), _) => {
+            Action::Timer(id) => format!("timer {id}"),
+            Action::SessionOpened(client) => format!("session of {client} opened"),
+            Action::SessionClosed(client, reason) => {
                 format!("session of {client} closed: {reason:?}")
             }
         }
     }
 
-    /// Describes the result of a call.
     pub(super) fn done(&self, done: &Done) -> String {
         let mut text = self.answer(&done.answer);
         for (client, message) in &done.messages {
-            // Writing to a string does not fail.
             _ = write!(
                 text,
                 ", message to {client}: {}",
@@ -420,7 +393,6 @@ impl Texts {
         text
     }
 
-    /// Describes the reply to a request.
     pub(super) fn answer(&self, answer: &CallResult) -> String {
         match answer {
             CallResult::Reply(reply) => shorten(&(self.reply)(reply)),

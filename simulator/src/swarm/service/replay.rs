@@ -1,8 +1,8 @@
-//! Execution of a committed log by new copies of the service, outside the cluster.
+//! Replays a committed log on fresh copies of the service, outside the cluster.
 //!
-//! That needs no model: the service itself, executed by a single process, says what is right. With
-//! an upgrade, each of the two programs executes all calls before the change. So a difference
-//! between them shows, whichever nodes have executed these calls in the cluster.
+//! This needs no model, because the service running in a single process is the reference. In an
+//! upgrade, both binaries execute every call before the version change, which exposes differences
+//! regardless of which nodes ran those calls.
 
 use hovercraft_core::service::audit::audited;
 use hovercraft_core::service::{Effects, Machine};
@@ -13,30 +13,28 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 
 use super::age::Age;
-use super::executed::{Executed, Finding, Place, Replica, State};
+use super::executed::{Executed, Finding, Place, Record, Replica, State};
 use super::observed::{migrate, restore, snapshot_of, state_of};
 use super::plan::Plan;
 use crate::panics;
 use crate::probe::{Action, Call, Done};
 
-/// Probability that the replay replaces its copy of the service by one restored from a snapshot, at
-/// each recorded state.
+/// Probability of going through a snapshot and restore at each recorded state.
 const RESTORES: f64 = 0.1;
 
-/// An instance of the service that runs outside the cluster, to replay a log.
+/// An instance of the service outside the cluster.
 pub(super) struct ServiceCopy<'a> {
     plan: &'a Plan,
     me: Replica,
     machine: Box<dyn Machine>,
     effects: Effects,
-    /// The version in force.
+    /// The active version.
     version: u32,
     /// Index of the last call.
     index: LogIndex,
 }
 
 impl<'a> ServiceCopy<'a> {
-    /// Creates a copy with the initial state of the cluster.
     pub(super) fn new(plan: &'a Plan, age: Age) -> Self {
         Self::of_version(plan, age, plan.first_version())
     }
@@ -54,7 +52,6 @@ impl<'a> ServiceCopy<'a> {
         }
     }
 
-    /// Creates a copy with the state of a snapshot.
     pub(super) fn restored(plan: &'a Plan, age: Age, state: &State) -> Result<Self, String> {
         let mut copy = Self::of_version(plan, age, state.version);
         restore(&mut *copy.machine, &mut &state.service[..])?;
@@ -64,12 +61,10 @@ impl<'a> ServiceCopy<'a> {
         Ok(copy)
     }
 
-    /// Returns the state, or why the service cannot write it.
     pub(super) fn state(&self) -> Result<State, String> {
         state_of(&*self.machine, &self.effects, self.version)
     }
 
-    /// Returns the id of the next timer, if that timer is due at `now`.
     pub(super) fn due_timer(&self, now: Instant) -> Option<u64> {
         self.effects
             .timers
@@ -79,24 +74,25 @@ impl<'a> ServiceCopy<'a> {
             .map(|(_, id)| id)
     }
 
-    /// Returns whether this copy violates an invariant whose name is a prefix of `text`.
+    /// Returns whether this copy violates an invariant whose name starts `text`.
     pub(super) fn breaks(&self, text: &str) -> bool {
         let mut named = self
             .plan
             .build(self.me.age())
             .invariants
             .iter()
-            .filter(|of| text.starts_with(&of.name));
+            .filter(|invariant| text.starts_with(&invariant.name));
         named.any(|invariant| panics::catch(|| (invariant.holds)(&*self.machine)) != Ok(true))
     }
 
-    /// Executes a call of the version in force.
+    /// Executes a call of the active version.
     pub(super) fn call(&mut self, call: &Call) -> Done {
         let mut reply = Reply::new(call.reply_max);
-        // The log contains the calls of timers that are due.
+        // Timers fire through the log's calls.
         if let Action::Timer(id) = call.action {
             self.effects.timers.cancel(id);
         }
+
         let context = &mut Context::new(call.context, &mut self.effects);
         let answer = call.action.execute(&mut *self.machine, context, &mut reply);
         Done {
@@ -105,8 +101,7 @@ impl<'a> ServiceCopy<'a> {
         }
     }
 
-    /// Replaces this copy by a copy of the program `age`, restored from a snapshot of the current
-    /// state.
+    /// Replaces this copy with one of binary `age`, restored from a snapshot.
     fn hand_over(&mut self, age: Age, at: Place) -> Result<(), Box<Finding>> {
         let state = self.state().map_err(|error| Finding::Unwritable {
             at,
@@ -117,12 +112,13 @@ impl<'a> ServiceCopy<'a> {
         let by = self.plan.replica(0, age);
         let mut copy = Self::restored(self.plan, age, &state)
             .map_err(|error| Finding::Unrestorable { from, by, error })?;
-        // Unlike the snapshot of a node, `state` has all rows in one layout, which changes their
-        // size.
+
+        // Unlike a node's snapshot, `state` has all rows in one layout, which changes their size.
         if self.machine.tables(true).is_some() {
             copy_state(&*self.machine, &mut *copy.machine)
                 .map_err(|error| Finding::Unrestorable { from, by, error })?;
         }
+
         *self = Self {
             index: self.index,
             ..copy
@@ -130,36 +126,35 @@ impl<'a> ServiceCopy<'a> {
         Ok(())
     }
 
-    /// Advances to `index`, and drops the timers that were due in skipped entries on the way.
+    /// Advances to `index`, dropping the timers that were due in skipped entries.
     fn skip_to(&mut self, index: LogIndex, log: &Executed) {
         let last = std::mem::replace(&mut self.index, index);
-        for (_, &time) in log
-            .skipped
-            .iter()
-            .filter(|(skipped, _)| (last + 1..=index).contains(skipped))
-        {
+        for (skipped, &time) in &log.skipped {
+            if !(last + 1..=index).contains(skipped) {
+                continue;
+            }
             while let Some(id) = self.effects.timers.take_due(time) {
-                self.machine
-                    .partitions()
-                    .into_iter()
-                    .for_each(|of| of.drop_timer(id, &mut self.effects.timers));
+                if let Some(partitions) = self.machine.partitions() {
+                    partitions.drop_timer(id, &mut self.effects.timers);
+                }
             }
         }
     }
 
-    /// Prepares this copy for `call`: passes over the skipped entries before it, and migrates the
-    /// state if the call has a later service version.
+    /// Prepares for `call` by passing skipped entries, and migrating if it has a later version.
     pub(super) fn advance(&mut self, call: &Call, log: &Executed) -> Result<(), Box<Finding>> {
         self.skip_to(call.context.index(), log);
         if call.context.version() <= self.version {
             return Ok(());
         }
+
         let at = (call.context.index(), 0);
         if self.me.age() == Age::Old {
             self.hand_over(Age::New, at)?;
         }
+
         self.version = call.context.version();
-        // A node moves the partitions' offsets into the contexts of the following calls.
+        // A node moves the partitions' offsets into the contexts of later calls.
         self.effects.tokens = Default::default();
         let context = log.upgrade.unwrap_or(call.context);
         let migrated = migrate(
@@ -169,18 +164,22 @@ impl<'a> ServiceCopy<'a> {
         );
         let found = migrated.and_then(|()| snapshot_of(&*self.machine));
         let found = found.map_err(|error| Finding::MigrationFailed { by: self.me, error })?;
-        log.compare_migrated(self.me, &found)
-            .map_or(Ok(()), |finding| Err(finding.into()))
+        match log.compare_migrated(self.me, &found) {
+            Some(finding) => Err(finding.into()),
+            None => Ok(()),
+        }
     }
 
-    /// Executes a call, and compares the result with that of a replica.
-    fn repeat(
-        &mut self,
-        (call, known, by): &(Call, Done, Replica),
-        log: &Executed,
-    ) -> Result<(), Box<Finding>> {
+    /// Re-executes a recorded call and compares the results.
+    fn repeat(&mut self, record: &Record, log: &Executed) -> Result<(), Box<Finding>> {
+        let Record {
+            call,
+            done: known,
+            by,
+        } = record;
         self.advance(call, log)?;
         let (found, mistake) = audited(|| self.call(call));
+
         if let Some(mistake) = mistake {
             return Err(Finding::Audited {
                 call: call.clone(),
@@ -189,6 +188,7 @@ impl<'a> ServiceCopy<'a> {
             }
             .into());
         }
+
         if found == *known {
             return Ok(());
         }
@@ -201,18 +201,17 @@ impl<'a> ServiceCopy<'a> {
     }
 }
 
-/// Executes a log on a new copy of each program, and compares all results and states with the
-/// recorded ones. A further replay now and then replaces its copy by one restored from a snapshot.
-/// Until the version changes, the restored copy may run either program.
+/// Replays `log` with each binary, comparing all results and states. One more pass restores from
+/// snapshots at random, switching binaries as long as the version allows.
 pub(super) fn replay(plan: &Plan, log: &Executed, restores: &mut SmallRng) -> Option<Finding> {
-    let whole = plan
-        .ages()
-        .iter()
-        .try_for_each(|age| replay_from(plan, *age, log, None));
-    whole
-        .and_then(|()| replay_from(plan, Age::New, log, Some(restores)))
-        .err()
-        .map(|finding| *finding)
+    for &age in plan.ages() {
+        if let Err(finding) = replay_from(plan, age, log, None) {
+            return Some(*finding);
+        }
+    }
+
+    let result = replay_from(plan, Age::New, log, Some(restores));
+    result.err().map(|finding| *finding)
 }
 
 fn replay_from(
@@ -223,34 +222,39 @@ fn replay_from(
 ) -> Result<(), Box<Finding>> {
     let mut copy = ServiceCopy::new(plan, age);
     let mut reads = log.reads.iter().peekable();
-    // Reads at an index see the write at the same index.
+    // A read sees the write at its own index.
     let mut read_until = |end: LogIndex, copy: &mut ServiceCopy<'_>| -> Result<(), Box<Finding>> {
         while let Some((_, calls)) = reads.next_if(|(index, _)| **index < end) {
-            calls.iter().try_for_each(|known| copy.repeat(known, log))?;
+            for known in calls {
+                copy.repeat(known, log)?;
+            }
         }
         Ok(())
     };
+
     for (&at, known) in &log.calls {
         read_until(at.0, &mut copy)?;
         copy.repeat(known, log)?;
         let Some(state) = log.states.get(&at) else {
             continue;
         };
+
         if let Some(rng) = &mut restores
             && rng.random_bool(RESTORES)
         {
-            let goes_back = plan.is_before_change(copy.version) && rng.random();
-            copy.hand_over(if goes_back { Age::Old } else { Age::New }, at)?;
+            let downgrades = plan.is_before_change(copy.version) && rng.random();
+            copy.hand_over(if downgrades { Age::Old } else { Age::New }, at)?;
         }
+
         let found = copy.state().map_err(|error| Finding::Unwritable {
             at,
             by: copy.me,
             error,
         })?;
-        if copy.me.writes_like(known.2) && found != *state {
+        if copy.me.writes_like(known.by) && found != *state {
             return Err(Finding::States {
                 at,
-                by: [known.2, copy.me],
+                by: [known.by, copy.me],
                 found: [state.clone(), found],
             }
             .into());

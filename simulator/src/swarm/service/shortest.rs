@@ -1,9 +1,8 @@
-//! Shrinks a log to the fewest calls that reproduce a bug of the service on new copies, without a
-//! cluster.
+//! Shrinks a log to the fewest calls that reproduce a service bug without a cluster.
 //!
-//! A smaller cluster run draws other requests, so it rarely gets down to the few that matter. The
-//! calls of one log can be removed one by one instead. Timers fire and sessions open automatically,
-//! so that a cluster could execute every resulting list of calls.
+//! A smaller cluster run generates different requests, so it rarely gets down to the few that
+//! matter. Here we remove calls from a fixed log instead. Timers fire and sessions open
+//! automatically, so a real cluster could execute every candidate.
 
 use std::collections::BTreeSet;
 
@@ -16,36 +15,29 @@ use super::replay::ServiceCopy;
 use crate::panics;
 use crate::probe::{Action, Call};
 
-/// Number of copies of each program that are compared, if the bug is a difference in results or
-/// states.
+/// Copies per binary when looking for a difference in results or states.
 const COPIES: usize = 6;
-/// Budget of the search, in calls summed over all copies of the service. Creating a copy counts as
-/// ten calls.
+/// Search budget in calls, summed over all copies. Creating a copy counts as ten.
 const CALLS_MAX: usize = 60_000;
-/// Maximum number of calls in a list that is worth showing.
+/// Longer reproductions aren't worth showing.
 const SHOWN_MAX: usize = 30;
 
-/// Describes the shortest list of calls found that reproduces `finding` on new copies of the
-/// service.
+/// Describes the shortest list of calls found to reproduce `finding`.
 ///
-/// Returns `None` if the copies do not reproduce it, or if the list is too long to show. Makes no
-/// attempt for a `StateMachine`, a log with skipped entries, or a finding without an index.
+/// Returns `None` if it doesn't reproduce or is too long. A `StateMachine`, a log with skipped
+/// entries and a finding without an index aren't attempted.
 pub(super) fn shortest(plan: &Plan, log: &Executed, finding: &Finding) -> Option<String> {
-    let end = finding
-        .index()
-        .filter(|_| plan.new.is_typed() && log.skipped.is_empty())?;
-    let mut calls = Vec::from_iter(
-        log.calls
-            .range(..=(end, u32::MAX))
-            .map(|(_, (call, ..))| call),
-    );
+    if !plan.new.is_typed() || !log.skipped.is_empty() {
+        return None;
+    }
+
+    let end = finding.index()?;
+    let records = log.calls.range(..=(end, u32::MAX));
+    let mut calls: Vec<_> = records.map(|(_, record)| &record.call).collect();
     if let Some(last) = finding.call() {
-        calls.truncate(
-            calls
-                .iter()
-                .position(|call| *call == last)
-                .unwrap_or(calls.len()),
-        );
+        if let Some(position) = calls.iter().position(|call| *call == last) {
+            calls.truncate(position);
+        }
         calls.push(last);
     }
     let mut trial = Trial {
@@ -55,7 +47,8 @@ pub(super) fn shortest(plan: &Plan, log: &Executed, finding: &Finding) -> Option
         cost: 0,
     };
     let mut lines = trial.run(&calls)?;
-    // Delta debugging: try without each half, then without each quarter, and so on.
+
+    // Delta debugging: try dropping each half, then each quarter, and so on.
     let mut len = calls.len().div_ceil(2);
     let mut has_removed = false;
     while len > 0 {
@@ -64,22 +57,28 @@ pub(super) fn shortest(plan: &Plan, log: &Executed, finding: &Finding) -> Option
             let start = end.saturating_sub(len);
             let rest = [&calls[..start], &calls[end..]].concat();
             if let Some(shown) = trial.run(&rest) {
-                (calls, lines, has_removed) = (rest, shown, true);
+                calls = rest;
+                lines = shown;
+                has_removed = true;
             }
             end = start;
         }
-        len = if len == 1 {
-            usize::from(std::mem::take(&mut has_removed))
-        } else {
-            len.div_ceil(2)
-        };
+
+        // Keep removing single calls until that no longer helps.
+        if len > 1 {
+            len = len.div_ceil(2);
+        } else if !std::mem::take(&mut has_removed) {
+            break;
+        }
     }
-    (lines.len() <= SHOWN_MAX).then(|| {
-        format!(
-            "\n  From the initial state, this suffices:\n    {}",
-            lines.join("\n    ")
-        )
-    })
+
+    if lines.len() > SHOWN_MAX {
+        return None;
+    }
+    Some(format!(
+        "\n  From the initial state, this suffices:\n    {}",
+        lines.join("\n    ")
+    ))
 }
 
 struct Trial<'a> {
@@ -89,41 +88,40 @@ struct Trial<'a> {
     cost: usize,
 }
 
-impl Trial<'_> {
-    /// Executes `calls` on new copies of the service. If that reproduces the bug, returns one line
-    /// of text for each executed call and its result.
-    fn run(&mut self, calls: &[&Call]) -> Option<Vec<String>> {
-        let count = if matches!(
-            self.finding,
-            Finding::Results { .. } | Finding::States { .. }
-        ) {
-            COPIES
-        } else {
-            1
+impl<'a> Trial<'a> {
+    fn fresh_copies(&self) -> Vec<ServiceCopy<'a>> {
+        let count = match self.finding {
+            Finding::Results { .. } | Finding::States { .. } => COPIES,
+            _ => 1,
         };
-        let ages = self
-            .plan
+        self.plan
             .ages()
             .iter()
-            .flat_map(|age| std::iter::repeat_n(*age, count));
-        let mut copies = Vec::from_iter(ages.map(|age| ServiceCopy::new(self.plan, age)));
+            .flat_map(|age| std::iter::repeat_n(*age, count))
+            .map(|age| ServiceCopy::new(self.plan, age))
+            .collect()
+    }
+
+    /// If `calls` reproduce the bug, returns a line for each executed call.
+    fn run(&mut self, calls: &[&Call]) -> Option<Vec<String>> {
+        let mut copies = self.fresh_copies();
         self.cost += (calls.len() + 10) * copies.len();
         let mut lines = Vec::new();
         let mut opened = BTreeSet::new();
         let mut log = Executed::default();
         log.upgrade = self.log.upgrade;
         let mut token = 0;
+
         for &call in calls {
-            copies
-                .iter_mut()
-                .try_for_each(|copy| copy.advance(call, &log).ok())?;
+            for copy in &mut copies {
+                copy.advance(call, &log).ok()?;
+            }
             let at = call.context;
             let context = QueryContext::at(at.index())
                 .with_time(at.now())
                 .with_version(at.version());
             let context = context.with_clock(at.clock()).with_timeline(at.timeline());
-            // Callbacks take the tokens between those of the recorded calls, as they did in the
-            // cluster.
+            // As in the cluster, callbacks use the tokens between those of the recorded calls.
             let mut callback = |action| {
                 token += 1;
                 Call {
@@ -132,40 +130,39 @@ impl Trial<'_> {
                     reply_max: 0,
                 }
             };
-            while let Some(id) = copies[0]
-                .due_timer(at.now())
-                .filter(|_| !matches!(call.action, Action::Read(_)))
-            {
+            let is_read = matches!(call.action, Action::Read(_));
+            while !is_read && let Some(id) = copies[0].due_timer(at.now()) {
                 if self.execute(&mut copies, &callback(Action::Timer(id)), &mut lines)? {
                     return Some(lines);
                 }
             }
+
             let client = match call.action {
                 Action::Timer(_) => continue,
                 Action::SessionOpened(client) | Action::SessionClosed(client, _) => Some(client),
                 Action::Write(_) | Action::Read(_) => at.client(),
             };
-            if let Some(client) = client.filter(|client| opened.insert(*client))
+            if let Some(client) = client
+                && opened.insert(client)
                 && !matches!(call.action, Action::SessionOpened(_))
                 && self
                     .log
                     .calls
                     .values()
-                    .any(|(other, ..)| other.action == Action::SessionOpened(client))
+                    .any(|record| record.call.action == Action::SessionOpened(client))
             {
-                self.execute(
-                    &mut copies,
-                    &callback(Action::SessionOpened(client)),
-                    &mut Vec::new(),
-                )?;
+                let open = callback(Action::SessionOpened(client));
+                self.execute(&mut copies, &open, &mut Vec::new())?;
             }
-            if !matches!(call.action, Action::Read(_)) {
+
+            if !is_read {
                 token = at.token();
             }
             if self.execute(&mut copies, call, &mut lines)? {
                 return Some(lines);
             }
         }
+
         let is_shown = match self.finding {
             Finding::Invariant { name, .. } => copies.iter().any(|copy| copy.breaks(name)),
             Finding::Unwritable { .. } => copies.iter().any(|copy| copy.state().is_err()),
@@ -178,8 +175,8 @@ impl Trial<'_> {
         (is_shown && !lines.is_empty()).then_some(lines)
     }
 
-    /// Executes `call` on all copies, and describes it in `lines`. Returns whether it reproduces
-    /// the bug, or `None` if it causes an unrelated panic.
+    /// Executes `call` on all copies. Returns whether it reproduces the bug, or `None` on an
+    /// unrelated panic.
     fn execute(
         &self,
         copies: &mut [ServiceCopy<'_>],
@@ -200,6 +197,7 @@ impl Trial<'_> {
             }
             (Err(_), _) => return None,
         };
+
         let version = self
             .plan
             .old
@@ -221,8 +219,7 @@ impl Trial<'_> {
     }
 }
 
-/// Extracts the source location from a panic message. The rest of the message may contain values
-/// that differ between executions.
+/// Extracts a panic's location, since the rest of the message may vary between executions.
 fn place_of(message: &str) -> Option<&str> {
     message.rsplit(" (").next()
 }

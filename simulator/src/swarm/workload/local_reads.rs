@@ -1,5 +1,5 @@
-//! An application that reads the replicas of its nodes during the faults
-//! (docs/internals/protocol/services.md#local-reads).
+//! An application that makes local reads during the faults. See
+//! docs/internals/protocol/services.md#local-reads.
 
 use std::time::Duration;
 
@@ -15,26 +15,28 @@ use crate::swarm::options::Options;
 use crate::swarm::service::operation::Operation;
 use crate::swarm::service::plan::Plan;
 
-/// Share of the runs that have local reads.
+/// Fraction of runs with local reads.
 const SHARE: f64 = 0.25;
 
-/// Number of latest operations from which a local read takes its request.
+/// How many recent operations to pick a request from.
 const RECENT: usize = 32;
 
-/// Makes local reads. The [checker](crate::checkers::local_reads) of each process judges them.
+/// Issues local reads, which each process's [checker](crate::checkers::local_reads) verifies.
 pub(super) struct LocalReader {
     rng: SmallRng,
 }
 
 impl LocalReader {
-    /// Returns the reader, if the run has one.
     pub(super) fn start(options: &Options) -> Option<Self> {
         let mut rng = stream(options.seed, "local reads", 0);
-        rng.random_bool(SHARE).then_some(Self { rng })
+        if !rng.random_bool(SHARE) {
+            return None;
+        }
+        Some(Self { rng })
     }
 
-    /// Sometimes repeats one of the clients' reads on a random node. This runs whenever a client
-    /// has received a reply, so the client's position is often ahead of that node.
+    /// Sometimes repeats a client's read on a random node. This runs right after replies, so the
+    /// client's position is often ahead of that node.
     pub(super) fn act(&mut self, world: &mut World, plan: &Plan, operations: &[Operation]) {
         if !self.rng.random_ratio(1, 4) {
             return;

@@ -1,4 +1,4 @@
-//! Operations of the clients in a run, and their outcomes.
+//! Client operations and their outcomes.
 
 mod local_reads;
 mod sessions;
@@ -16,44 +16,41 @@ use rand::rngs::SmallRng;
 
 use self::local_reads::LocalReader;
 use self::sessions::Sessions;
-use super::options::{Bundles, ENOUGH_FOR_ALL_REPLIES, Options, wait};
+use super::options::{Bundles, ENOUGH_FOR_ALL_REPLIES, Options, random_delay};
 use super::service::age::Age;
 use super::service::executed::{Logs, lock};
 use super::service::operation::Operation;
-use super::service::plan::{Generator, Plan, SimulatedClient};
+use super::service::plan::{Build, Generator, Plan, SimulatedClient};
 use crate::World;
 use crate::checkers::Violation;
 use crate::probe::CallResult;
 use crate::streams::stream;
 
-/// Mean time after which a client cancels an operation, if it does.
+/// Mean delay before a client cancels an operation, if it does.
 const TIMEOUT: Duration = Duration::from_millis(5);
 
-/// Number of extra operations that all clients together send to a leader that is cut off, to give
-/// it a long uncommitted log tail.
+/// Total operations in the burst that gives an isolated leader a long uncommitted tail.
 const TAIL_OPERATIONS: usize = 48;
 
 /// All clients of a run.
 pub(super) struct Workload {
     plan: Arc<Plan>,
-    /// The record of the entries that the replicas have executed.
     pub(super) logs: Logs,
     pub(super) sessions: Sessions,
     clients: Vec<ClientWork>,
     local_reader: Option<LocalReader>,
-    /// All operations, in the order of their submission.
+    /// In submission order.
     pub(super) operations: Vec<Operation>,
-    /// The highest version of the service that a replica has put into force.
+    /// The highest version active on any replica.
     version: u32,
-    /// Whether sessionless clients send nothing, because the run's upgrade changes the service's
-    /// interface. Nodes could not tell for which interface their requests are meant.
+    /// Silences sessionless clients when the upgrade changes the interface, because nodes couldn't
+    /// tell which one their requests are for.
     needs_sessions: bool,
-    /// The lowest limit of the cached replies that the cluster has had, in bytes.
+    /// The lowest reply cache limit so far.
     cache_bytes_min: usize,
-    /// Number of operations that ended with a successful reply.
+    /// Number of successful replies.
     pub(super) answered: u64,
-    /// Description of the first outcome that refuses an operation, or loses its reply, without a
-    /// valid reason.
+    /// The first unjustified refusal or lost reply.
     pub(super) invalid_reply: Option<String>,
 }
 
@@ -62,18 +59,68 @@ struct ClientWork {
     generator: Generator,
     state: SimulatedClient,
     left: usize,
-    /// Maximum number of operations in flight.
+    /// Maximum operations in flight.
     pipeline: usize,
-    /// If the client submits in bursts: the bundle options, and the generator that draws the size
-    /// of each burst.
+    /// If the client submits in bursts, the options and the RNG for burst sizes.
     bursts: Option<(Bundles, SmallRng)>,
     next: Instant,
-    /// Operations in flight, each with its index in `Workload::operations` and the time at which
-    /// the client cancels it.
-    outstanding: BTreeMap<Ticket, (usize, Instant)>,
+    outstanding: BTreeMap<Ticket, Outstanding>,
 }
 
-/// Returns the program of a client. With an upgrade, about half of the clients are old.
+struct Outstanding {
+    /// Index into `Workload::operations`.
+    operation: usize,
+    cancel_at: Instant,
+}
+
+impl ClientWork {
+    fn new(options: &Options, plan: &Plan, number: usize) -> Self {
+        let age = age_of_client(options, number);
+        let has_session = number >= options.without_sessions();
+        let bundles = if has_session {
+            options.clients.bundles
+        } else {
+            None
+        };
+        let burst = bundles.map_or(1, |bundles| bundles.burst);
+
+        Self {
+            rng: match number.checked_sub(options.clients.plain) {
+                None => stream(options.seed, "plain client", number as u64),
+                Some(number) => stream(options.seed, "client's work", number as u64),
+            },
+            generator: plan.generator(age, options, number),
+            state: SimulatedClient {
+                number,
+                has_session,
+                age,
+                version: plan.first_version(),
+                sent: 0,
+                last_reply: None,
+                details: stream(options.seed, "details", number as u64),
+            },
+            left: options.workload.operations * bundles.map_or(1, Bundles::load),
+            pipeline: options.workload.pipeline.max(burst),
+            bursts: bundles.map(|bundles| (bundles, stream(options.seed, "bursts", number as u64))),
+            next: Instant::ZERO,
+            outstanding: BTreeMap::new(),
+        }
+    }
+
+    fn generate(&mut self) -> Bytes {
+        (self.generator)(&mut self.rng, &mut self.state)
+    }
+
+    fn generate_of_class(&mut self, build: &Build, class: Class) -> Option<Bytes> {
+        build.generate_of_class(class, &mut self.rng, &mut self.state, &mut self.generator)
+    }
+
+    fn may_submit(&self) -> bool {
+        self.left > 0 && self.outstanding.len() < self.pipeline
+    }
+}
+
+/// In an upgrade, about half of the clients are old.
 pub(super) fn age_of_client(options: &Options, number: usize) -> Age {
     let is_old = options.upgrades() && stream(options.seed, "old client", number as u64).random();
     if is_old { Age::Old } else { Age::New }
@@ -83,46 +130,14 @@ impl Workload {
     pub(super) fn new(options: &Options, plan: Arc<Plan>, logs: Logs) -> Self {
         let version = plan.first_version();
         let clients = (0..options.clients.count())
-            .map(|number| {
-                (
-                    number,
-                    age_of_client(options, number),
-                    options
-                        .clients
-                        .bundles
-                        .filter(|_| number >= options.without_sessions()),
-                )
-            })
-            .map(|(number, age, bundles)| ClientWork {
-                rng: match number.checked_sub(options.clients.plain) {
-                    None => stream(options.seed, "plain client", number as u64),
-                    Some(number) => stream(options.seed, "client's work", number as u64),
-                },
-                generator: plan.generator(age, options, number),
-                state: SimulatedClient {
-                    number,
-                    has_session: number >= options.without_sessions(),
-                    age,
-                    version,
-                    sent: 0,
-                    last_reply: None,
-                    details: stream(options.seed, "details", number as u64),
-                },
-                left: options.workload.operations * bundles.map_or(1, Bundles::load),
-                pipeline: options
-                    .workload
-                    .pipeline
-                    .max(bundles.map_or(1, |bundles| bundles.burst)),
-                bursts: bundles
-                    .map(|bundles| (bundles, stream(options.seed, "bursts", number as u64))),
-                next: Instant::ZERO,
-                outstanding: BTreeMap::new(),
-            })
+            .map(|number| ClientWork::new(options, &plan, number))
             .collect();
+
         let changes_interface = plan.changes_interface();
         let is_outdated =
             |number: &usize| changes_interface && age_of_client(options, *number) == Age::Old;
         let outdated = (0..options.clients.count()).filter(is_outdated).collect();
+
         Self {
             needs_sessions: changes_interface,
             version,
@@ -138,7 +153,6 @@ impl Workload {
         }
     }
 
-    /// Returns the number of operations that may have been executed.
     pub(super) fn executed_count(&self) -> u64 {
         self.operations
             .iter()
@@ -146,22 +160,22 @@ impl Workload {
             .count() as u64
     }
 
-    /// Returns when a client must act next.
+    /// Returns when the next client has to act.
     pub(super) fn next(&self) -> Instant {
         let submits = self
             .clients
             .iter()
-            .filter(|client| client.left > 0 && client.outstanding.len() < client.pipeline)
+            .filter(|client| client.may_submit())
             .map(|client| client.next);
         let cancels = self
             .clients
             .iter()
-            .flat_map(|client| client.outstanding.values().map(|(_, at)| *at));
+            .flat_map(|client| client.outstanding.values().map(|pending| pending.cancel_at));
         submits.chain(cancels).min().unwrap_or(Instant::FAR_FUTURE)
     }
 
-    /// Returns the number of operations in flight that will end by themselves: those with a
-    /// session, and all behind a router.
+    /// Counts the in-flight operations that are bound to complete: those with a session or behind a
+    /// router.
     pub(super) fn outstanding(&self, options: &Options) -> usize {
         let counts = |client: &&ClientWork| client.state.has_session || options.router().is_some();
         self.clients
@@ -171,15 +185,14 @@ impl Workload {
             .sum()
     }
 
-    /// Ends the fault phase. Clients with sessions submit `more` further operations each.
-    /// Sessionless clients stop and cancel their operations, because their requests are not
-    /// retransmitted.
+    /// Gives each client with a session `more` final operations. Sessionless clients cancel theirs,
+    /// which aren't retransmitted.
     pub(super) fn finish(&mut self, world: &mut World, more: usize) {
         for (number, client) in self.clients.iter_mut().enumerate() {
             client.left = if client.state.has_session { more } else { 0 };
             client.next = world.now();
-            for (&ticket, (_, cancel_at)) in &mut client.outstanding {
-                *cancel_at = Instant::FAR_FUTURE;
+            for (&ticket, pending) in &mut client.outstanding {
+                pending.cancel_at = Instant::FAR_FUTURE;
                 if !client.state.has_session {
                     world.client_mut(number).cancel(ticket);
                 }
@@ -187,39 +200,21 @@ impl Workload {
         }
     }
 
-    /// Checks what has happened in the sessions since the last call.
     pub(super) fn check_sessions(&mut self, options: &Options, world: &mut World) {
         if let Err(violation) = self.sessions.check(options, world, &self.logs) {
             world.report(violation);
         }
     }
 
-    /// Processes completions, then cancels and submits all operations that are due.
+    /// Processes completions, then cancels and submits the operations that are due.
     pub(super) fn act(&mut self, options: &Options, world: &mut World) {
         let now = world.now();
         self.check_sessions(options, world);
-        if let Some(leader) = world
-            .leader()
-            .and_then(|id| world.node(id))
-            .filter(|_| options.operator.settings)
-        {
-            let settings = leader.consensus().log().settings();
-            self.cache_bytes_min = self.cache_bytes_min.min(settings.sessions.cache_bytes_max);
-            self.sessions.limit_messages(settings.reply_max);
-        }
-        if self.version < self.plan.new.version() {
-            let appliers = (1..=world.hosts()).filter_map(|id| world.applier(id));
-            self.version = appliers
-                .map(|applier| applier.settings().service_version())
-                .fold(self.version, u32::max);
-            self.clients
-                .iter_mut()
-                .for_each(|client| client.state.version = self.version);
-        }
+        self.observe_cluster(options, world);
         for number in 0..self.clients.len() {
             for (at, completion) in world.client_mut(number).take_completions() {
-                self.ended(options, world, number, at, completion);
-                // A further operation waits until the session has ended, so the run does too.
+                self.complete(options, world, number, at, completion);
+                // Only close if another operation follows, since that makes the run wait for it.
                 let client = &mut self.clients[number];
                 if client.left > 0 && client.state.details.random_bool(options.sessions.closes) {
                     if options.sessions.abandons {
@@ -229,148 +224,149 @@ impl Workload {
                     }
                 }
             }
-            for (&ticket, (_, cancel_at)) in &mut self.clients[number].outstanding {
-                if *cancel_at <= now {
-                    *cancel_at = Instant::FAR_FUTURE;
+
+            for (&ticket, pending) in &mut self.clients[number].outstanding {
+                if pending.cancel_at <= now {
+                    pending.cancel_at = Instant::FAR_FUTURE;
                     world.client_mut(number).cancel(ticket);
                 }
             }
-            while self.clients[number].left > 0
-                && self.clients[number].next <= now
-                && self.clients[number].outstanding.len() < self.clients[number].pipeline
-            {
+
+            while self.clients[number].may_submit() && self.clients[number].next <= now {
                 self.take_turn(options, world, number);
             }
         }
     }
 
-    /// Lets the application on some node make local reads, if the run has any.
+    /// Tracks the cluster's settings and active version.
+    fn observe_cluster(&mut self, options: &Options, world: &World) {
+        if options.operator.settings
+            && let Some(leader) = world.leader().and_then(|id| world.node(id))
+        {
+            let settings = leader.consensus().log().settings();
+            self.cache_bytes_min = self.cache_bytes_min.min(settings.sessions.cache_bytes_max);
+            self.sessions.limit_messages(settings.reply_max);
+        }
+
+        if self.version < self.plan.new.version() {
+            self.version = (1..=world.hosts())
+                .filter_map(|id| world.applier(id))
+                .map(|applier| applier.settings().service_version())
+                .fold(self.version, u32::max);
+            for client in &mut self.clients {
+                client.state.version = self.version;
+            }
+        }
+    }
+
     pub(super) fn read_locally(&mut self, world: &mut World) {
         if let Some(reader) = &mut self.local_reader {
             reader.act(world, &self.plan, &self.operations);
         }
     }
 
-    /// Lets each client with a session submit extra operations, beyond its usual number in flight.
-    /// Each operation is sent at once, so that it is not bundled and gets an entry of its own.
+    /// Submits extra operations beyond the clients' pipelines. Each is sent immediately, so that it
+    /// gets its own entry instead of being bundled.
     pub(super) fn burst(&mut self, options: &Options, world: &mut World) {
         for number in (options.without_sessions()..self.clients.len())
             .cycle()
             .take(TAIL_OPERATIONS)
         {
             self.clients[number].left += 1;
-            self.submit(options, world, number, (options.workload.think, None));
+            self.submit(options, world, number, options.workload.think, None);
             world.client_mut(number).drive();
         }
     }
 
-    /// Lets a client submit one operation, or a burst of them.
+    /// Submits one operation, or a burst.
     fn take_turn(&mut self, options: &Options, world: &mut World, number: usize) {
-        let ClientWork {
-            bursts,
-            left,
-            pipeline,
-            outstanding,
-            ..
-        } = &mut self.clients[number];
-        let (count, load, is_uniform) = bursts.as_mut().map_or((1, 1, false), |(bundles, rng)| {
-            (
-                rng.random_range(1..=bundles.burst),
-                bundles.load(),
-                bundles.is_uniform,
-            )
-        });
-        let count = count.min(*left).min(*pipeline - outstanding.len());
-        // The operations last as long as those of a client without bursts.
+        let client = &mut self.clients[number];
+        let mut count = 1;
+        let mut load = 1;
+        let mut is_uniform = false;
+        if let Some((bundles, rng)) = &mut client.bursts {
+            count = rng.random_range(1..=bundles.burst);
+            load = bundles.load();
+            is_uniform = bundles.is_uniform;
+        }
+        let count = count
+            .min(client.left)
+            .min(client.pipeline - client.outstanding.len());
+
+        // Scale the think time so that the workload lasts as long as it would without bursts.
         let think = options.workload.think * count as u32 / load as u32;
         let first = self.operations.len();
         for _ in 0..count {
-            let like = self.operations.get(first).filter(|_| is_uniform);
-            let class = like.map(|first| {
-                if first.is_read {
-                    Class::Read
-                } else {
-                    Class::Write
-                }
-            });
-            self.submit(options, world, number, (think, class));
+            let class = match self.operations.get(first) {
+                Some(first) if is_uniform && first.is_read => Some(Class::Read),
+                Some(_) if is_uniform => Some(Class::Write),
+                _ => None,
+            };
+            self.submit(options, world, number, think, class);
         }
         world.client_mut(number).drive();
     }
 
-    /// Lets client `number` submit an operation, if possible of this `class`. The client's next
-    /// submission follows after a mean time of `think`.
+    /// Submits an operation, preferably of `class`. `think` is the mean time until the next one.
     fn submit(
         &mut self,
         options: &Options,
         world: &mut World,
         number: usize,
-        (think, class): (Duration, Option<Class>),
+        think: Duration,
+        class: Option<Class>,
     ) {
         let now = world.now();
-        let may_write = self.plan.has_sessionless_writes;
         let client = &mut self.clients[number];
         client.left -= 1;
-        client.next = now + wait(&mut client.rng, think);
+        client.next = now + random_delay(&mut client.rng, think);
         if self.needs_sessions && !client.state.has_session {
             return;
         }
+
         let build = self.plan.build(client.state.age);
-        let request = if client.state.has_session || may_write {
-            let drawn = class.and_then(|class| {
-                build.draw_kind(
-                    class,
-                    &mut client.rng,
-                    &mut client.state,
-                    &mut client.generator,
-                )
-            });
-            drawn.unwrap_or_else(|| (client.generator)(&mut client.rng, &mut client.state))
+        let mut request = if client.state.has_session || self.plan.has_sessionless_writes {
+            class
+                .and_then(|class| client.generate_of_class(build, class))
+                .unwrap_or_else(|| client.generate())
         } else {
-            let drawn = build.draw_kind(
-                Class::Read,
-                &mut client.rng,
-                &mut client.state,
-                &mut client.generator,
-            );
-            let Some(request) = drawn else { return };
-            request
+            let Some(read) = client.generate_of_class(build, Class::Read) else {
+                return;
+            };
+            read
         };
         client.state.sent += 1;
-        let is_too_long = self.plan.has_oversized && client.state.has_session;
-        let request = if is_too_long && client.state.details.random_bool(options.workload.oversized)
-        {
-            // Nodes must refuse it, and never execute it.
-            let mut long = request.to_vec();
-            long.resize(long.len().max(options.limits.request_max + 1), 0);
-            long.into()
-        } else {
-            request
-        };
-        let is_misjudged = client
+
+        let may_oversize = self.plan.has_oversized && client.state.has_session;
+        if may_oversize && client.state.details.random_bool(options.workload.oversized) {
+            // Nodes must reject this request without executing it.
+            let mut padded = request.to_vec();
+            padded.resize(padded.len().max(options.limits.request_max + 1), 0);
+            request = padded.into();
+        }
+
+        let is_mislabeled = client
             .state
             .details
             .random_bool(options.workload.wrong_kinds);
-        let cancel = client.rng.random_bool(options.workload.cancels);
-        let timeout = wait(&mut client.rng, TIMEOUT);
-        let cancel_at = if cancel {
+        let cancels = client.rng.random_bool(options.workload.cancels);
+        let timeout = random_delay(&mut client.rng, TIMEOUT);
+        let cancel_at = if cancels {
             now + timeout
         } else {
             Instant::FAR_FUTURE
         };
-        let class = match (build.class_of(&request), is_misjudged) {
-            (Class::Read, false) | (Class::Write, true) => Class::Read,
-            (Class::Write, false) | (Class::Read, true) => Class::Write,
+        let class = match build.class_of(&request) {
+            Class::Read if is_mislabeled => Class::Write,
+            Class::Write if is_mislabeled => Class::Read,
+            class => class,
         };
-        // A client that has reached its limits drops the operation.
+        // A client at its limits drops the operation.
         _ = self.send(world, number, class, request, cancel_at);
     }
 
-    /// Submits a request of this class for the steady-state check. Returns false if the client
-    /// cannot or may not send such a request.
-    ///
-    /// # Errors
-    /// The client has reached its limits.
+    /// Submits a request for the steady-state check. Returns `false` if the client can't or mustn't
+    /// send one of this class, and an error if it's at its limits.
     pub(super) fn probe(
         &mut self,
         world: &mut World,
@@ -384,25 +380,22 @@ impl Workload {
         if is_unsafe && !client.state.has_session {
             return Ok(false);
         }
+
         let build = self.plan.build(client.state.age);
         let request = match self.plan.probe {
             Some(probe) => Some(probe(class)),
-            None => build.draw_kind(
-                class,
-                &mut client.rng,
-                &mut client.state,
-                &mut client.generator,
-            ),
+            None => client.generate_of_class(build, class),
         };
         let Some(request) = request else {
             return Ok(false);
         };
+
         let sent = self.send(world, number, class, request, Instant::FAR_FUTURE);
         world.client_mut(number).drive();
         sent.map(|()| true)
     }
 
-    /// Hands an operation to a client and records it. The client sends it when it is next driven.
+    /// Queues and records an operation, which is sent when the client is next driven.
     fn send(
         &mut self,
         world: &mut World,
@@ -417,10 +410,13 @@ impl Workload {
         let ticket = world
             .client_mut(number)
             .hand_in(Duration::ZERO, class, request.clone())?;
+
         let client = &mut self.clients[number];
-        client
-            .outstanding
-            .insert(ticket, (self.operations.len(), cancel_at));
+        let pending = Outstanding {
+            operation: self.operations.len(),
+            cancel_at,
+        };
+        client.outstanding.insert(ticket, pending);
         self.operations.push(Operation {
             client: number,
             has_session: client.state.has_session,
@@ -435,47 +431,43 @@ impl Workload {
         Ok(())
     }
 
-    /// Returns whether an operation is a read for its client, but a write for the nodes. Nodes
-    /// treat every request that they cannot decode as a write.
+    /// Returns whether the nodes treat a client's read as a write, as they do with anything that
+    /// they can't decode.
     pub(super) fn is_ordered_read(&self, operation: &Operation) -> bool {
         operation.is_read
             && self.plan.new.classifier()(self.version, &operation.request) != Class::Read
     }
 
-    /// Returns an error message if the old and the new program disagree on whether `request` is a
-    /// read, while both may receive it.
+    /// Reports a request that the two binaries classify differently while both may receive it.
     fn classified_differently(&self, number: usize, request: &Bytes) -> Option<String> {
-        let old = self
-            .plan
-            .old
-            .as_ref()
-            .filter(|_| self.plan.is_before_change(self.version))?;
-        // Both programs refuse a request that the old service cannot decode, whatever its class is.
+        let old = self.plan.old.as_ref()?;
+        if !self.plan.is_before_change(self.version) {
+            return None;
+        }
+        // Both binaries refuse a request that the old one can't decode, whatever its class.
         if old.is_typed() && !old.knows(request) {
             return None;
         }
+
         let classes = [old, &self.plan.new].map(|build| build.classifier()(self.version, request));
-        (classes[0] != classes[1]).then(|| {
-            let [before, after] = classes.map(|class| {
-                if class == Class::Read {
-                    "read"
-                } else {
-                    "write"
-                }
-            });
-            format!(
-                "`{}` is a {before} in the old program, but a {after} in the new one\n  The \
-                 leader's program decides whether all nodes execute a request. Keep its class, \
-                 and add another request for the new behaviour.",
-                self.plan
-                    .build(self.clients[number].state.age)
-                    .request_text(request)
-            )
-        })
+        if classes[0] == classes[1] {
+            return None;
+        }
+
+        let [before, after] = classes.map(|class| match class {
+            Class::Read => "read",
+            Class::Write => "write",
+        });
+        let build = self.plan.build(self.clients[number].state.age);
+        Some(format!(
+            "`{}` is a {before} in the old binary, but a {after} in the new one\n  The leader's \
+             binary decides whether all nodes execute a request. Keep its class, and add another \
+             request for the new behavior.",
+            build.request_text(request)
+        ))
     }
 
-    /// Processes the end of an operation.
-    pub(super) fn ended(
+    pub(super) fn complete(
         &mut self,
         options: &Options,
         world: &mut World,
@@ -484,46 +476,24 @@ impl Workload {
         completion: Completion,
     ) {
         let client = &mut self.clients[number];
-        let Some((place, _)) = client.outstanding.remove(&completion.ticket) else {
+        let Some(pending) = client.outstanding.remove(&completion.ticket) else {
             return;
         };
-        let rest = client.rng.random_bool(options.sessions.rests);
-        let think = wait(
-            &mut client.rng,
-            if rest {
-                options.sessions.expiry * 2
-            } else {
-                options.workload.think
-            },
-        );
-        client.next = client.next.max(at + think);
+
+        let rests = client.rng.random_bool(options.sessions.rests);
+        let think = if rests {
+            options.sessions.expiry * 2
+        } else {
+            options.workload.think
+        };
+        client.next = client.next.max(at + random_delay(&mut client.rng, think));
         if let Outcome::Ok(reply) = &completion.outcome {
             self.answered += 1;
             client.state.last_reply = Some(reply.clone());
         }
-        let operation = &mut self.operations[place];
-        let len = operation.request.len();
-        // Refusals and lost replies must have a reason. Replies are compared with the log later.
-        let is_wrong = match &completion.outcome {
-            Outcome::Ok(_)
-            | Outcome::ServiceError(_)
-            | Outcome::NotExecuted(NotExecuted::Refused(_)) => len > options.limits.request_max,
-            Outcome::ClusterReplaced => true,
-            Outcome::TooLarge { limit } => {
-                len <= options.limits.request_max || *limit != options.limits.request_max
-            }
-            Outcome::ReplyGone => self.cache_bytes_min >= ENOUGH_FOR_ALL_REPLIES,
-            // Another node may still order the request.
-            Outcome::NotExecuted(NotExecuted::Dropped) => {
-                options.cluster.mode != Mode::Unreplicated && !options.has_frontend()
-            }
-            Outcome::Expired
-            | Outcome::Unknown
-            | Outcome::NotExecuted(
-                NotExecuted::NeverSent | NotExecuted::Overloaded | NotExecuted::Key(_),
-            ) => false,
-        };
-        if is_wrong {
+
+        let len = self.operations[pending.operation].request.len();
+        if self.is_unjustified(options, &completion.outcome, len) {
             self.invalid_reply.get_or_insert_with(|| {
                 let outcome: String = format!("{:02x?}", completion.outcome)
                     .chars()
@@ -532,12 +502,14 @@ impl Workload {
                 format!("client {number} sent {len} bytes, and received {outcome}")
             });
         }
-        // Other replies may name an entry that has executed nothing.
+
+        let operation = &mut self.operations[pending.operation];
+        // Other replies may refer to an entry that executed nothing.
         let is_executed = matches!(
             completion.outcome,
             Outcome::Ok(_) | Outcome::ServiceError(_)
         );
-        // A direct copy of a read may be executed behind the bundle that has the read.
+        // A direct copy of a read may execute after the bundle that contains it.
         let is_from = |index: &u64| {
             let is_received = |answer: &CallResult| match (answer, &completion.outcome) {
                 (CallResult::Reply(given), Outcome::Ok(received)) => given == received,
@@ -553,10 +525,34 @@ impl Workload {
             .client_mut(number)
             .number_in_bundle(&completion)
             .filter(|index| !operation.is_read || is_from(index));
-        operation.index = completion
-            .entry_index
-            .filter(|_| is_executed)
-            .map(|index| in_bundle.unwrap_or_else(|| world.checkers().numbers().last_of(index)));
+        operation.index = match completion.entry_index {
+            Some(index) if is_executed => {
+                Some(in_bundle.unwrap_or_else(|| world.checkers().numbers().last_of(index)))
+            }
+            _ => None,
+        };
         operation.end = Some((at, completion.outcome));
+    }
+
+    /// Checks the outcome of a `len`-byte request. Replies are compared with the log later.
+    fn is_unjustified(&self, options: &Options, outcome: &Outcome, len: usize) -> bool {
+        let request_max = options.limits.request_max;
+        match outcome {
+            Outcome::Ok(_)
+            | Outcome::ServiceError(_)
+            | Outcome::NotExecuted(NotExecuted::Refused(_)) => len > request_max,
+            Outcome::ClusterReplaced => true,
+            Outcome::TooLarge { limit } => len <= request_max || *limit != request_max,
+            Outcome::ReplyGone => self.cache_bytes_min >= ENOUGH_FOR_ALL_REPLIES,
+            // Another node may still order the request.
+            Outcome::NotExecuted(NotExecuted::Dropped) => {
+                options.cluster.mode != Mode::Unreplicated && !options.has_frontend()
+            }
+            Outcome::Expired
+            | Outcome::Unknown
+            | Outcome::NotExecuted(
+                NotExecuted::NeverSent | NotExecuted::Overloaded | NotExecuted::Key(_),
+            ) => false,
+        }
     }
 }

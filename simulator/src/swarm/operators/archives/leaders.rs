@@ -1,21 +1,20 @@
-//! How far the leader had executed its log at earlier times: [`Leaders`].
+//! History of the leader's applied index, used to check the reported age of an archive.
 
 use hovercraft_core::{ClusterId, LogIndex, Node, Term};
 use r2p2::Instant;
 
 use crate::World;
 
-/// Samples of the leader's progress, with which the age of an archive is checked.
 #[derive(Debug, Default)]
 pub(super) struct Leaders {
-    /// Only the samples that differ from their predecessors, in the order of their times.
+    /// In chronological order, without consecutive duplicates.
     samples: Vec<Sample>,
 }
 
 #[derive(Debug)]
 struct Sample {
     at: Instant,
-    /// `None` unless exactly one node takes itself for the leader, and no node has a higher term.
+    /// `None` unless exactly one node claims leadership and none has a higher term.
     leader: Option<Leader>,
 }
 
@@ -27,7 +26,6 @@ struct Leader {
 }
 
 impl Leaders {
-    /// Records the present leader.
     pub(super) fn sample(&mut self, world: &World) {
         let leader = undisputed_leader(world).map(|node| Leader {
             cluster: node.cluster(),
@@ -42,9 +40,8 @@ impl Leaders {
         }
     }
 
-    /// Returns an entry that any leader of `cluster` had executed when it answered a query that was
-    /// sent at `time`. Returns `None` if the leader has changed since, because then either may have
-    /// answered.
+    /// Returns a lower bound on what the leader had applied when it answered a query sent at
+    /// `time`, or `None` if leadership has changed since and either leader may have answered.
     pub(super) fn executed_at(&self, cluster: ClusterId, time: Instant) -> Option<LogIndex> {
         let position = self
             .samples
@@ -54,7 +51,7 @@ impl Leaders {
             .leader
             .filter(|leader| leader.cluster == cluster)?;
 
-        // After a skip, a leader executes its log again.
+        // A leader re-executes its log after a skip, so the index can go back.
         self.samples[position..]
             .iter()
             .try_fold(first.executed, |executed, sample| {
@@ -73,5 +70,5 @@ fn undisputed_leader(world: &World) -> Option<&Node> {
 
     let has_rival = leaders.next().is_some()
         || nodes().any(|node| node.consensus().term() > leader.consensus().term());
-    Some(leader).filter(|_| !has_rival)
+    if has_rival { None } else { Some(leader) }
 }

@@ -1,9 +1,9 @@
-//! Continuous backup with the real [`Archiver`], while the cluster and the archiver's machine have
-//! faults.
+//! Continuous backup with the real [`Archiver`], under faults in both the cluster and the
+//! archiver's machine. Checks that:
 //!
-//! - A replay to any entry or time of a listed range gives the state that the replicas had there.
-//! - Whatever [`Status::age`] has claimed to be recoverable is so, also after a power loss.
-//! - After the faults, the archive catches up.
+//! - replaying to any entry or time in a listed range reproduces the replicas' state,
+//! - anything that [`Status::age`] reported as recoverable is, even after a power loss, and
+//! - the archive catches up after the faults.
 
 mod leaders;
 mod process;
@@ -32,43 +32,40 @@ use crate::streams::stream;
 use crate::swarm::terminal::{TERMINALS_WITH_ARCHIVER, world_time};
 use crate::{World, WorldConfig};
 
-/// The directory of the archive, on the operator's machine.
+/// Path of the archive on the operator's machine.
 pub const DIRECTORY: &str = "/archive";
 
-/// Share of the archiver's claims that are checked immediately. Listing the archive for each would
-/// be slow, and the next check covers the earlier claims.
+/// Fraction of claims checked immediately. Listing the archive is slow, and each check also covers
+/// earlier claims.
 const CLAIMS_CHECKED: f64 = 0.25;
 
 /// A machine on which a supervisor runs `cluster backup --follow`.
 #[derive(Debug)]
 pub struct Archiving {
     config: ArchiverConfig,
-    /// The value of `--keep`, on the world's clock.
+    /// `--keep`, in world time.
     keep: Option<Duration>,
     rng: SmallRng,
     disk: SimulatedDisk,
     is_disk_full: bool,
     process: Option<Process>,
-    /// The last status of the current or last process.
     status: Status,
     leaders: Leaders,
-    /// For each cluster: the entry up to which the archiver has claimed that it can be recovered.
+    /// The highest index reported as recoverable, per cluster.
     claimed: BTreeMap<ClusterId, LogIndex>,
-    /// Whether to check the claims after the last event of this poll. One poll can have a new claim
-    /// and then a pruning that deletes a replaced cluster. A check between these two events would
-    /// see the pruned disk, but still demand the entries of that cluster.
+    /// Defers checking the claims to the end of the poll. A later event in the same poll may prune
+    /// a replaced cluster, whose entries an earlier check would still expect on disk.
     are_claims_due: bool,
 }
 
 impl Archiving {
-    /// Gives a world the hosts for an archiver, and makes it record the states with which replays
-    /// are compared.
+    /// Adds hosts for an archiver, and enables recording the states that replays are compared with.
     pub fn configure(config: &mut WorldConfig) {
         config.operators = TERMINALS_WITH_ARCHIVER;
         config.records_states = true;
     }
 
-    /// Creates a machine with an empty disk. Its archiver is not running yet, and never prunes.
+    /// Creates a machine with an empty disk and a stopped archiver that never prunes.
     pub fn new(seed: u64, config: ArchiverConfig) -> Self {
         let mut rng = stream(seed, "archiver", 0);
         Self {
@@ -85,8 +82,7 @@ impl Archiving {
         }
     }
 
-    /// Creates a machine with random intervals and sizes, which are small enough to matter in a
-    /// run.
+    /// Creates a machine with random intervals and sizes, small enough to matter in a run.
     pub fn random(seed: u64) -> Self {
         let mut rng = stream(seed, "archiver options", 0);
         let mut pick = |values: &[u64]| *values.choose(&mut rng).expect("the list is not empty");
@@ -99,33 +95,37 @@ impl Archiving {
             base_backoff: Duration::from_millis(pick(&[10, 100])),
             outage_max: Duration::from_millis(pick(&[500, 60_000])),
         };
+
         let keep = Duration::from_millis(pick(&[0, 30, 200]));
+        let keep = if rng.random_bool(0.4) {
+            Some(keep)
+        } else {
+            None
+        };
         Self {
-            keep: Some(keep).filter(|_| rng.random_bool(0.4)),
+            keep,
             ..Self::new(seed, config)
         }
     }
 
-    /// Returns the disk of the machine.
+    /// Returns the machine's disk.
     pub fn disk(&self) -> &SimulatedDisk {
         &self.disk
     }
 
-    /// Returns the last status that the archiver has reported.
+    /// Returns the archiver's latest status.
     pub fn status(&self) -> Status {
         self.status
     }
 
-    /// Returns whether the archiver has claimed that `cluster` can be recovered up to the entry
-    /// `index`.
+    /// Returns whether the archiver has reported `cluster` as recoverable up to `index`.
     pub fn has_reached(&self, cluster: ClusterId, index: LogIndex) -> bool {
         self.claimed
             .get(&cluster)
             .is_some_and(|claimed| *claimed >= index)
     }
 
-    /// Describes what is missing, unless the archive has every entry that a client has seen
-    /// acknowledged.
+    /// Returns a description if the archive is missing acknowledged entries.
     pub(crate) fn unfinished(&self, world: &World) -> Option<String> {
         let cluster = world.node(world.leader()?)?.cluster();
         let acknowledged = world.clients().acknowledged();
@@ -141,16 +141,17 @@ impl Archiving {
     /// Lists the archive.
     ///
     /// # Panics
-    /// If the directory cannot be read, which no fault of this machine causes.
+    /// Panics if the directory is unreadable, which no injected fault causes.
     pub fn list(&self) -> Archive {
         Archive::list(&self.disk.files(), Path::new(DIRECTORY)).expect("the archive can be listed")
     }
 
-    /// Repairs the disk, and starts the archiver unless it is running.
+    /// Repairs the disk and starts the archiver, if it isn't running.
     pub fn start(&mut self, world: &mut World) {
         self.disk.set_fault(None);
         self.is_disk_full = false;
-        // A process that is still stopping would exit later, and stay down.
+
+        // Otherwise it would exit later and stay down.
         if self.process.as_ref().is_some_and(Process::is_stopping) {
             self.kill(world);
         }
@@ -165,7 +166,7 @@ impl Archiving {
         }
     }
 
-    /// Kills the archiver. It stays down until the next [`start`](Self::start).
+    /// Kills the archiver until the next [`start`](Self::start).
     pub fn kill(&mut self, world: &mut World) {
         if let Some(process) = self.process.take() {
             process.kill(world);
@@ -173,18 +174,22 @@ impl Archiving {
         }
     }
 
-    /// Injects a random fault into the machine. After a crash, the archiver restarts immediately.
-    /// The other faults last until the next [`start`](Self::start).
+    /// Injects a random fault. The archiver restarts immediately after a crash; other faults last
+    /// until the next [`start`](Self::start).
     pub fn disturb(&mut self, world: &mut World, rng: &mut SmallRng) {
         match rng.random_range(0..6) {
             0 => self.kill(world),
             1 => self.lose_power(world),
-            2 => self.process.iter().for_each(Process::ask_to_stop),
+            2 => {
+                if let Some(process) = &self.process {
+                    process.ask_to_stop();
+                }
+            }
             3 => {
                 self.disk.set_fault(Some(Fault::Full));
                 self.is_disk_full = true;
             }
-            // A segment takes about 5 changes, and a base about 25.
+            // A segment takes about 5 file operations, and a base about 25.
             4 => self
                 .disk
                 .set_trap(Some((Trap::Crash, rng.random_range(0..5)))),
@@ -194,7 +199,7 @@ impl Archiving {
         }
     }
 
-    /// Lets the archiver work. Call it at least every [`LOOK_EVERY`](crate::swarm::LOOK_EVERY).
+    /// Polls the archiver. Must be called at least every [`LOOK_EVERY`](crate::swarm::LOOK_EVERY).
     pub fn act(&mut self, world: &mut World) {
         self.leaders.sample(world);
         let Some(process) = &mut self.process else {
@@ -204,21 +209,22 @@ impl Archiving {
 
         if self.disk.has_crashed() {
             world.tally_mut().count("archiver_crashes");
-            // Files that were pruned before the crash stay deleted.
-            for event in events
-                .into_iter()
-                .filter(|event| matches!(event, Event::Pruned { .. }))
-            {
-                self.handle(world, event);
+            // Files pruned before the crash stay deleted.
+            for event in events {
+                if matches!(event, Event::Pruned { .. }) {
+                    self.handle(world, event);
+                }
             }
-            // The archiver may have acted on the failed calls, which a dead process cannot.
+            // The archiver may have reacted to the failed calls, which a dead process can't.
             if self.rng.random() {
                 self.lose_power(world);
             } else {
                 self.kill(world);
             }
-            return self.start(world);
+            self.start(world);
+            return;
         }
+
         for event in events {
             self.handle(world, event);
         }
@@ -236,11 +242,11 @@ impl Archiving {
         }
     }
 
-    /// Replays `history` to `target` with the world's program number `program`, and compares the
-    /// resulting backup with the state that the replicas had. Returns that backup.
+    /// Replays `history` to `target` with the world's binary number `program`, checks the resulting
+    /// backup against the replicas' state, and returns it.
     ///
     /// # Errors
-    /// The error that `cluster replay` would print.
+    /// Returns the error that `cluster replay` would print.
     pub fn replay(
         &mut self,
         world: &mut World,
@@ -258,14 +264,15 @@ impl Archiving {
         )
     }
 
-    /// Cuts the power of the machine, and [checks](Self::check) the archive.
+    /// Cuts the machine's power and [checks](Self::check) the archive.
     pub fn lose_power(&mut self, world: &mut World) {
         self.kill(world);
-        self.disk.lose_power(if self.rng.random() {
+        let loss = if self.rng.random() {
             Loss::Random
         } else {
             Loss::Everything
-        });
+        };
+        self.disk.lose_power(loss);
         self.check(world);
     }
 
@@ -275,7 +282,7 @@ impl Archiving {
             Event::Pruned { cluster } => self.claimed.retain(|claimed, _| *claimed == cluster),
             Event::DiskFailed(_) if self.is_disk_full => {}
             Event::DiskFailed(error) | Event::BaseFailed(error) => {
-                fail(world, format!("a base fails: {error}"))
+                fail(world, format!("a base backup failed: {error}"))
             }
             Event::Exited(result) => {
                 self.kill(world);
@@ -285,13 +292,13 @@ impl Archiving {
                     Err(ArchiverError::Operator(_) | ArchiverError::LeaderBehind { .. }) => {
                         self.start(world)
                     }
-                    Err(error) => fail(world, format!("the archiver exits: {error}")),
+                    Err(error) => fail(world, format!("the archiver exited: {error}")),
                 }
             }
         }
     }
 
-    /// Checks the status that the archiver has at the time `now` of its own clock.
+    /// `now` is on the archiver's clock.
     fn observe(&mut self, world: &mut World, now: r2p2::Instant, status: Status) {
         if status.gaps > self.status.gaps {
             world.tally_mut().count("archive_gaps");
@@ -301,19 +308,18 @@ impl Archiving {
         let Some(cluster) = status.cluster else {
             return;
         };
+        let archived = status.archived;
         if world
             .checkers()
             .archived()
-            .time(cluster, status.archived)
+            .time(cluster, archived)
             .is_none()
         {
-            return fail(
+            fail(
                 world,
-                format!(
-                    "it has entry {}, which no node has executed",
-                    status.archived
-                ),
+                format!("it contains entry {archived}, which no node has executed"),
             );
+            return;
         }
 
         if !status.has_caught_up {

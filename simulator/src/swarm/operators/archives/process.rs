@@ -1,5 +1,5 @@
-//! One process of `cluster backup --follow`. Like the real command, it follows the log on one
-//! terminal, and takes its bases on another.
+//! A `cluster backup --follow` process. Like the real command, it follows the log and takes bases
+//! concurrently.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -21,22 +21,20 @@ use crate::World;
 use crate::swarm::operators::backups::is_exempt;
 use crate::swarm::terminal::{Link, Purpose, Terminal, UNLIMITED, command_time};
 
-/// An event that a [`Process`] reports when it is polled.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// The archiver has finished a step, at the time `now` of its own clock.
+    /// The archiver finished a step. `now` is on its own clock.
     Stepped {
         now: Instant,
         status: Status,
     },
-    /// Expired files were deleted, perhaps including all files of the clusters other than
-    /// `cluster`.
+    /// Expired files were deleted, possibly including everything from other clusters.
     Pruned {
         cluster: ClusterId,
     },
-    /// A base or the pruning has failed because of the disk.
+    /// A disk error interrupted a base or pruning.
     DiskFailed(String),
-    /// A base has failed, and no fault of the cluster explains that.
+    /// A base failed for a reason that no cluster fault explains.
     BaseFailed(String),
     Exited(Result<(), ArchiverError>),
 }
@@ -50,7 +48,6 @@ pub(super) struct Process {
     shared: Rc<RefCell<Shared>>,
 }
 
-/// The state that the two threads of the process share.
 #[derive(Debug, Default)]
 struct Shared {
     base: Base,
@@ -60,7 +57,7 @@ struct Shared {
 
 #[derive(Debug, Default)]
 enum Base {
-    /// The thread for bases has nothing to start and nothing to report.
+    /// Nothing to start or report.
     #[default]
     NoChange,
     Wanted,
@@ -85,10 +82,11 @@ impl Process {
         let shared = Rc::new(RefCell::new(Shared::default()));
 
         let mut follower = Terminal::new(Purpose::Archiver);
-        let of_follower = Rc::clone(&shared);
+        let follower_shared = Rc::clone(&shared);
         follower.start(world, "backup --follow", None, async move |operator| {
-            follow(archiver, operator, &of_follower).await
+            follow(archiver, operator, &follower_shared).await
         });
+
         Self {
             files,
             keep,
@@ -98,7 +96,7 @@ impl Process {
         }
     }
 
-    /// Sends the process a SIGTERM.
+    /// Simulates a SIGTERM.
     pub(super) fn ask_to_stop(&self) {
         self.shared.borrow_mut().is_stopping = true;
     }
@@ -112,7 +110,6 @@ impl Process {
         self.bases.interrupt(world);
     }
 
-    /// Resumes both threads.
     pub(super) fn poll(&mut self, world: &mut World) -> Vec<Event> {
         let exit = self.follower.poll(world);
 
@@ -138,7 +135,7 @@ impl Process {
         events
     }
 
-    /// Moves a base into the archive, and then prunes.
+    /// Moves a base into the archive, then prunes.
     fn publish(
         &self,
         world: &mut World,
@@ -152,7 +149,7 @@ impl Process {
                 published => published.map_err(|error| error.to_string()),
             },
             Err(BackupError::Storage(error)) => Err(error.detail()),
-            // A restore or a recovery has replaced the cluster.
+            // A restore or recovery replaced the cluster.
             Err(BackupError::Operator(
                 OperatorError::OtherCluster { .. } | OperatorError::TwoClusters { .. },
             )) => {
@@ -165,9 +162,14 @@ impl Process {
                 return None;
             }
         };
-        let base = published
-            .map_err(|error| events.push(Event::DiskFailed(error)))
-            .ok()?;
+
+        let base = match published {
+            Ok(base) => base,
+            Err(error) => {
+                events.push(Event::DiskFailed(error));
+                return None;
+            }
+        };
         world.tally_mut().count("archive_bases");
 
         if let Some(keep) = self.keep {
@@ -177,7 +179,9 @@ impl Process {
             events.push(Event::Pruned {
                 cluster: base.cluster,
             });
-            events.extend(pruned.err().map(|error| Event::DiskFailed(error.detail())));
+            if let Err(error) = pruned {
+                events.push(Event::DiskFailed(error.detail()));
+            }
         }
         Some(base)
     }

@@ -1,4 +1,4 @@
-//! Runs `cluster replay` on an archive, and checks the resulting backup.
+//! Runs `cluster replay` on an archive and checks the resulting backup.
 
 use std::path::Path;
 
@@ -22,10 +22,9 @@ use crate::World;
 use crate::engine::{ReadFault, table_files};
 use crate::world::Program;
 
-/// Maximum number of ranges that one check replays.
 const RANGES_MAX: usize = 4;
 
-/// Replays to the end, to a random entry and to a random time of some ranges of `history`.
+/// For up to `RANGES_MAX` ranges, replays to the end, a random entry and a random time.
 pub(super) fn check_samples(
     world: &mut World,
     files: &Files,
@@ -34,7 +33,7 @@ pub(super) fn check_samples(
 ) {
     for range in history.ranges().choose_multiple(rng, RANGES_MAX) {
         for index in [range.last, rng.random_range(range.first..=range.last)] {
-            // An older program can replay only the entries that it could execute.
+            // An old binary can only replay entries that it could have executed.
             let newest = world.programs().len() - 1;
             let old_version = world.programs()[0].versions().version();
             let suits_oldest = old_version < world.programs()[newest].versions().version()
@@ -70,8 +69,8 @@ pub(super) fn check_samples(
     }
 }
 
-/// Replays `history` with the world's program number `program`. Then loads the result like any
-/// backup, and reports a violation unless it is the state at `target`.
+/// Replays `history` with binary number `program`, loads the result as a backup, and reports a
+/// violation unless it matches the state at `target`.
 pub(super) fn replay(
     world: &mut World,
     files: &Files,
@@ -111,7 +110,7 @@ pub(super) fn replay(
         }
     };
     if !is_at_target || info.term != meta.term {
-        fail(world, format!("a replay to {target:?} gives {info:?}"));
+        fail(world, format!("a replay to {target:?} produced {info:?}"));
     }
 
     world.tally_mut().count("archive_replays");
@@ -121,8 +120,8 @@ pub(super) fn replay(
     Ok(opened)
 }
 
-/// Draws the time of an entry in `range`, or the nanosecond before it. The time of the last entry
-/// is left out, because the missing entry after it may have that time too.
+/// Picks the time of an entry in `range`, or 1 ns earlier. Excludes the last entry's time, which
+/// the missing next entry may share.
 fn random_time(
     world: &World,
     history: &History,
@@ -130,9 +129,14 @@ fn random_time(
     rng: &mut SmallRng,
 ) -> Option<Target> {
     let time_of = |index| world.checkers().archived().time(history.cluster(), index);
-    let of_entry = time_of(rng.random_range(range.first..=range.last))?;
-    let time = UnixTime::from_nanos(of_entry.as_nanos().saturating_sub(rng.random_range(0..=1)));
-    // A base from before the cluster's clock was set has only the time at which it was written.
+    let entry_time = time_of(rng.random_range(range.first..=range.last))?;
+    let time = UnixTime::from_nanos(
+        entry_time
+            .as_nanos()
+            .saturating_sub(rng.random_range(0..=1)),
+    );
+
+    // A base taken before the cluster's clock was set only records when it was written.
     let from = if world
         .checkers()
         .archived()
@@ -142,10 +146,11 @@ fn random_time(
     } else {
         range.from
     };
-    Some(Target::Time(time)).filter(|_| from <= Some(time) && Some(time) < time_of(range.last))
+    let is_in_range = from <= Some(time) && Some(time) < time_of(range.last);
+    is_in_range.then_some(Target::Time(time))
 }
 
-/// Reports a failed replay within a listed range, unless an injected fault explains it.
+/// Reports a failed replay, unless an injected fault explains it.
 fn judge_failure(
     world: &mut World,
     history: &History,
@@ -167,7 +172,7 @@ fn judge_failure(
     if !is_explained {
         fail(
             world,
-            format!("a replay to {target:?} within {range:?} fails: {error}"),
+            format!("a replay to {target:?} within {range:?} failed: {error}"),
         );
     }
 }
